@@ -210,14 +210,14 @@ def test_a_result_after_the_last_timeout_is_undone_and_the_step_stays_failed(one
     assert run.ended()["error"]["message"] == "book: timeout"
 
 
-def test_a_failed_execution_waits_for_a_child_with_an_undo_only_until_its_timeout(one):
+@pytest.mark.parametrize("undo", [{}, {"undo": {"agent_id": "@b"}}])
+def test_the_timeout_of_a_step_is_the_deadline_of_its_child(one, undo):
     child = f"w{uuid.uuid4().hex}"
     call(one, "PUT", f"/api/workflows/{child}", {"steps": [{"id": "review", "approve": {}}]})
-    run = Run(one, [{"id": "call", "workflow": child, "undo": {"agent_id": "@b"}, "timeout_ms": 500},
-                    {"id": "other", "agent_id": "@a", **ONCE}])
-    run.do("a", "fail")
-    assert run.ended()["status"] == "failed"
-    poll(lambda: call(one, "GET", f"/api/executions?workflow={child}&status=cancelled"), 30, "the child is cancelled")
+    run = Run(one, [{"id": "call", "workflow": child, "timeout_ms": 500, **undo}])
+    assert run.ended()["error"]["message"] == "call: it did not end within its timeout_ms of 500"
+    [ended] = call(one, "GET", f"/api/executions?workflow={child}&status=failed")
+    assert call(one, "GET", f"/api/executions/{ended['id']}")["steps"][0]["status"] == "cancelled"
 
 
 def test_a_failed_undo_is_reported(one):

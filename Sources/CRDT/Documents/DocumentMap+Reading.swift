@@ -179,7 +179,7 @@ extension DocumentMap {
             .map { String(decoding: bytes(of: documents[$0.slot].text), as: UTF8.self) }
     }
 
-    private func existing(_ name: String) -> UInt32? {
+    func existing(_ name: String) -> UInt32? {
         let key = Array(name.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         return slot != noSlot && documents[slot].exists ? slot : nil

@@ -35,7 +35,7 @@ public struct DocumentMap: Mergeable, Sendable {
         /// The address of the name in the arena, or `noSlot` if this slot is free.
         var text: ByteArena.Place
         var next = noSlot
-        /// The ends of the doubly linked list of its fields, in insertion order.
+        /// The ends of the doubly linked list of its fields, in the order in which they were last written here.
         var first = noSlot
         var last = noSlot
         var isQueued = false
@@ -184,6 +184,8 @@ public struct DocumentMap: Mergeable, Sendable {
             let old = registers[at]
             guard old.stamp < stamp else { return false }
             registers[at].stamp = stamp
+            moveToEnd(at, of: slot)
+
             if old.owner != 0 { account(register: at, sign: -1) }
             if old.isRemoved { tombstoneCount -= 1 } else { delta = 0 &- Self.contribution(hash, old.stamp) }
             if !texts.replaceValue(old.text, value) {
@@ -224,6 +226,16 @@ public struct DocumentMap: Mergeable, Sendable {
         }
         documents[slot].last = at
         return at
+    }
+
+    private mutating func moveToEnd(_ at: UInt32, of slot: UInt32) {
+        let (previous, following, last) = (registers[at].previous, registers[at].following, documents[slot].last)
+        guard following != noSlot else { return }
+        if previous == noSlot { documents[slot].first = following } else { registers[previous].following = following }
+        registers[following].previous = previous
+        (registers[at].previous, registers[at].following) = (last, noSlot)
+        registers[last].following = at
+        documents[slot].last = at
     }
 
     /// Unlinks a register from its document and frees it, without leaving a tombstone.
@@ -297,7 +309,7 @@ public struct DocumentMap: Mergeable, Sendable {
 
     /// Returns the amount that one write adds to the hash of the whole map. `key` is the hash of the field's name or,
     /// if the write creates a document, of the document's name.
-    private static func contribution(_ key: UInt64, _ stamp: HybridTimestamp) -> UInt64 {
+    static func contribution(_ key: UInt64, _ stamp: HybridTimestamp) -> UInt64 {
         XXH64.avalanche(key ^ XXH64.avalanche(stamp.time ^ stamp.replica.rawValue &* 0x9e37_79b9_7f4a_7c15))
     }
 }

@@ -21,11 +21,12 @@ enum Services {
         Registry.self,
         Chats.self,
         Turns.self,
-        Tasks.self,
         Accounts.self,
         Votes.self,
         Spending.self,
         Workflows.self,
+        // It assigns the steps that `Workflows` has offered in the same turn.
+        Tasks.self,
         Aethermind.self,
         Contexts.self,
         Graph.self,

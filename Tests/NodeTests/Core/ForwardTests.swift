@@ -166,7 +166,7 @@ struct ForwardTests {
         #expect(revoked.count == 1 && (revoked.first?["data"] as? [String: Any])?["agent_id"] as? String == "bob")
         let healed = world.send(1, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_claim") && healed.contains("ada, bob"), "\(healed)")
-        let stale = world.taskResponse(1, .post("/api/tasks/t/complete"), finish("bob", there))
+        let stale = world.taskResponse(1, .post("/api/tasks/t/fail"), finish("bob", there))
         #expect(
             stale.status == 409 && stale.message.contains("stale token") && stale.message.contains("claimed by ada"))
         #expect(world.taskResponse(2, .post("/api/tasks/t/complete"), finish("ada", response)).status == 200)

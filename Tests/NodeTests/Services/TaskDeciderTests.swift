@@ -17,6 +17,12 @@ private func terms(_ body: String) -> TaskTerms {
     return terms
 }
 
+extension TaskDecider.Input {
+    fileprivate static func fail(_ agent: Name, _ token: FencingToken, reason: String?) -> Self {
+        .fail(agent, token, FailureReport(reason: reason))
+    }
+}
+
 /// One task as one node decides about it, in whose log it stands unless a test says otherwise.
 private struct Desk {
     var state: TaskState
@@ -52,10 +58,11 @@ private struct Desk {
                     #expect(decider.state.claims.first { $0.node == me }?.encoded() == value)
                     var claim = try? TaskClaim.jsonType.read(stored: value, at: field)
                     claim?.node = me
+                    claim?.writer = "\(me)"
                     #expect(claim == decider.state.claims.first { $0.node == me })
                 }
             case .count(let merit, let agent, _, _): merits.append("\(merit.rawValue) \(agent)")
-            case .publish(let one): told.append("\(one.type) \(one.agent ?? "-")\(one.isFinal ? "." : "")")
+            case .publish(let one): told.append("\(one.kind.rawValue) \(one.agent ?? "-")\(one.isFinal ? "." : "")")
             case .forget: isForgotten = true
             }
         }
@@ -65,8 +72,9 @@ private struct Desk {
 
     mutating func claim(_ agent: Name) -> NodeError? { feed(.claim(agent, leaseMs: nil)) }
     mutating func complete(_ agent: Name, _ token: FencingToken?) -> NodeError? {
-        feed(.complete(agent, token ?? FencingToken(rawValue: 1)!, .string("done by \(agent)")))
+        feed(.complete(agent, token ?? FencingToken(rawValue: 1)!, TaskOutput(value: .string("done by \(agent)"))))
     }
+    mutating func beat(_ agent: Name, _ token: FencingToken) -> NodeError? { feed(.heartbeat(agent, token)) }
     /// Time passes until something is due.
     mutating func wait() {
         guard let due = state.dueMs else { return }
@@ -78,8 +86,8 @@ private struct Desk {
 
     /// What another node has written is read here.
     mutating func merge(_ other: Desk) {
-        for claim in other.state.claims where claim.node == other.me { state.set(claim) }
-        for result in other.state.results where result.node == other.me { state.set(result) }
+        for claim in other.state.claims where claim.node == other.me { state.record.set(claim) }
+        for result in other.state.results where result.node == other.me { state.record.set(result) }
     }
 }
 
@@ -119,13 +127,13 @@ struct TaskDeciderTests {
             #expect(desk.state.dueMs == desk.nowMs + pause)
             let refusal = desk.claim("y")
             #expect(refusal?.status == 409 && refusal?.message.contains("failed \(attempt) of 3 times") == true)
-            #expect(desk.complete("x", token)?.message.contains("your claim under token") == true)
+            #expect(desk.beat("x", token)?.message.contains("your claim under token") == true)
             desk.wait()
             #expect(desk.state.status == .open)
         }
         let old = desk.state.highest!.token
         #expect(desk.claim("y") == nil)
-        let stale = desk.complete("x", old)
+        let stale = desk.beat("x", old)
         #expect(stale?.status == 409 && stale?.message.contains("stale token \(old.rawValue)") == true)
         #expect(stale?.message.contains("claimed by y until") == true)
         #expect(desk.feed(.fail("y", desk.token!, reason: nil)) == nil && desk.state.status == .failed)
@@ -174,7 +182,7 @@ struct TaskDeciderTests {
         let token = desk.token!
         #expect(desk.feed(.cancel(by: "boss")) == nil && desk.state.status == .cancelled)
         #expect(desk.feed(.cancel(by: "boss")) == nil, "asked again, it was done already")
-        #expect(desk.complete("x", token)?.message.contains("cancelled by boss") == true)
+        #expect(desk.complete("x", token)?.message.contains("was cancelled") == true)
         #expect(desk.claim("x")?.message.contains("was cancelled") == true)
         let due = desk.state.dueMs!
         #expect(due == desk.nowMs + 7 * 86_400_000)
@@ -234,8 +242,7 @@ struct TaskDeciderTests {
         (desk.me, desk.present) = (bob, [bob, cyd])
         #expect(desk.claim("y")?.status == 409, "it respects the claim")
         #expect(desk.claim("x") == nil && desk.token!.term == old.term + 1, "renewed, under a token of its own")
-        #expect(desk.complete("x", old)?.message.contains("stale token") == true)
-        #expect(desk.complete("x", desk.token) == nil)
+        #expect(desk.complete("x", old) == nil, "every token of the attempt counts")
         (desk.me, desk.present) = (ada, [ada, bob, cyd])
         let told = desk.told.count
         desk.feed(.check(agentHasRetired: false))
@@ -273,7 +280,7 @@ struct TaskDeciderTests {
         #expect(there.told == ["TaskClaimed y"], "not this node's to revoke")
         here.feed(.check(agentHasRetired: false))
         #expect(here.told.last == "TaskRevoked x" && here.agent == "y" && here.merits.isEmpty)
-        #expect(here.complete("x", lost)?.message.contains("claimed by y until") == true)
+        #expect(here.beat("x", lost)?.message.contains("claimed by y until") == true)
         here.feed(.check(agentHasRetired: false))
         #expect(here.told.count == 2, "once")
         #expect(here.complete("y", here.token) == nil, "decided by the node whose task it is")
@@ -309,13 +316,14 @@ struct TaskDeciderTests {
         }
     }
 
-    @Test("If both sides complete a task, both count as work; the higher token's result wins and revokes the other")
+    @Test("If both sides complete a task, both count as work; the first result wins, and the other is revoked")
     func bothComplete() {
         var here = Desk()
         var there = here
         (there.me, there.present, here.present) = (bob, [bob, cyd], [ada])
         for (agent, isHere) in [("x", true), ("y", false)] as [(Name, Bool)] {
             if isHere {
+                here.nowMs += 1
                 _ = here.claim(agent)
                 _ = here.complete(agent, here.token)
             } else {
@@ -370,7 +378,9 @@ struct TaskDeciderTests {
     @Test("A task keeps its input and metadata, and refuses unknown fields and those that the node computes")
     func keptTerms() throws {
         let all = terms(#""metadata":{"colour":"red"},"input":[1],"skills_required":["a","a"],"strict":true"#)
-        #expect(all.metadata == ["colour": "red"] && all.input == [.number(1)] && all.skills == ["a"] && all.strict)
+        #expect(
+            all.input.metadata == ["colour": "red"] && all.input.value == [.number(1)] && all.skills == ["a"]
+                && all.strict)
         for field in ["colour", "status", "token", "updated_at", "result"] {
             let body = try JSONValue(Array(#"{"description":"d","\#(field)":"x"}"#.utf8))
             #expect(throws: (any Error).self) { try TaskTerms(json: body) }

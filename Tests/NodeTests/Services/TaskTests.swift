@@ -81,7 +81,7 @@ struct TaskTests {
         world.run(milliseconds: 500)
         for i in 0..<3 { #expect(status(i, "t") == "open") }
         let token = first.object["token"] as? Int ?? 0
-        let stale = world.taskResponse(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"ada\",\"token\":\(token)}")
+        let stale = world.taskResponse(0, .post("/api/tasks/t/heartbeat"), "{\"agent_id\":\"ada\",\"token\":\(token)}")
         #expect(stale.status == 409 && stale.message.contains("has ended"), "\(stale.text)")
         _ = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob"))
         world.run(milliseconds: 1_100)

@@ -72,108 +72,97 @@ struct ExpressionTests {
     }
 }
 
-@Suite("Executions compared with a reference interpreter")
+@Suite("The state of an execution")
 struct ExecutionTests {
-    /// What a workflow gives if nothing goes wrong: each step adds its number to what it is given.
-    private func oracle(_ steps: [[Int]]) -> [Int] {
-        var outputs: [Int] = []
-        for (number, before) in steps.enumerated() { outputs.append(before.reduce(number) { $0 + outputs[$1] }) }
-        return outputs
+    /// Steps with and without lists, limits, undos and `on_fail`.
+    private func randomWorkflow(_ rng: inout SeededRandom) throws -> Workflow {
+        let steps = (0...Int(rng.below(4))).map { number -> JSONValue in
+            let isList = rng.below(3) > 0
+            return .members([
+                "id": .string("s\(number)"), "agent_id": "ada", "for_each": isList ? "input" : nil,
+                "max_parallel": isList && rng.below(2) == 0 ? .number(1 + Int(rng.below(3))) : nil,
+                "depends_on": .array((0..<number).filter { _ in rng.below(2) == 0 }.map { .string("s\($0)") }),
+                "on_fail": rng.below(2) == 0 ? "continue" : nil, "undo": rng.below(2) == 0 ? ["agent_id": "ada"] : nil,
+            ])
+        }
+        return try Workflow(["steps": .array(steps)])
+    }
+
+    private func summary(_ execution: Execution) -> String {
+        let steps = execution.steps.indices.map {
+            "\(execution.status(ofStep: $0)) \(execution.steps[$0].output.plain)"
+        }
+        let open = execution.open.map { "\($0.name) \($0.isDraining)" }
+        return "\(steps) \(open) \(String(describing: execution.outcome)) \(execution.weight) \(execution.byteCount)"
     }
 
     @Test(
-        "Random workflows with random order, lost agents, failures and two coordinators match the interpreter",
-        arguments: 0..<Soak.share(30, of: 200))
-    func random(seed: UInt64) throws {
+        "Applying changes one after another gives the same state as reading all fields",
+        arguments: 0..<Soak.share(60, of: 600))
+    func updates(seed: UInt64) throws {
         var rng = SeededRandom(seed: seed)
-        let count = Int(rng.below(8)) + 1
-        let steps = (0..<count).map { number in (0..<number).filter { _ in rng.below(3) == 0 } }
-        let definition = JSONValue.object([
-            (
-                "steps",
-                .array(
-                    steps.enumerated().map { number, before in
-                        .object([
-                            ("id", .string("s\(number)")), ("agent_id", .string("ada")),
-                            ("retry", .object([("attempts", .number(1_000))])),
-                            ("input", .array(before.map { .string("{{s\($0).output}}") })),
-                        ])
-                    })
-            )
-        ])
-        let workflow = try Workflow(definition)
-        let terms = ExecutionTerms(
-            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(), definers: [])
-        var fields: [String: DocumentMap.Field] = [:]
-        var now: UInt64 = 1_000
-        func write(_ name: String, _ value: JSONValue, by node: ReplicaID) {
-            now += 1
-            fields[name] = DocumentMap.Field(
-                name: name, value: value.encoded(), stamp: HybridTimestamp(milliseconds: now, replica: node))
+        let (workflow, created) = (try randomWorkflow(&rng), HybridTimestamp(milliseconds: 1, replica: ReplicaID(1)))
+        let terms = ExecutionTerms(workflow: "w", version: workflow.version, input: .array((0..<6).map { .number($0) }))
+        var (documents, nowMs) = (DocumentMap(), UInt64(0))
+        func write(_ change: DocumentMap.Change) throws {
+            var put: [UInt8] = []
+            DocumentMap.encode("x", [change], into: &put)
+            nowMs += 1
+            try documents.apply(put.span.bytes, at: HybridTimestamp(milliseconds: nowMs, replica: ReplicaID(1)))
         }
-        var accepted: [String: JSONValue] = [:]
-        func read(_ node: ReplicaID) throws -> Execution {
-            try Execution(
-                "x", terms, workflow, created: HybridTimestamp(milliseconds: 1, replica: node),
-                fields.values.sorted { $0.name < $1.name })
+        func read() throws -> Execution {
+            try Execution("x", terms, workflow, created: created, documents.fields(of: "x"), Meter())
         }
-        for _ in 0..<10_000 {
-            let node = ReplicaID(1 + rng.below(2))
-            var execution = try read(node)
-            for (part, value) in accepted { #expect(execution.result(part)?.value == value, "a result stays") }
-            if let end = execution.end {
-                #expect(end.status == .completed)
-                for (number, output) in oracle(steps).enumerated() {
-                    #expect(execution.steps[number].output == .number(output), "step \(number) of \(steps)")
-                }
-                return
+        try write(.create)
+        var (updated, position) = (try read(), DocumentMap.ReadPosition())
+        var known: [(part: String, basis: Basis)] = []
+        for _ in 0..<60 {
+            let before = updated.openParts.keys
+            _ = updated.takeChanges()
+            // Most writes are about open parts. The others are as from the other side of a partition.
+            let open = updated.open.map { ($0.name, updated.steps[$0.step].basis) }
+            let all = updated.steps.indices.flatMap { at in
+                updated.parts(ofStep: at).map { ($0.name, updated.steps[at].basis) }
             }
-            // Sometimes the agent's connection is gone.
-            let seat = ConsumerID(node: node, session: SessionID(1))
-            let there = Workers.Worker(agent: "ada", limit: 10)
-            let other = ConsumerID(node: ReplicaID(3 - node.rawValue), session: SessionID(1))
-            let workers = rng.below(10) == 0 ? [:] : [seat: there, other: there]
-            // A node looks again at what it has written, in the same turn, until there is nothing to do.
-            var rounds = 0
-            while execution.end == nil {
-                let view = ClusterView(
-                    me: node, decides: true, present: [node], majority: Majority(reachable: 1, needed: 1), nowMs: now)
-                var decider = ExecutionDecider(execution, view)
-                let effects = decider.check(.init(workers: workers))
-                guard !effects.isEmpty else { break }
-                for effect in effects {
-                    switch effect {
-                    case .claim(let part, let claim): write("claim/\(node)/\(part)", claim.json, by: node)
-                    case .offer(let part, let attempt, let lost):
-                        let claim = decider.give(part, to: "ada", at: seat, attempt: attempt, lost: lost)
-                        write("claim/\(node)/\(part.name)", claim.json, by: node)
-                    case .result(let part, let result):
-                        write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
-                    case .end(let end): write("end/\(node)", end.json, by: node)
-                    case .begin, .ask, .request, .expire: Issue.record("nobody asked for that")
-                    }
-                }
-                (execution, rounds) = (try read(node), rounds + 1)
-                try #require(rounds < 100, "the decisions of one turn do not end")
+            for _ in 0...rng.below(2) {
+                guard
+                    let (part, basis) = (rng.below(6) > 0 ? open : rng.below(2) == 0 ? known : all).randomElement(&rng)
+                else { continue }
+                known.append((part, basis))
+                let (prefix, node) = (ExecutionField.taskPrefix(part, basis), ReplicaID(1 + rng.below(2)))
+                let state = ["claimed", "claimed", "claimed", "waiting", "open", "failed"][Int(rng.below(6))]
+                let (field, text) =
+                    rng.below(2) == 0
+                    ? ("done", #"{"agent":"ada","token":1,"result":\#(nowMs),"at":\#(rng.below(100))}"#)
+                    : ("claim", #"{"agent":"ada","token":\#(nowMs),"until":1,"attempt":1,"state":"\#(state)"}"#)
+                try write(.set(field: "\(prefix)\(field)/\(node)", value: Array(text.utf8)))
             }
-            // An agent answers, or fails; time passes.
-            if let part = execution.open.randomElement(&rng), let claim = execution.claim(part.name),
-                claim.state == .running
-            {
-                var result = PartResult(token: claim.token, agent: "ada", value: nil)
-                if rng.below(4) == 0 {
-                    (result.reason, result.retryMs) = ("no", rng.below(50))
-                } else {
-                    let input = try execution.input(part, Meter()).elements?.compactMap(\.double).map { Int($0) } ?? []
-                    result.value = .number(input.reduce(part.step, +))
-                    if accepted[part.name] == nil { accepted[part.name] = result.value }
-                }
-                result.basis = execution.resultBasis(part.name)
-                write("result/\(node)/\(part.name)", try JSONValue(result.stored), by: node)
+            if rng.below(100) == 0 {
+                try write(.set(field: "wish/\(ReplicaID(1))", value: Array(#"{"state":"cancelled"}"#.utf8)))
             }
-            now += rng.below(2_000)
+            let changed = documents.fields(of: "x", after: &position)
+            try updated.update(try #require(changed), Meter())
+            let expected = summary(try read())
+            try #require(summary(updated) == expected)
+            #expect(
+                updated.changes.isWide
+                    || updated.changes.parts.isSuperset(of: Set(before).symmetricDifference(updated.openParts.keys)))
         }
-        Issue.record("the execution does not end")
+    }
+
+    @Test("The work for one element does not depend on the length of the list")
+    func elementCost() throws {
+        let workflow = try Workflow(["steps": [["id": "each", "agent_id": "ada", "for_each": "input"]]])
+        let costs = try [100, 10_000].map { count in
+            let terms = ExecutionTerms(workflow: "w", input: .array(Array(repeating: .null, count: count)))
+            var execution = try Execution("x", terms, workflow, created: .none, [], Meter())
+            let (meter, prefix) = (Meter(), ExecutionField.taskPrefix("each.7", execution.steps[0].basis))
+            let result = Array(#"{"agent":"ada","token":1}"#.utf8)
+            try execution.update([.init(name: "\(prefix)done/\(ReplicaID(1))", value: result, stamp: .none)], meter)
+            #expect(execution.openParts.count == count - 1)
+            return meter.total
+        }
+        #expect(costs[0] == costs[1])
     }
 
     @Test("A cancellation outranks a later resumption from another node", arguments: [(1, 2), (2, 1)])
@@ -187,7 +176,7 @@ struct ExecutionTests {
                 stamp: HybridTimestamp(milliseconds: ms, replica: ReplicaID(log)))
         }
         let created = HybridTimestamp(milliseconds: 1, replica: ReplicaID(1))
-        let execution = try Execution("x", terms, workflow, created: created, fields.sorted { $0.name < $1.name })
+        let execution = try Execution("x", terms, workflow, created: created, fields, Meter())
         #expect(execution.outcome?.status == .cancelled)
     }
 }
@@ -313,7 +302,7 @@ struct KeptExecutionTests {
         }
         for id in ["x1", "x2"] { #expect(world.send(0, .post("/api/executions/\(id)/cancel")).status < 300) }
         world.run(milliseconds: 20)
-        #expect(world.metric(0, "executions_waiting") == 1)
+        #expect(world.metric(0, "tasks_waiting") == 1)
         #expect(world.send(0, .post("/api/tasks/claim"), #"{"agent_id":"ada","wait_ms":1000}"#).text.contains("x3"))
     }
 

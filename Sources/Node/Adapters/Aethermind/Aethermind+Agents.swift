@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 import Workflows
 
 extension Aethermind {
@@ -125,7 +126,7 @@ private struct RunnableAgent: JSONView {
     init(_ name: Name, _ workflows: borrowing Workflows, _ tx: borrowing Transaction) {
         var settings = Prompt()
         if let stored = Prompt(of: name, tx) { settings = stored } else { settings.model = "" }
-        (config, isBusy) = (Configuration(name: name, settings: settings), workflows.isBusy(name))
+        (config, isBusy) = (Configuration(name: name, settings: settings), workflows.isBusy(name, tx))
     }
 
     static let schemaName: String? = "Agent"

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 import Workflows
 
 extension Aethermind {

@@ -24,6 +24,7 @@ Run as a program, this file serves the class of another file: `python3 hypha.py 
 """
 
 import asyncio
+import datetime
 import http.client
 import importlib.util
 import inspect
@@ -289,22 +290,22 @@ class Task:
     def __init__(self, cluster, given):
         self.cluster, self.given = cluster, given
         self.id, self.input, self.checkpoint = given["id"], given["input"], given["checkpoint"]
-        self._lock, self._done = threading.Lock(), threading.Event()
+        self._done = threading.Event()
 
     def _tell(self, verb, **members):
-        with self._lock:
-            body = {"agent_id": self.cluster.agent, "token": self.given["token"], **members}
-            return self.cluster.request("POST", f"/api/tasks/{quote(self.id, safe='')}/{verb}", body)
+        body = {"agent_id": self.cluster.agent, "token": self.given["token"], **members}
+        return self.cluster.request("POST", f"/api/tasks/{quote(self.id, safe='')}/{verb}", body)
 
     def _keep(self):
-        """Claims the task again and again, so that nobody else gets it. Steps of workflows have a time of their own."""
-        while ":" not in self.id and not self._done.wait(60):
+        """Sends heartbeats, so that the cluster replaces this agent soon if it dies."""
+        while not self._done.is_set():
+            pause = 0.5
             try:
-                with self._lock:
-                    path = f"/api/tasks/{quote(self.id, safe='')}/claim"
-                    self.given["token"] = self.cluster.request("POST", path, {"agent_id": self.cluster.agent})["token"]
+                expiry = self._tell("heartbeat")["lease_expires_at"]
+                pause = (datetime.datetime.fromisoformat(expiry.replace("Z", "+00:00")).timestamp() - time.time()) / 4
             except (Refused, OSError, http.client.HTTPException):
-                pass  # It may be over, which the result will tell.
+                pass  # The claim may have ended, which the report of the result will show.
+            self._done.wait(min(max(pause, 0.2), 3))
 
     def say(self, text):
         """Tells whoever has posted the task how far it is."""

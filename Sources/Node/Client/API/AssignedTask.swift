@@ -48,35 +48,32 @@ public final class AssignedTask: Sendable {
         }
     }
 
-    /// Renews the lease whenever a third of its remaining time has passed, until cancelled. Does nothing for workflow
-    /// steps, which have a fixed timeout.
+    /// Sends heartbeats until it is cancelled. A task that takes less than a second needs none.
     func keepLease() async {
-        guard json["execution_id"] == nil else { return }
-        var expiry = json["deadline_at"]
-        while (try? await Task.sleep(for: Self.renewalDelay(before: expiry))) != nil {
-            // Renew in a separate task, which cancellation does not interrupt. The response may carry a new fencing
-            // token, which is needed to report the task's result.
-            let renewal = Task { [client, id] in
-                var client = client
-                (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(10))
-                let body: JSONValue = ["agent_id": .string(client.agentID)]
-                return try await client.request(.post, "/api/tasks/\(id)/claim", body: body, retry: .idempotent)
-            }
+        var delay = min(Self.heartbeatDelay(before: json["lease_expires_at"]), .seconds(1))
+        var client = client
+        (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(6))
+        while (try? await Task.sleep(for: delay)) != nil {
+            let body: JSONValue = ["agent_id": .string(client.agentID), "token": JSONValue(token.withLock { $0 })]
             do {
-                let renewed = try await renewal.value
-                adoptToken(of: renewed)
-                expiry = renewed["lease_expires_at"]
+                let receipt = try await client.request(
+                    .post, "/api/tasks/\(id)/heartbeat", body: body, retry: .idempotent)
+                delay = Self.heartbeatDelay(before: receipt["lease_expires_at"])
+            } catch let error as APIError where error.status == 409 {
+                // The claim has ended. The cluster withdraws the task, or assigns it again.
+                delay = .seconds(1)
             } catch {
-                client.onError(error)
+                if !Task.isCancelled { client.onError(error) }
+                delay = min(delay, .milliseconds(500))
             }
         }
     }
 
-    /// Returns a third of the time until `expiry`, clamped in case this machine's clock differs from the node's.
-    private static func renewalDelay(before expiry: JSONValue?) -> Duration {
+    /// Returns a quarter of the time until `expiry`, clamped in case this machine's clock differs from the node's.
+    private static func heartbeatDelay(before expiry: JSONValue?) -> Duration {
         let expiryMs = expiry?.string.flatMap { ISOTime.milliseconds($0) } ?? 0
         let remainingMs = Int(clamping: expiryMs) - Int(WallClock.milliseconds())
-        return .milliseconds(min(max(remainingMs / 3, 200), 60_000))
+        return .milliseconds(min(max(remainingMs / 4, 200), 3_000))
     }
 }
 

@@ -2,8 +2,8 @@ import JSON
 
 /// Receives tasks for an agent, runs a handler for each, and reports the results.
 ///
-/// The cluster pushes at most `concurrency` tasks at a time over a WebSocket. While a handler runs, the worker renews
-/// the task's lease. If its node fails, the worker connects to another one, which assigns the same tasks again; the
+/// The cluster pushes at most `concurrency` tasks at a time over a WebSocket. While a handler runs, the worker sends
+/// heartbeats. If its node fails, the worker connects to another one, which assigns the same tasks again; the
 /// worker recognizes them by id and lets their handlers continue. When the cluster withdraws a task, its handler is
 /// cancelled.
 public actor Worker {

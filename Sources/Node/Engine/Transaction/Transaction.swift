@@ -165,6 +165,11 @@ package struct Transaction: ~Copyable {
         do { return try work(&scope.services[type].service, &self) } catch { throw NodeError(error) }
     }
 
+    /// Reads the state of another service.
+    package func reading<Other, Result>(_ type: Other.Type, _ work: (borrowing Other) -> Result) -> Result {
+        work(scope.services[type].service)
+    }
+
     /// Makes the core rerun the requests that wait for this key. Document changes and new events do so automatically.
     package func wake(_ key: WaitKey) { engine.notifications.wakeups.append(key) }
 

@@ -30,8 +30,8 @@ package protocol FencedDecision: Sendable {
     /// The last proposed grant that the deciding node has confirmed, in this decision or an earlier one. A grant is
     /// confirmed only after a majority has stored it, so a decision that has not seen it is treated as older.
     var confirmed: GrantVersion? { get }
-    /// Whether a client has permanently cancelled the work. That outranks every concurrent grant.
-    var isCancellation: Bool { get }
+    /// Whether a client has ended the work for good, by cancelling it or by reporting its last failure. That outranks every concurrent grant.
+    var isFinal: Bool { get }
     /// Whether this decision gives an agent a grant that is valid at `nowMs`.
     func holds(at nowMs: UInt64) -> Bool
 }
@@ -40,7 +40,7 @@ extension FencedDecision {
     package var revision: Int { 0 }
     package var ending: Ending? { nil }
     package var confirmed: GrantVersion? { nil }
-    package var isCancellation: Bool { false }
+    package var isFinal: Bool { false }
 
     /// The grant that this decision makes or ends; nil for an ending that no grant precedes.
     package var grant: GrantVersion? {
@@ -63,7 +63,7 @@ extension FencedDecision {
     }
 
     fileprivate func ranks(before other: Self) -> Bool {
-        guard isCancellation == other.isCancellation else { return other.isCancellation }
+        guard isFinal == other.isFinal else { return other.isFinal }
         guard grant != other.grant else { return (token, node) < (other.token, other.node) }
         guard let theirs = other.grant else { return false }
         return grant.map { $0 < theirs } ?? true

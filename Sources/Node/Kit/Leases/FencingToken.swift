@@ -32,7 +32,7 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
         return token.firstOfNextTerm
     }
 
-    var firstOfNextTerm: FencingToken { FencingToken(clamping: (term + 1) << Self.counterBits | 1) }
+    package var firstOfNextTerm: FencingToken { FencingToken(clamping: (term + 1) << Self.counterBits | 1) }
 
     private init(clamping value: Int) { rawValue = min(value, Self.maximum) }
 

@@ -1,3 +1,4 @@
+import CRDT
 import Gossip
 import JSON
 
@@ -16,14 +17,14 @@ package struct LeaseTimers: Sendable {
 
     /// For each document: its stored deadline, and the corresponding local instant.
     private var timers: [Name: (dueMs: UInt64, at: Instant)] = [:]
-    private var heap: [Due] = []
+    private var heap = Heap<Due>()
 
     package var count: Int { timers.count }
     /// The documents that have a timer.
     package var keys: [Name] { Array(timers.keys) }
 
     /// The earliest deadline; nil if there are no timers.
-    package var wake: Instant? { heap.first?.at }
+    package var wake: Instant? { heap.min?.at }
 
     /// Sets a document's next deadline, or clears it for nil.
     package mutating func set(_ key: Name, dueMs: UInt64?, nowMs: UInt64, now: Instant) {
@@ -34,7 +35,11 @@ package struct LeaseTimers: Sendable {
         guard timers[key]?.dueMs != dueMs else { return }
         let at = now.advanced(milliseconds: dueMs > nowMs ? min(dueMs - nowMs, Self.longestMs) : 0)
         timers[key] = (dueMs, at)
-        if heap.count > 2 * timers.count + 64 { rebuild() } else { push(Due(at: at, key: key)) }
+        if heap.count > 2 * timers.count + 64 {
+            heap = Heap(timers.map { Due(at: $0.value.at, key: $0.key) })
+        } else {
+            heap.insert(Due(at: at, key: key))
+        }
         skip()
     }
 
@@ -43,45 +48,16 @@ package struct LeaseTimers: Sendable {
 
     /// Removes the next expired timer, and returns its key and the deadline stored in the document.
     package mutating func pop(_ now: Instant) -> (key: Name, dueMs: UInt64)? {
-        guard let first = heap.first, first.at <= now, let timer = timers.removeValue(forKey: first.key) else {
+        guard let first = heap.min, first.at <= now, let timer = timers.removeValue(forKey: first.key) else {
             return nil
         }
-        removeFirst()
+        heap.removeMin()
         skip()
         return (first.key, timer.dueMs)
     }
 
-    // MARK: - The heap
-
     private mutating func skip() {
-        while let first = heap.first, timers[first.key]?.at != first.at { removeFirst() }
+        while let first = heap.min, timers[first.key]?.at != first.at { heap.removeMin() }
     }
 
-    private mutating func rebuild() {
-        heap = timers.map { Due(at: $0.value.at, key: $0.key) }.sorted()
-    }
-
-    private mutating func push(_ due: Due) {
-        heap.append(due)
-        var at = heap.count - 1
-        while at > 0, heap[at] < heap[(at - 1) / 2] {
-            heap.swapAt(at, (at - 1) / 2)
-            at = (at - 1) / 2
-        }
-    }
-
-    private mutating func removeFirst() {
-        heap.swapAt(0, heap.count - 1)
-        heap.removeLast()
-        var at = 0
-        while true {
-            var least = at
-            for child in [2 * at + 1, 2 * at + 2] where child < heap.count && heap[child] < heap[least] {
-                least = child
-            }
-            guard least != at else { return }
-            heap.swapAt(at, least)
-            at = least
-        }
-    }
 }

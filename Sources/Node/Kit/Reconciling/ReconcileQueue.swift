@@ -74,6 +74,11 @@ package struct ReconcileQueue: Sendable {
     /// Queues a document because state that it depends on has changed.
     package mutating func recheck(_ key: Name) { stale.note(key) }
 
+    /// Queues a document after a pause, because a decision that was made outside its reconciler has failed.
+    package mutating func retry(_ key: Name, _ tx: borrowing Transaction) {
+        schedule(key, NextCheck(atMs: tx.nowMs + Self.retryMs, isLive: true), tx)
+    }
+
     /// Queues all live documents because state that they depend on has changed.
     package mutating func recheckLive() { isLiveStale = true }
 

@@ -2,12 +2,42 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Spending
 
-/// Decides who does one task, as a value: in goes what the document says and what happens, out comes what is to be
-/// written and published.
+/// A decision about a task, as it is published on `hypha.tasks`.
+package struct TaskEvent: Equatable, JSONView {
+    package enum Kind: String, Sendable {
+        case claimed = "TaskClaimed", completed = "TaskCompleted", failed = "TaskFailed", reopened = "TaskReopened"
+        case expired = "TaskExpired", cancelled = "TaskCancelled", rated = "TaskRated", revoked = "TaskRevoked"
+    }
+
+    package let kind: Kind
+    package internal(set) var agent: Name?
+    /// The client that caused it; nil for the node.
+    var by: Name?
+    var token: FencingToken?
+    var untilMs: UInt64?
+    package internal(set) var attempt: Int?
+    package internal(set) var reason: String?
+    var rating: Int?
+    var isFinal = false
+
+    package static let fields =
+        ([
+            .computed("agent_id", \.agent, .optional(.anyName)), .computed("by", \.by, .optional(.anyName)),
+            .computed("token", \.token, .optional(.record)), .computed("attempt", \.attempt, .optional(.count)),
+            .computed("retry_at", { $0.kind == .failed ? $0.untilMs : nil }, .optional(.time)),
+            .computed("lease_expires_at", { $0.kind == .failed ? nil : $0.untilMs }, .optional(.time)),
+            .computed("reason", \.reason, .optional(.text)), .computed("rating", \.rating, .optional(.integer)),
+            .computed("is_final", \.isFinal, .bool),
+        ] as [JSONField<Self>]).map(\.omittingNull)
+}
+
+/// The state machine of one task, posted or offered. It takes the task's state and an input, and returns the writes and
+/// events that follow.
 ///
-/// A node writes only its own field, and the claim with the highest token counts, or its `Ending`. But a result stands,
-/// whatever was decided without knowing of it. The coordinator also revokes what a node decided that is gone.
+/// Each node writes only its own decision, and the claim with the highest token counts, or its `Ending`. A result outranks all
+/// decisions. After a partition, each node revokes its own losing decisions, and the coordinator revokes those of absent nodes.
 struct TaskDecider: Sendable {
     enum Input: Sendable {
         /// The document, the agents or the members of the cluster may have changed. The agent is the one that does the task.
@@ -23,10 +53,13 @@ struct TaskDecider: Sendable {
         case confirm
         /// The connection over which an agent was given the task is gone for good.
         case lost
-        case complete(Name, FencingToken, JSONValue)
-        /// With `isLost`, the agent is gone and has not failed. `isFinal` and `pauseMs` overrule the task's retry settings.
-        case fail(
-            Name, FencingToken, reason: String?, isLost: Bool = false, isFinal: Bool = false, pauseMs: UInt64? = nil)
+        case heartbeat(Name, FencingToken)
+        /// Writes the claim again, unchanged, so that it outranks an `Ending` from a node that cannot see its agent.
+        case reaffirm
+        case complete(Name, FencingToken, TaskOutput, usage: [Usage] = [])
+        case fail(Name, FencingToken, FailureReport)
+        /// The task cannot be done, and fails without another attempt.
+        case reject(String)
         case cancel(by: Name)
         /// 1 for well, -1 for badly: the work, or if the agent says so that did it, whoever posted the task.
         case rate(Int, by: Name, note: String? = nil)
@@ -36,32 +69,13 @@ struct TaskDecider: Sendable {
     enum Effect: Equatable, Sendable {
         case set(field: String, [UInt8])
         case count(Merit, Name, by: Name? = nil, note: String? = nil)
-        case publish(Announcement)
+        case publish(TaskEvent)
         case forget
     }
 
-    struct Announcement: Equatable, JSONView {
-        let type: String
-        var agent: Name?
-        /// Who did it; nil for the node.
-        var by: Name?
-        var token: FencingToken?
-        var untilMs: UInt64?
-        var attempt: Int?
-        var reason: String?
-        var rating: Int?
-        var isFinal = false
-
-        static let fields =
-            ([
-                .computed("agent_id", \.agent, .optional(.anyName)), .computed("by", \.by, .optional(.anyName)),
-                .computed("token", \.token, .optional(.record)), .computed("attempt", \.attempt, .optional(.count)),
-                .computed("retry_at", { $0.type == "TaskFailed" ? $0.untilMs : nil }, .optional(.time)),
-                .computed("lease_expires_at", { $0.type == "TaskFailed" ? nil : $0.untilMs }, .optional(.time)),
-                .computed("reason", \.reason, .optional(.text)), .computed("rating", \.rating, .optional(.integer)),
-                .computed("is_final", \.isFinal, .bool),
-            ] as [JSONField<Self>]).map(\.omittingNull)
-    }
+    /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers would
+    /// otherwise never end.
+    static let maximumLosses = 10
 
     private(set) var state: TaskState
     let cluster: ClusterView
@@ -81,10 +95,13 @@ struct TaskDecider: Sendable {
         case .claim(let agent, let leaseMs, let seat): try claim(agent, leaseMs, seat, into: &effects)
         case .award(let agent): try claim(agent, nil, nil, isAward: true, into: &effects)
         case .confirm: confirm(into: &effects)
-        case .lost: if let agent = state.claimed?.agent { returnTask("\(agent.shown) is gone", into: &effects) }
-        case .complete(let agent, let token, let result): try complete(agent, token, result, into: &effects)
-        case .fail(let agent, let token, let reason, let isLost, let isFinal, let pauseMs):
-            try fail(agent, token, reason, isLost, isFinal: isFinal, pauseMs: pauseMs, into: &effects)
+        case .lost: if let claimed = state.claimed { lose(claimed, "\(claimed.agent.shown) is gone", into: &effects) }
+        case .heartbeat(let agent, let token): try heartbeat(agent, token, into: &effects)
+        case .reaffirm: reaffirm(into: &effects)
+        case .complete(let agent, let token, let output, let usage):
+            try complete(agent, token, output, usage, into: &effects)
+        case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
+        case .reject(let reason): reject(reason, into: &effects)
         case .cancel(let by): try cancel(by, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
         }
@@ -96,19 +113,14 @@ struct TaskDecider: Sendable {
         _ agent: Name, _ leaseMs: UInt64?, _ seat: ConsumerID?, isAward: Bool = false, into effects: inout [Effect]
     ) throws(NodeError) {
         try checkNotOver()
-        let until = Lease(untilMs: cluster.nowMs + (leaseMs ?? state.terms.leaseMs))
+
         if let claimed = state.claimed {
             guard claimed.agent == agent else {
                 throw .conflict(
                     "task \(id.shown) is claimed by \(claimed.agent.shown) until \(claimed.lease.text); claim another, "
                         + "or this one if it is open again then")
             }
-            try checkMajority()
-            var renewed = decision(.claimed)
-            renewed.lease = until
-            renewed.seat = seat ?? claimed.seat
-            return state.terms.strict
-                ? propose(renewed, as: claimed.proposal ?? .renewal, into: &effects) : write(renewed, into: &effects)
+            return try renew(claimed, forMs: leaseMs, at: seat, into: &effects)
         }
         if state.status == .waiting, let highest = state.highest {
             throw .conflict(
@@ -116,43 +128,92 @@ struct TaskDecider: Sendable {
                     + "at \(highest.lease.text); claim it then")
         }
         try checkBids(agent)
+        guard state.isAvailable else { throw .conflict("the execution of task \(id.shown) is paused or is ending") }
         try checkMajority()
-        try state.terms.checkIsFor(agent)
+        // A gateway may stand in for the agent of a step.
+        if state.offer == nil { try state.terms.checkIsFor(agent) }
+        let until = lease(forMs: leaseMs ?? settings.leaseMs(hasHeartbeats: false), startedMs: cluster.nowMs)
         var claim = TaskClaim(
             node: cluster.me, agent: agent, token: nextToken, lease: until, state: .claimed,
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
-        claim.seat = seat
+        (claim.seat, claim.losses) = (seat, state.highest?.losses ?? 0)
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
         if isAward { claim.ending = Ending(after: state.highest, lacksMajority: false) }
         write(claim, into: &effects)
-        publish("TaskClaimed", claim, by: agent, untilMs: until.untilMs, into: &effects)
+        publish(.claimed, claim, by: agent, untilMs: until.untilMs, into: &effects)
+    }
+
+    private var settings: AttemptSettings { state.terms.settings }
+
+    /// A lease that begins now. It never outlasts the timeout of the attempt.
+    private func lease(forMs ms: UInt64, startedMs: UInt64) -> Lease {
+        Lease(untilMs: min(cluster.nowMs + ms, settings.timeoutMs.map { startedMs + $0 } ?? .max))
+    }
+
+    private mutating func renew(
+        _ claimed: TaskClaim, forMs ms: UInt64? = nil, at seat: ConsumerID? = nil, isHeartbeat: Bool = false,
+        into effects: inout [Effect]
+    ) throws(NodeError) {
+        try checkMajority()
+        var renewed = decision(.claimed)
+        (renewed.seat, renewed.hasHeartbeats) = (seat ?? claimed.seat, claimed.hasHeartbeats || isHeartbeat)
+        renewed.lease = lease(
+            forMs: ms ?? settings.leaseMs(hasHeartbeats: renewed.hasHeartbeats), startedMs: claimed.startedMs)
+        guard state.terms.strict else { return write(renewed, into: &effects) }
+        propose(renewed, as: claimed.proposal ?? .renewal, into: &effects)
+    }
+
+    private mutating func heartbeat(_ agent: Name, _ token: FencingToken, into effects: inout [Effect])
+        throws(NodeError)
+    {
+        let claimed = try checkHolds(agent, token)
+        try checkNotOver()
+        // A renewal is a replicated write, so frequent heartbeats are combined.
+        let ageMs = cluster.nowMs - min(claimed.atMs, cluster.nowMs)
+        if claimed.hasHeartbeats, claimed.node == cluster.me, claimed.lease.runs(at: cluster.nowMs),
+            ageMs < settings.leaseMs(hasHeartbeats: true) / 12
+        {
+            return
+        }
+        try renew(claimed, isHeartbeat: true, into: &effects)
+    }
+
+    private mutating func reaffirm(into effects: inout [Effect]) {
+        guard let claimed = state.claimed, !state.terms.strict else { return }
+        var same = decision(.claimed)
+        same.seat = claimed.seat
+        write(same, into: &effects)
     }
 
     private mutating func propose(_ claim: TaskClaim, as kind: TaskClaim.Proposal, into effects: inout [Effect]) {
-        var claim = claim
+        var (claim, first) = (claim, claim.firstToken)
         (claim.proposal, claim.token) = (kind, state.claims.proposalToken(claim.token, by: cluster.me))
+        claim.firstToken = first
         write(claim, into: &effects)
     }
 
     private mutating func confirm(into effects: inout [Effect]) {
-        guard let proposed = state.claimed, let kind = proposed.proposal else { return }
+        guard let proposed = state.active, let kind = proposed.proposal, kind == .renewal || !state.isDraining else {
+            return
+        }
         // The agent's request has failed long ago, so it does not know of the claim.
-        if kind == .claim, proposed.node == cluster.me, proposed.seat == nil,
+        if kind == .claim, proposed.node == cluster.me, proposed.seat == nil, state.offer?.isDispatched != true,
             !proposed.lease.runs(at: cluster.nowMs)
         {
             return returnTask("no majority had stored the claim of \(proposed.agent.shown) in time", into: &effects)
         }
         var claim = decision(.claimed)
         (claim.seat, claim.revision) = (proposed.seat, proposed.revision)
-        claim.lease = Lease(
-            untilMs: cluster.nowMs + proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs))
+        if kind == .claim { claim.startedMs = cluster.nowMs }
+        claim.lease = lease(
+            forMs: proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs), startedMs: claim.startedMs)
         // The claim gets a new token here, which a majority must store as well.
         guard proposed.node == cluster.me else { return propose(claim, as: kind, into: &effects) }
         claim.confirmed = claim.grant
         write(claim, into: &effects)
         guard kind == .claim else { return }
-        publish("TaskClaimed", claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)
+        publish(.claimed, claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)
     }
 
     /// Refuses claims while agents bid, and then those of agents that did not.
@@ -172,33 +233,66 @@ struct TaskDecider: Sendable {
         if state.terms.strict { try cluster.majority.check("task \(id.shown)") }
     }
 
+    /// Accepts the first result from any agent that has held a claim, because its work may have been expensive.
     private mutating func complete(
-        _ agent: Name, _ token: FencingToken, _ result: JSONValue, into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, _ usage: [Usage], into effects: inout [Effect]
     ) throws(NodeError) {
-        // A repeated command.
-        if let done = state.result, done.agent == agent, done.token == token { return }
-        let claim = try checkHolds(agent, token)
-        write(
-            TaskResult(
-                node: cluster.me, agent: agent, token: claim.token, attempt: claim.attempt, result: result,
-                atMs: cluster.nowMs), into: &effects)
+        guard let attempt = state.record.attempt(of: agent, token) else { throw refusal(of: agent, token) }
+        // A repeated request.
+        if state.results.contains(where: { $0.agent == agent && $0.token == attempt.token && !$0.isSuperseded }) {
+            return
+        }
+        let isLate = state.record.failure != nil
+        if state.result != nil || state.record.lateResult != nil && isLate || state.offer?.acceptsResult == false
+            || isLate && state.offer?.acceptsLateResult != true
+        {
+            try checkNotOver()
+        }
+        if state.terms.strict {
+            guard let highest = state.highest, highest.covers(agent, token) else { throw refusal(of: agent, token) }
+            try checkIsCurrent(highest)
+        }
+        let other = state.record.claimed.flatMap { $0.covers(agent, token) ? nil : $0 }
+        if let other {
+            var ending = decision(.open)
+            ending.reason = "\(agent.shown) has completed the task in an earlier attempt"
+            write(ending, into: &effects)
+            publish(.revoked, other, reason: ending.reason, into: &effects)
+        }
+        var result = TaskResult(of: attempt, output, at: cluster.nowMs)
+        (result.node, result.writer) = (cluster.me, cluster.decisionField("", of: cluster.me))
+        (result.usage, result.isLate) = (usage, isLate)
+        write(result, into: &effects)
+        guard !isLate else { return }
         effects.append(.count(.completed, agent))
-        publish("TaskCompleted", claim, by: agent, isFinal: true, into: &effects)
+        effects.append(
+            .publish(
+                TaskEvent(
+                    kind: .completed, agent: agent, by: agent, token: token, attempt: attempt.number, isFinal: true)))
     }
 
     private mutating func fail(
-        _ agent: Name, _ token: FencingToken, _ reason: String?, _ isLost: Bool, isFinal: Bool, pauseMs: UInt64?,
-        into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ failure: FailureReport, into effects: inout [Effect]
     ) throws(NodeError) {
-        // A repeated command.
-        if state.result == nil, let highest = state.highest, highest.agent == agent, highest.token == token,
-            highest.state == .waiting || highest.state == .failed || isLost && highest.state == .open
+        // A repeated request, or one about an attempt that has ended anyway.
+        if state.result == nil, let highest = state.highest, highest.covers(agent, token),
+            highest.state == .waiting || highest.state == .failed || highest.state == .open
         {
             return
         }
         let claim = try checkHolds(agent, token)
-        if isLost { return returnTask(reason ?? "\(agent.shown) is gone", into: &effects) }
-        end(claim, by: agent, reason ?? "\(agent.shown) failed", isFinal: isFinal, pauseMs: pauseMs, into: &effects)
+        if failure.isLost { return lose(claim, failure.reason ?? "\(agent.shown) is gone", into: &effects) }
+        end(claim, failure.reason ?? "\(agent.shown) failed", report: failure, into: &effects)
+    }
+
+    private mutating func reject(_ reason: String, into effects: inout [Effect]) {
+        guard !state.status.isFinal else { return }
+        var claim = decision(.failed)
+        claim.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
+        write(claim, into: &effects)
+        let event = TaskEvent(
+            kind: .failed, agent: claim.namedAgent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
+        effects.append(.publish(event))
     }
 
     private mutating func cancel(_ by: Name, into effects: inout [Effect]) throws(NodeError) {
@@ -208,7 +302,7 @@ struct TaskDecider: Sendable {
         var claim = decision(.cancelled)
         claim.reason = "cancelled by \(by)"
         write(claim, into: &effects)
-        effects.append(.publish(Announcement(type: "TaskCancelled", agent: claim.namedAgent, by: by, isFinal: true)))
+        effects.append(.publish(TaskEvent(kind: .cancelled, agent: claim.namedAgent, by: by, isFinal: true)))
     }
 
     private mutating func rate(
@@ -220,18 +314,18 @@ struct TaskDecider: Sendable {
         }
         // Both sides may judge each other.
         let isOfPoster = by == result.agent && by != state.terms.createdBy
-        if let known = (isOfPoster ? state.posterRating : state.rating)?.rating {
+        if let known = (isOfPoster ? state.record.posterRating : state.record.rating)?.rating {
             if known == rating { return }
             throw .conflict("task \(id.shown) was rated \(known) already; a task is rated once")
         }
         let value = TaskRating(rating: rating, by: by, atMs: cluster.nowMs, note: note)
         let judged = isOfPoster ? state.terms.createdBy : result.agent
-        if isOfPoster { state.posterRating = value } else { state.rating = value }
+        if isOfPoster { state.record.posterRating = value } else { state.record.rating = value }
         effects.append(.set(field: (isOfPoster ? TaskField.posterRating : TaskField.rating).name, value.encoded()))
         let merit: Merit = isOfPoster ? rating > 0 ? .fair : .unfair : rating > 0 ? .up : .down
         effects.append(.count(merit, judged, by: by, note: note))
         effects.append(
-            .publish(Announcement(type: "TaskRated", agent: judged, by: by, rating: rating, isFinal: true)))
+            .publish(TaskEvent(kind: .rated, agent: judged, by: by, rating: rating, isFinal: true)))
     }
 
     /// Refuses commands that come after the task has ended.
@@ -242,34 +336,43 @@ struct TaskDecider: Sendable {
             let agent = state.result?.agent.shown ?? "somebody"
             throw .conflict("task \(id.shown) was completed by \(agent); there is nothing left to do")
         case .failed:
-            throw .conflict("task \(id.shown) has failed \(state.attempts) times, and is not tried again")
+            throw .conflict(
+                "task \(id.shown) has failed \(state.attempts) times (\(state.highest?.reason ?? "no reason")), and is not "
+                    + "tried again")
         case .expired: throw .conflict("the deadline of task \(id.shown) has passed; post another one")
         case .cancelled: throw .conflict("task \(id.shown) was cancelled; nobody needs it any more")
         }
     }
 
     /// The claim under which an agent does the task. The refusal says what has become of that claim.
-    private func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
-        if let claimed = state.claimed, claimed.agent == agent, claimed.token == token {
-            // Without a majority the claim is not ended here, but the other side may have given the task away.
-            if min(claimed.lease.untilMs, state.terms.deadlineMs ?? .max) <= cluster.nowMs { try checkMajority() }
-            return claimed
-        }
-        if let highest = state.highest, token < highest.token {
-            throw .staleToken(token, highest.token, "task \(id.shown)", whose: whose)
-        }
-        guard let highest = state.highest, token == highest.token else {
-            throw .conflict(
-                "unknown token \(token.rawValue): as far as this node has read, task \(id.shown) was not claimed under "
-                    + "it; send the Hypha-Clock of the answer that granted it along")
-        }
-        guard state.result == nil, highest.agent == agent else {
-            throw .conflict("token \(token.rawValue) is not \(agent.shown)'s: \(whose)")
-        }
-        throw .conflict("your claim under token \(token.rawValue) has ended: \(whose)")
+    func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
+        guard let claimed = state.claimed, claimed.covers(agent, token) else { throw refusal(of: agent, token) }
+        try checkIsCurrent(claimed)
+        return claimed
     }
 
-    /// Who does the task, or what has become of it, for messages.
+    /// Refuses a strict claim that the majority may have replaced. Without a majority, this node does not end it.
+    private func checkIsCurrent(_ claim: TaskClaim) throws(NodeError) {
+        guard !claim.holds(at: cluster.nowMs) || state.terms.deadlineMs ?? .max <= cluster.nowMs else { return }
+        try checkMajority()
+    }
+
+    private func refusal(of agent: Name, _ token: FencingToken) -> NodeError {
+        guard let highest = state.highest, token <= highest.token else {
+            return .conflict(
+                "unknown token \(token.rawValue): as far as this node has read, task \(id.shown) was not claimed under "
+                    + "it; send the Hypha-Clock of the response that granted it")
+        }
+        guard token >= highest.firstToken else {
+            return .staleToken(token, highest.token, "task \(id.shown)", whose: whose)
+        }
+        guard highest.agent == agent else {
+            return .conflict("token \(token.rawValue) is not \(agent.shown)'s: \(whose)")
+        }
+        return .conflict("your claim under token \(token.rawValue) has ended: \(whose)")
+    }
+
+    /// The task's holder or outcome, for messages.
     private var whose: String {
         if let result = state.result { return "it was completed by \(result.agent.shown)" }
         guard let highest = state.highest else { return "nobody has claimed it" }
@@ -285,7 +388,7 @@ struct TaskDecider: Sendable {
 
     private mutating func due(_ moment: UInt64, into effects: inout [Effect]) {
         guard cluster.decides, state.dueMs == moment else { return }
-        guard !state.status.isFinal else { return effects.append(.forget) }
+        guard !state.status.isFinal || state.offer != nil else { return effects.append(.forget) }
         guard !lacksMajority else { return }
         let claimed = state.claimed
         if let deadline = state.terms.deadlineMs, deadline <= moment {
@@ -293,11 +396,19 @@ struct TaskDecider: Sendable {
             claim.reason = "its deadline has passed"
             write(claim, into: &effects)
             if let claimed, isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
-            let expired = Announcement(
-                type: "TaskExpired", agent: claimed?.agent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
+            let expired = TaskEvent(
+                kind: .expired, agent: claimed?.agent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
             effects.append(.publish(expired))
         } else if let claimed {
-            end(claimed, by: nil, "the lease of \(claimed.agent.shown) has ended", into: &effects)
+            if state.isCancelledBySource {
+                end(claimed, "its execution was cancelled", into: &effects)
+            } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {
+                end(claimed, "timeout", into: &effects)
+            } else if claimed.hasHeartbeats {
+                lose(claimed, "\(claimed.agent.shown) has stopped sending heartbeats", into: &effects)
+            } else {
+                end(claimed, "the lease of \(claimed.agent.shown) has ended", into: &effects)
+            }
             // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
             if state.status == .waiting, state.dueMs == moment { reopen("its pause is over", into: &effects) }
         } else {
@@ -308,34 +419,47 @@ struct TaskDecider: Sendable {
     /// Whether the agent cannot have acted in time elsewhere. A mark in its reputation cannot be taken back.
     private var isLapseCertain: Bool { state.terms.strict || !cluster.mayBePartitioned }
 
-    /// The agent has not failed: the attempt does not count.
+    /// Reopens a task whose claim never reached the agent. That is not recorded as an attempt.
     private mutating func returnTask(_ reason: String, into effects: inout [Effect]) {
-        reopen(reason, attempt: (state.highest?.attempt ?? 1) - 1, into: &effects)
+        reopen(reason, isRecorded: false, into: &effects) { $0.attempt -= 1 }
     }
 
-    private mutating func reopen(_ reason: String, attempt: Int? = nil, into effects: inout [Effect]) {
+    /// Ends the attempt of an agent that has disappeared. The next attempt begins at once, under the same number.
+    private mutating func lose(_ claimed: TaskClaim, _ reason: String, into effects: inout [Effect]) {
+        guard claimed.losses < Self.maximumLosses else { return end(claimed, reason, into: &effects) }
+        reopen(reason, into: &effects) { ($0.attempt, $0.losses) = ($0.attempt - 1, $0.losses + 1) }
+    }
+
+    private mutating func reopen(
+        _ reason: String, isRecorded: Bool = true, usage: [Usage] = [], into effects: inout [Effect],
+        change: (inout TaskClaim) -> Void = { _ in }
+    ) {
         var claim = decision(.open)
         claim.reason = reason
-        if let attempt { claim.attempt = attempt }
-        write(claim, into: &effects)
-        let event = Announcement(type: "TaskReopened", agent: claim.namedAgent, attempt: claim.attempt, reason: reason)
+        change(&claim)
+        write(claim, isRecorded: isRecorded, usage: usage, into: &effects)
+        let event = TaskEvent(kind: .reopened, agent: claim.namedAgent, attempt: claim.attempt, reason: reason)
         effects.append(.publish(event))
     }
 
+    /// Ends an attempt that has failed. `report` is nil if a timer has ended it.
     private mutating func end(
-        _ claimed: TaskClaim, by: Name?, _ reason: String, isFinal: Bool = false, pauseMs: UInt64? = nil,
-        into effects: inout [Effect]
+        _ claimed: TaskClaim, _ reason: String, report: FailureReport? = nil, into effects: inout [Effect]
     ) {
-        let isLast = isFinal || claimed.attempt >= state.terms.maxAttempts
+        // A merge may overrule the failure of the execution, and the task is then wanted again.
+        guard !state.isDraining else {
+            return reopen(reason, usage: report?.usage ?? [], into: &effects) { $0.attempt -= 1 }
+        }
+        let isLast = report?.mayRetry == false || claimed.attempt >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
-        claim.reason = reason
+        (claim.reason, claim.isReported) = (reason, report != nil)
         claim.lease = Lease(
-            untilMs: cluster.nowMs + (isLast ? 0 : pauseMs ?? state.terms.pauseMs(after: claimed.attempt)))
-        write(claim, into: &effects)
-        if by != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
+            untilMs: cluster.nowMs + (isLast ? 0 : report?.retryMs ?? state.terms.pauseMs(after: claimed.attempt)))
+        write(claim, usage: report?.usage ?? [], into: &effects)
+        if report != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
         publish(
-            "TaskFailed", claimed, by: by, untilMs: isLast ? nil : claim.lease.untilMs, reason: reason, isFinal: isLast,
-            into: &effects)
+            .failed, claimed, by: report == nil ? nil : claimed.agent, untilMs: isLast ? nil : claim.lease.untilMs,
+            reason: reason, isFinal: isLast, into: &effects)
     }
 
     // MARK: - Partitions
@@ -361,19 +485,23 @@ struct TaskDecider: Sendable {
             claim.state = .superseded
             claim.reason = "\(kept.how) by \(kept.agent.shown) on the other side of a partition"
             write(claim, into: &effects)
-            publish("TaskRevoked", claim, reason: claim.reason, into: &effects)
+            publish(.revoked, claim, reason: claim.reason, into: &effects)
         }
-        for var result in state.results where result != state.result && !result.isSuperseded && mayRevoke(result.node) {
+        for var result in losingResults where !result.isSuperseded && mayRevoke(result.node) {
             result.isSuperseded = true
             write(result, into: &effects)
-            let revoked = Announcement(
-                type: "TaskRevoked", agent: result.agent, token: result.token, attempt: result.attempt,
+            let revoked = TaskEvent(
+                kind: .revoked, agent: result.agent, token: result.token, attempt: result.attempt,
                 reason: "completed by \(kept.agent.shown), too, whose result counts")
             effects.append(.publish(revoked))
         }
     }
 
-    /// What counts: the result, or else the decision with the highest token.
+    private var losingResults: [TaskResult] {
+        state.results.count < 2 ? [] : state.results.filter { !$0.isLate && $0.writer != state.result?.writer }
+    }
+
+    /// The outcome that counts: the result, or else the decision with the highest token.
     private var kept: (how: String, agent: Name, token: FencingToken)? {
         if let result = state.result { return ("completed", result.agent, result.token) }
         return state.highest.map { ("claimed", $0.agent, $0.grant?.token ?? $0.token) }
@@ -385,14 +513,14 @@ struct TaskDecider: Sendable {
         var found = state.claims.superseded(at: cluster.nowMs)
         if state.result != nil, let claim = state.highest, claim.holds(at: cluster.nowMs) { found.append(claim) }
         return found.filter { claim in
-            !state.results.contains { $0.token == claim.token && $0.agent == claim.agent }
+            !state.results.contains { $0.token == claim.firstToken && $0.agent == claim.agent }
         }
     }
 
     /// Whether a decision of one side of a partition does not count any more and is still to be revoked. The node that
     /// has to do it may be unable to write now, or may be gone before it does.
     var awaitsRevocation: Bool {
-        !superseded.isEmpty || state.results.contains { $0 != state.result && !$0.isSuperseded }
+        !superseded.isEmpty || losingResults.contains { !$0.isSuperseded }
     }
 
     /// What both sides of a partition have decided. Every node finds the same in the document: what is superseded now,
@@ -409,9 +537,9 @@ struct TaskDecider: Sendable {
         let claims = state.claims.filter {
             now.contains($0.node) || $0.state == .superseded && $0.writtenMs >= sinceMs
         }.map { conflict("claimed", $0.agent, $0.token) }
-        let results = state.results.filter {
-            $0.node != state.result?.node && (!$0.isSuperseded || $0.writtenMs >= sinceMs)
-        }.map { conflict("completed", $0.agent, $0.token) }
+        let results = losingResults.filter { !$0.isSuperseded || $0.writtenMs >= sinceMs }.map {
+            conflict("completed", $0.agent, $0.token)
+        }
         return claims + results
     }
 
@@ -419,7 +547,8 @@ struct TaskDecider: Sendable {
 
     private var nextToken: FencingToken {
         if let last = state.claims.lastToken { return .next(after: last, by: cluster.me) }
-        // Only the node in whose log the task stands begins with the first term: whoever follows it is higher.
+        if let void = state.offer?.lastVoidToken { return void.firstOfNextTerm }
+        // Only the node that created the document begins with the first term, so a successor's tokens are higher.
         let creator = state.created.replica == cluster.log ? cluster.me : state.created.replica
         let first = FencingToken.next(after: nil, by: creator)
         return cluster.me == creator ? first : .next(after: (first, creator), by: cluster.me)
@@ -436,7 +565,12 @@ struct TaskDecider: Sendable {
             token: highest.flatMap { $0.node == cluster.me ? $0.token : nil } ?? nextToken,
             lease: highest?.lease ?? Lease(untilMs: cluster.nowMs), state: new, attempt: highest?.attempt ?? 0,
             atMs: cluster.nowMs, seen: seen)
-        claim.revision = highest?.revision ?? 0
+        if let highest {
+            (claim.revision, claim.losses, claim.hasHeartbeats) = (
+                highest.revision, highest.losses, highest.hasHeartbeats
+            )
+            (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
+        }
         if new == .claimed || new == .cancelled {
             claim.revision += 1
         } else {
@@ -445,25 +579,41 @@ struct TaskDecider: Sendable {
         return claim
     }
 
-    private mutating func write(_ claim: TaskClaim, into effects: inout [Effect]) {
+    /// Writes a decision, and records the attempts that it ends: that of the winning claim, and that of a losing claim whose
+    /// field it overwrites.
+    private mutating func write(
+        _ claim: TaskClaim, isRecorded: Bool = true, usage: [Usage] = [], into effects: inout [Effect]
+    ) {
         var claim = claim
-        claim.confirmed = claim.confirmed ?? state.claims.first { $0.node == claim.node }?.confirmed
-        state.set(claim)
-        effects.append(.set(field: cluster.decisionField(TaskField.claims.prefix, of: claim.node), claim.encoded()))
+        let (replaced, winning) = (state.claims.first { $0.node == claim.node }, state.highest)
+        claim.confirmed = claim.confirmed ?? replaced?.confirmed
+        claim.writer = cluster.decisionField("", of: claim.node)
+        for case let old? in [claim.state == .superseded || !isRecorded ? nil : winning, replaced] where old.isGranted {
+            var attempt = TaskAttempt(old)
+            let isSame = attempt.isSame(as: TaskAttempt(claim))
+            if isSame ? claim.state == .claimed || !isRecorded : state.record.hasEnded(attempt) { continue }
+            (attempt.endedMs, attempt.usage) = (cluster.nowMs, isSame ? usage : [])
+            attempt.error = isSame ? claim.reason : "another decision has superseded its claim"
+            let key = "\(attempt.token.rawValue)/\(old.node)"
+            state.record.set(attempt, key: key)
+            effects.append(.set(field: TaskField.attempts.prefix + key, attempt.encoded()))
+        }
+        state.record.set(claim)
+        effects.append(.set(field: TaskField.claims.prefix + claim.writer, claim.encoded()))
     }
 
     private mutating func write(_ result: TaskResult, into effects: inout [Effect]) {
-        state.set(result)
-        effects.append(.set(field: TaskField.results["\(result.node)"].name, result.encoded()))
+        state.record.set(result)
+        effects.append(.set(field: TaskField.results.prefix + result.writer, result.encoded()))
     }
 
     private func publish(
-        _ type: String, _ claim: TaskClaim, by: Name? = nil, untilMs: UInt64? = nil, reason: String? = nil,
+        _ kind: TaskEvent.Kind, _ claim: TaskClaim, by: Name? = nil, untilMs: UInt64? = nil, reason: String? = nil,
         isFinal: Bool = false, into effects: inout [Effect]
     ) {
-        let announcement = Announcement(
-            type: type, agent: claim.agent, by: by, token: claim.token, untilMs: untilMs, attempt: claim.attempt,
+        let event = TaskEvent(
+            kind: kind, agent: claim.agent, by: by, token: claim.token, untilMs: untilMs, attempt: claim.attempt,
             reason: reason, isFinal: isFinal)
-        effects.append(.publish(announcement))
+        effects.append(.publish(event))
     }
 }

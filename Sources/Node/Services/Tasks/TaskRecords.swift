@@ -2,18 +2,23 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Spending
 
 extension DocumentKind {
-    /// A task, by its id: its terms and the decisions of its coordinators (`TaskState`).
+    /// A posted task, by its id: its terms and its `TaskRecord`.
     package static let task = DocumentKind(rawValue: "task")
 }
 
-/// The fields of the document `task/<id>`.
+/// The fields of a task, after its `TaskAddress.prefix`. Only a posted task has `terms`, bids and a reward.
 enum TaskField {
     static let terms = Stored(.task, "terms", TaskTerms.jsonType)
     /// The last decision of each node, by `<node>[/<log>]`.
     static let claims = Table(.task, "claim", TaskClaim.jsonType)
-    /// The result that each node has accepted.
+    /// The attempts that have ended without a result, by `<first token>/<granting node>`.
+    static let attempts = Table(.task, "attempt", TaskAttempt.jsonType)
+    /// The model calls that gateways have reported, by `<first token of the attempt>/<log>`.
+    static let usage = Table(.task, "usage", [Usage].jsonType)
+    /// The result that each node has accepted, by `<node>[/<log>]`.
     static let results = Table(.task, "done", TaskResult.jsonType)
     /// The rating of the work, and the worker's rating of the poster.
     static let rating = Stored(.task, "rating", TaskRating.jsonType)
@@ -36,9 +41,12 @@ extension JSONType<UInt64> {
     fileprivate static let moment = integer(0...1 << 48 - 1)
 }
 
-/// What one node last decided about who does a task.
+/// One node's latest decision about a task.
+///
+/// An attempt begins with a claim and keeps that claim's token until another node renews it, which takes a higher token. The
+/// agent may report with any token of its attempt.
 package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
-    enum State: String, CaseIterable, Sendable {
+    package enum State: String, CaseIterable, Sendable {
         case claimed
         /// The agent gave up or took too long. After a pause the task is open again.
         case waiting
@@ -48,7 +56,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         case failed
         case expired
         case cancelled
-        /// Another node's claim counts more, which this node did not know of.
+        /// It has lost to a concurrent decision of another node.
         case superseded
     }
 
@@ -63,12 +71,20 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package var token = FencingToken.lowest
     /// Until when the claim or the pause lasts.
     package var lease = Lease(untilMs: 0)
-    var state = State.open
+    package internal(set) var state = State.open
     /// From 1 on; 0 before the first attempt.
     package var attempt = 0
-    var reason: String?
+    /// How many agents have disappeared while they held the task. Those attempts do not count.
+    var losses = 0
+    package internal(set) var reason: String?
     /// When this was decided, in milliseconds since the Unix epoch.
-    var atMs: UInt64 = 0
+    package internal(set) var atMs: UInt64 = 0
+    /// The first token of the attempt and the time of its start, unless they are `token` and `atMs`.
+    private var earlierToken: FencingToken?, earlierMs: UInt64?
+    /// Whether the agent has sent a heartbeat in this attempt.
+    var hasHeartbeats = false
+    /// Whether the agent has reported this failure, as opposed to a timer.
+    package internal(set) var isReported = false
     package var seen = SeenTokens()
     var connection = GrantConnection()
     /// Nil unless this claim of a strict task waits for its confirmation.
@@ -79,10 +95,29 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package var confirmed: GrantVersion?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
+    /// The field that it was read from: its key, and its stamp.
+    var writer = "", stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
 
+    var firstToken: FencingToken {
+        get { earlierToken ?? token }
+        set { earlierToken = newValue == token ? nil : newValue }
+    }
+
+    package internal(set) var startedMs: UInt64 {
+        get { earlierMs ?? atMs }
+        set { earlierMs = newValue == atMs ? nil : newValue }
+    }
+
+    /// Whether an agent knows of this claim, or is about to.
+    package var isGranted: Bool { state == .claimed && proposal != .claim }
     var namedAgent: Name? { agent.isEmpty ? nil : agent }
     package var isProposal: Bool { proposal != nil }
-    package var isCancellation: Bool { state == .cancelled }
+    package var isFinal: Bool { state == .cancelled || state == .failed && isReported }
+
+    /// Whether a token was issued to an agent for this attempt.
+    func covers(_ agent: Name, _ token: FencingToken) -> Bool {
+        self.agent == agent && firstToken <= token && token <= self.token
+    }
 
     package func holds(at nowMs: UInt64) -> Bool { state == .claimed && lease.runs(at: nowMs) }
 
@@ -97,7 +132,11 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .required(
             "until", \.lease, JSONType<UInt64>.moment.converting(read: { Lease(untilMs: $0) }, write: { $0.untilMs })),
         .required("state", \.state, .choice), .field("attempt", \.attempt, .integer(0...1 << 31)),
-        .field("reason", \.reason, .optional(.text)), .field("at", \.atMs, .moment), .field("seen", \.seen, .record),
+        .ifSet("reason", \.reason, .text), .field("at", \.atMs, .moment),
+        .field("seen", \.seen, .record).omitting(json: "{}"),
+        .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
+        .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),
+        .flag("reported", \.isReported),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .field("ends", \.ending, .optional(.record)).omittingNull,
@@ -117,20 +156,73 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
 
 /// A result that one node accepted for a task. It has a field of its own: no later claim, decided on the other side of
 /// a partition, can overwrite it.
-struct TaskResult: Equatable, JSONRecord {
-    /// Taken from the name of the field.
-    var node = ReplicaID(0)
-    var agent: Name = "", token = FencingToken.lowest, attempt = 1, result = JSONValue.null, atMs: UInt64 = 0
-    /// Another node accepted another result, and that one counts.
+package struct TaskResult: Equatable, JSONRecord {
+    /// Taken from the name of the field. `writer` is its key.
+    var node = ReplicaID(0), writer = ""
+    package internal(set) var agent: Name = ""
+    /// The first token of the attempt.
+    package internal(set) var token = FencingToken.lowest
+    var attempt = 1
+    package internal(set) var startedMs: UInt64 = 0
+    package internal(set) var atMs: UInt64 = 0
+    package internal(set) var output = TaskOutput()
+    /// The model calls that the agent has reported.
+    var usage: [Usage] = []
+    /// It arrived after the task had failed, and does not complete it (`Offer.acceptsLateResult`).
+    package internal(set) var isLate = false
+    /// Another node accepted an earlier result, and this one was revoked.
     var isSuperseded = false
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
-    var writtenMs: UInt64 = 0
+    package internal(set) var writtenMs: UInt64 = 0
 
-    static let fields: [JSONField<Self>] = [
+    package static let fields: [JSONField<Self>] = [
         .required("agent", \.agent, .anyName), .required("token", \.token, .record),
-        .field("attempt", \.attempt, .integer),
-        .field("result", \.result, .json), .field("at", \.atMs, .moment), .field("superseded", \.isSuperseded, .bool),
+        .field("attempt", \.attempt, .integer).omitting(json: "1"), .field("result", \.output.value, .json),
+        .field("parts", \.output.parts, TaskPart.list).omitting(json: "[]"),
+        .ifSet("metadata", \.output.metadata, .object),
+        .field("started", \.startedMs, .moment), .field("at", \.atMs, .moment),
+        .field("usage", \.usage, .record).omitting(json: "[]"), .flag("late", \.isLate),
+        .flag("superseded", \.isSuperseded),
     ]
+
+    package init() {}
+
+    init(of attempt: TaskAttempt, _ output: TaskOutput, at atMs: UInt64) {
+        (agent, token, self.attempt, startedMs) = (attempt.agent, attempt.token, attempt.number, attempt.startedMs)
+        (self.output, self.atMs) = (output, atMs)
+    }
+}
+
+/// The time during which one agent held a task.
+package struct TaskAttempt: Equatable, JSONRecord {
+    /// From 1 on. An attempt whose agent was lost has the same number as the next one.
+    var number = 1
+    package internal(set) var agent: Name = ""
+    /// The first and the last token that the agent was given.
+    var token = FencingToken.lowest, lastToken = FencingToken.lowest
+    package internal(set) var startedMs: UInt64 = 0
+    /// Nil while it runs.
+    package internal(set) var endedMs: UInt64?
+    var error: String?
+    /// Its model calls.
+    package internal(set) var usage: [Usage] = []
+
+    package static let fields: [JSONField<Self>] = [
+        .field("number", \.number, .integer), .required("agent", \.agent, .anyName),
+        .required("token", \.token, .record),
+        .required("last", \.lastToken, .record), .field("started", \.startedMs, .moment),
+        .ifSet("ended", \.endedMs, .moment), .ifSet("error", \.error, .text),
+        .field("usage", \.usage, .record).omitting(json: "[]"),
+    ]
+
+    package init() {}
+
+    init(_ claim: TaskClaim) {
+        (number, agent, startedMs) = (claim.attempt, claim.agent, claim.startedMs)
+        (token, lastToken) = (claim.firstToken, claim.token)
+    }
+
+    func isSame(as other: TaskAttempt) -> Bool { token == other.token && agent == other.agent }
 }
 
 /// The price that an agent asks for a task.
@@ -167,7 +259,7 @@ struct TaskPayment: Equatable, JSONRecord {
     ]
 }
 
-/// The question of the agent of one attempt.
+/// The question of the agent of one attempt. Attempt 0 means that it has been answered.
 struct TaskQuestion: Equatable, JSONRecord {
     var question = JSONValue.null, attempt = 0
 

@@ -1,28 +1,72 @@
 import Accounts
 import JSON
 
-/// A task as it was posted. It never changes.
+/// The settings that posted tasks and the steps of workflows have in common.
+///
+/// Three times limit an attempt. `timeoutMs` is its total length. Its *lease* is the time for which the agent may be silent: at
+/// first `leaseMs`, and `heartbeatMs` once the agent has sent a heartbeat. Without either, the lease lasts until the timeout.
+package struct AttemptSettings: Equatable, JSONRecord {
+    package static let longestMs = 366 * 86_400_000
+    static let leases = 100...86_400_000
+    /// The default lease after a heartbeat. It outlasts the takeover from a dead coordinator, and still replaces a dead agent
+    /// within 15 seconds.
+    private static let defaultHeartbeatMs: UInt64 = 12_000
+
+    package var timeoutMs: UInt64?
+    var leaseMs: UInt64?
+    private(set) var heartbeatMs: UInt64?
+    package private(set) var isStrict = false
+    private(set) var priority = 0
+
+    package static let fields: [JSONField<Self>] = [
+        .ifSet(
+            "timeout_ms", \.timeoutMs, .integer(1...longestMs), "The longest time for one attempt. Nothing extends it."),
+        .ifSet(
+            "lease_ms", \.leaseMs, .integer(leases),
+            "How long a claim lasts unless it is renewed. By default until the timeout, or 300,000 without one."),
+        .ifSet(
+            "heartbeat_ms", \.heartbeatMs, .integer(leases),
+            "How long a claim lasts after a heartbeat; 12,000 by default. If it is set, checkpoints count as heartbeats."
+        ),
+        .field(
+            "strict", \.isStrict, .bool, "Only a majority of the nodes grants it, and superseded tokens are refused."),
+        .field("priority", \.priority, .integer(-100...100), "Waiting agents get the tasks with higher values first."),
+    ]
+
+    package init() {}
+
+    /// The length of a lease, before the timeout limits it.
+    func leaseMs(hasHeartbeats: Bool) -> UInt64 {
+        let initial = leaseMs ?? timeoutMs ?? 300_000
+        return hasHeartbeats ? heartbeatMs ?? min(initial, Self.defaultHeartbeatMs) : initial
+    }
+}
+
+/// The work to be done, and the rules for it. The terms of a posted task never change.
 package struct TaskTerms: Equatable, JSONRecord {
     /// Empty in a request that leaves it to the node, like `createdBy`.
-    package internal(set) var id: Name = ""
-    package internal(set) var createdBy: Name = ""
+    var id: Name = ""
+    var createdBy: Name = ""
     /// Only these agents may claim it; empty for any.
-    package internal(set) var reservedFor: [Name] = []
-    package private(set) var description = ""
-    package private(set) var skills: [Name] = []
+    package var reservedFor: [Name] = []
+    private(set) var description = ""
+    package var skills: [Name] = []
     private(set) var deadlineMs: UInt64?
-    private(set) var leaseMs: UInt64 = 300_000
+    private(set) var settings = AttemptSettings()
     private(set) var retryMs: UInt64 = 1_000
+    /// For a step: the pauses between attempts, instead of doubling `retryMs`. The last one is repeated.
+    private var pausesMs: [UInt64] = []
     private(set) var maxAttempts = 3
-    package private(set) var strict = false
-    package private(set) var reward = 0
-    package private(set) var choice = Choice.best
+    private(set) var reward = 0
+    private(set) var choice = Choice.best
     /// Nil unless the task takes bids.
     private(set) var bidMs: UInt64?
-    package private(set) var input: JSONValue?
-    private(set) var metadata: JSONValue?
+    /// Empty for a step, whose source computes it when it is needed.
+    var input = TaskInput()
 
-    /// Which of the agents gets it that wait for work.
+    var strict: Bool { settings.isStrict }
+
+    /// The rule that picks one of the waiting agents.
     package enum Choice: String, CaseIterable, Sendable {
         /// The one with the best reputation; of those that tie, the one with the least to do, then the cheapest.
         case best
@@ -32,7 +76,6 @@ package struct TaskTerms: Equatable, JSONRecord {
         case bids
     }
 
-    static let leases = 100...86_400_000
     static let rewards = 0...Accounts.amounts.upperBound
     static let longestPauseMs: UInt64 = 3_600_000
     private static let names = JSONType<[Name]>.distinct(.name, count: 0...100)
@@ -47,7 +90,8 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     package static let requestSchemaName: String? = "NewTask"
     package static let fields: [JSONField<Self>] = [
-        .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default."),
+        .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly,
+        .computed("id", \.id, .anyName),
         .field("created_by", \.createdBy, .name, "The agent that posts the task; the caller by default."),
         .field("assigned_to", \.reservedFor, namesOrOne, "Only these agents may claim it, or only this one.").inputOnly,
         .computed(
@@ -55,12 +99,11 @@ package struct TaskTerms: Equatable, JSONRecord {
         .required("description", \.description, .text(bytes: 1...(64 << 10))),
         .field("skills_required", \.skills, names, "The capabilities or resources that an agent needs to claim it."),
         .field("deadline_at", \.deadlineMs, .optional(.time), "When it must be done; not in the past."),
-        .field("lease_ms", \.leaseMs, .integer(leases), "How long a claim lasts unless it is renewed."),
+        .inline(\.settings),
         .field(
             "retry_ms", \.retryMs, .integer(0...3_600_000),
             "The pause after the first failure. Each further one doubles."),
-        .field("max_attempts", \.maxAttempts, .integer(1...100)),
-        .field("strict", \.strict, .bool, "It can be claimed only where more than half of the cluster is reachable."),
+        .field("max_attempts", \.maxAttempts, .integer(1...1_000)),
         .field(
             "reward", \.reward, .integer(rewards),
             "Credits for the agent that does it, reserved from the poster's account."),
@@ -72,20 +115,27 @@ package struct TaskTerms: Equatable, JSONRecord {
             "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
             "With `choose: bids`, how long agents may bid; 5,000 by default."
         ).omittingNull,
-        .field("input", \.input, .optional(.json), "The input for the agent; `description` by default.").omittingNull,
-        .field("metadata", \.metadata, .optional(.object), "The client's own fields.").omittingNull,
+        .inline(\.input),
     ]
 
     package init() {}
 
+    /// The terms of a step.
+    package init(
+        id: Name, createdBy: Name, description: String, _ settings: AttemptSettings, attempts: Int, pausesMs: [UInt64]
+    ) {
+        (self.id, self.createdBy, self.description, self.settings) = (id, createdBy, description, settings)
+        (maxAttempts, self.pausesMs, retryMs) = (attempts, pausesMs, min(pausesMs.first ?? 0, Self.longestPauseMs))
+    }
+
     package mutating func validate() throws(NodeError) {
-        // Agents report on tasks and on steps through the same routes.
-        guard !id.text.utf8.contains(UInt8(ascii: ":")) else {
+        guard !id.isOfferedTask else {
             throw .invalid(field: "id", "ids with a colon name the steps of executions; choose one without")
         }
         guard id != "claim" else { throw .invalid(field: "id", "/api/tasks/claim is another route; choose another id") }
         guard choice == .bids || bidMs == nil else { throw .invalid(field: "bid_ms", "needs \"choose\": \"bids\"") }
         if choice == .bids { bidMs = bidMs ?? 5_000 }
+        if settings.timeoutMs == nil { settings.leaseMs = settings.leaseMs(hasHeartbeats: false) }
     }
 
     /// Refuses agents for which the task is not meant.
@@ -99,9 +149,15 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     /// The pause after a failed attempt, in milliseconds.
     func pauseMs(after attempt: Int) -> UInt64 {
+        guard pausesMs.isEmpty else { return pausesMs[min(max(attempt, 1), pausesMs.count) - 1] }
         // 22 doublings take even one millisecond past the limit.
-        min(retryMs << min(max(attempt, 1) - 1, 22), Self.longestPauseMs)
+        return min(retryMs << min(max(attempt, 1) - 1, 22), Self.longestPauseMs)
     }
 
     package static func == (a: Self, b: Self) -> Bool { a.json.means(b.json) }
+}
+
+extension Name {
+    /// Whether this is the id of a task that a `WorkSource` offers.
+    var isOfferedTask: Bool { text.utf8.contains(UInt8(ascii: ":")) }
 }

@@ -1,6 +1,7 @@
 import Engine
 import JSON
 import Kit
+import Spending
 
 /// A task as clients see it.
 package struct TaskView: JSONView {
@@ -11,6 +12,25 @@ package struct TaskView: JSONView {
     /// The decision that counts, unless the task is claimed or completed.
     private let ending: TaskClaim?
     private let decidedBy: String
+    private let attempts: [Attempt]
+
+    private struct Attempt: JSONView {
+        let attempt: TaskAttempt, cost: Double?
+
+        static let schemaName: String? = "TaskAttempt"
+        static let fields: [JSONField<Self>] = [
+            .computed(
+                "attempt", \.attempt.number, .integer, "An attempt whose agent was lost is repeated under its number."),
+            .computed("agent_id", \.attempt.agent, .anyName), .computed("started_at", \.attempt.startedMs, .time),
+            .computed("ended_at", \.attempt.endedMs, .optional(.time)),
+            .computed("error", \.attempt.error, .optional(.text)),
+            .computed(
+                "token_usage", { $0.attempt.usage.isEmpty ? nil : TokenCounts($0.attempt.usage) }, .optional(.record)
+            )
+            .omittingNull,
+            .computed("cost", \.cost, .optional(.number), "In dollars, for the models that have a price.").omittingNull,
+        ]
+    }
 
     private struct ShownBid: JSONView {
         let bid: Bid
@@ -25,6 +45,10 @@ package struct TaskView: JSONView {
     package static let fields: [JSONField<Self>] = [
         .inline(computed: \.terms), .computed("status", \.state.status, .choice),
         .computed("created_at", \.state.createdMs, .time),
+        .computed("execution_id", \.state.offer?.address.key, .optional(.anyName), "For a step.").omittingNull,
+        .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
+        .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
+        .computed("attempts", \.attempts, .list(of: .record)),
         .computed(
             "attempt", { $0.result?.attempt ?? $0.state.attempts }, .integer, "The last attempt; 0 before the first."),
         .computed(
@@ -32,27 +56,49 @@ package struct TaskView: JSONView {
             "The fencing token of the claim, while it lasts."),
         .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
         .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
-        .computed("reason", \.ending?.reason, .optional(.text), "Why it is not done, if it was tried."),
-        .computed("result", { $0.result?.result ?? .null }, .json),
-        .computed("rating", \.state.rating?.rating, .optional(.integer(-1...1))),
+        .computed("reason", \.reason, .optional(.text), "Why it is not done, if it was tried."),
+        .computed("result", { $0.result?.output.value ?? .null }, .json),
+        .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
+        .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,
+        .computed("checkpoint", \.state.record.checkpoint, .json).omittingNull,
+        .computed("rating", \.state.record.rating?.rating, .optional(.integer(-1...1))),
         .computed(
-            "poster_rating", \.state.posterRating?.rating, .optional(.integer(-1...1)),
+            "poster_rating", \.state.record.posterRating?.rating, .optional(.integer(-1...1)),
             "The worker's rating of the poster."),
-        .computed("paid", \.state.paid, .optional(.record), "The agent that got the reward."),
+        .computed("paid", \.state.record.paid, .optional(.record), "The agent that got the reward."),
         .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
         .computed("question", { $0.state.question ?? .null }, .json, "The question that its agent waits on, or null."),
-        .computed("updated_at", \.state.updatedMs, .time),
+        .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
     ]
 
-    init(_ state: TaskState, _ tx: borrowing Transaction) {
-        (self.state, terms, claimed, result) = (state, state.terms, state.claimed, state.result)
-        ending = state.claimed == nil && state.result == nil ? state.highest : nil
-        decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.terms.id, tx))
+    private var reason: String? {
+        state.status == .cancelled && state.record.failure == nil ? "its execution no longer needs it" : ending?.reason
+    }
+
+    init(_ state: TaskState, input: TaskInput? = nil, _ tx: borrowing Transaction) {
+        (self.state, terms, claimed, result) = (state, state.terms, state.active, state.result)
+        ending = claimed == nil && result == nil ? state.highest : nil
+        decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
         if let agent = state.agent { terms.reservedFor = [agent] }
-        let values = [result?.result, state.question, terms.input, terms.metadata].compactMap { $0 }
-        let listed = terms.skills.count + terms.reservedFor.count + 4 * state.bids.count
-        tx.meter.charge(steps: values.reduce(26 + listed) { $0 + $1.valueCount }, bytes: terms.description.utf8.count)
+        if let input { terms.input = input }
+        let prices = state.record.hasUsage ? Spending.prices(tx) : nil
+        attempts = state.record.attempts.map { attempt in
+            var attempt = attempt
+            if attempt.endedMs == nil, state.claimed == nil {
+                (attempt.endedMs, attempt.error) = (state.record.updatedMs, "its execution no longer needs it")
+            }
+            let costs = attempt.usage.compactMap { prices?.cost(of: $0) }
+            return Attempt(attempt: attempt, cost: costs.isEmpty ? nil : costs.reduce(0, +))
+        }
+        let values = [
+            result?.output.value, state.question, terms.input.value, terms.input.metadata, state.record.checkpoint,
+        ]
+        let parts = terms.input.parts + (result?.output.parts ?? [])
+        let listed = terms.skills.count + terms.reservedFor.count + 4 * state.bids.count + 8 * attempts.count
+        tx.meter.charge(
+            steps: values.reduce(26 + listed) { $0 + ($1?.valueCount ?? 0) } + parts.reduce(0) { $0 + $1.valueCount },
+            bytes: terms.description.utf8.count)
     }
 }
 

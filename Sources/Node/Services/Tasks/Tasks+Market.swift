@@ -5,7 +5,7 @@ import Gossip
 import JSON
 import Kit
 
-/// What tasks pay, what agents ask for them, and which agents do them best (docs/guides/market.md).
+/// Rewards, bids, and the signals that lead to the agents that have done well (docs/guides/market.md).
 extension Tasks {
     // MARK: - Rewards
 
@@ -32,7 +32,7 @@ extension Tasks {
         // Both sides of a partition may have posted it. Then one part pays, and the other one returns.
         let payer = reward.slots.filter { $0.value.added > 0 }.keys.min() ?? me
         let pays = payer == me || reward[me].inherited[payer] != nil
-        let worker = pays && state.paid == nil ? state.result?.agent : nil
+        let worker = pays && state.record.paid == nil ? state.result?.agent : nil
         // Whoever is away may have a result, or may have renewed a claim that has failed here.
         guard worker != nil || !tx.cluster.mayBePartitioned else { return nowMs + Self.paysLaterMs }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
@@ -59,8 +59,9 @@ extension Tasks {
 
     // MARK: - Bids
 
-    mutating func bid(_ offer: Offer, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
+    mutating func bid(_ offer: BidRequest, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let (task, price) = (offer.action.task, offer.price)
+        try check([.write, .read], task, tx)
         let (state, agent) = (try state(of: task, tx), try tx.agent(or: offer.action.agent))
         try tx.agents.check(agent)
         try Self.checkSkills(of: agent, state.terms, tx)
@@ -104,7 +105,7 @@ extension Tasks {
     }
 
     /// How well an agent did tasks lately that require these capabilities, from 0 to 1.
-    package static func strength(of agent: Name, for terms: TaskTerms, _ tx: borrowing Transaction) -> Double {
+    static func strength(of agent: Name, for terms: TaskTerms, _ tx: borrowing Transaction) -> Double {
         terms.skills.map { path(from: $0, to: agent, tx) ?? unknownStrength }.min() ?? 1
     }
 

@@ -7,14 +7,17 @@ extension Tasks {
     package static let tag = Tag("Tasks")
 
     /// The response shows the task, so changing it also needs the right to read it.
-    private static let changing: [Need] = [.write(.task, "{id}"), .read(.task, "{id}")]
+    /// The handlers check the grants for the task's id, or for the workflow of a step (`check`).
+    static let changing: [Need] = [.write(.task), .read(.task)]
     private static let statuses: KeyValuePairs = [
         200: "The updated task.", 403: "The agent lacks the named skills, or may not do this.",
         404: "Unknown task or agent.", 409: "The task is claimed (by whom, until when) or over, or the token is stale.",
         503: "The task is `strict` and this is the smaller side of a partition, or its coordinator did not respond.",
     ]
 
-    package static let routes: [Route<Self>] = [
+    package static let routes = taskRoutes + reportRoutes + [usageRoute]
+
+    private static let taskRoutes: [Route<Self>] = [
         Route(
             .post, "/api/tasks", "Post a task", about: "With an `id` of the client's own, it may be sent again.",
             tag: tag, needs: [.write(.task)],
@@ -25,14 +28,14 @@ extension Tasks {
             coordinated: .once { (terms: TaskTerms) in terms.reward > 0 && !terms.id.isEmpty ? terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
         Route(
-            .get, "/api/tasks", "List tasks, the newest first", tag: tag, needs: [.read(.task)],
+            .get, "/api/tasks", "List the posted tasks, the newest first", tag: tag, needs: [.read(.task)],
             statuses: [200: "Tasks, at most 8 MiB of them."]
         ) { try $0.list($1, $2) },
         Route(
             .get, "/api/tasks/{id}", "Read a task, or wait for its end",
             about:
                 "With `wait_ms`, the response comes once the task is over or its agent asks a question, or after that time.",
-            tag: tag, needs: [.read(.task, "{id}")], statuses: [200: "The task.", 404: "Unknown task."]
+            tag: tag, needs: [.read(.task)], statuses: [200: "The task.", 404: "Unknown task."]
         ) { try $0.show($1, $2) },
         Route(
             .get, "/api/tasks/{id}/events", "Follow a task",
@@ -40,12 +43,14 @@ extension Tasks {
                 Its changes, and its agent's output and input, the oldest first. Send the `cursor` of the response with the next \
                 request, to any node. With `wait_ms`, the response comes once there is a new event.
                 """,
-            tag: tag, needs: [.read(.task, "{id}")], statuses: [200: "The events, and the task.", 404: "Unknown task."]
+            tag: tag, needs: [.read(.task)], statuses: [200: "The events, and the task.", 404: "Unknown task."]
         ) { try $0.follow($1, &$2) },
         Route(
             .delete, "/api/tasks/{id}", "Cancel a task", about: "Only its poster may. It stays readable for a week.",
             tag: tag, needs: changing, traits: .end, statuses: statuses,
-            coordinated: Coordination { (_, target: Target, tx) in try coordinator(of: target.task, tx) }
+            coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
+                try tasks.coordinator(of: target.task, tx)
+            }
         ) { try $0.cancel($1.task, &$2) },
         Route(
             .post, "/api/tasks/{id}/claim", "Claim a task",
@@ -55,13 +60,19 @@ extension Tasks {
             tag: tag, needs: changing, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
                 _ = try tx.agent(or: claim.action.agent)
-                var coordinator = try coordinator(of: claim.action.task, tx)
-                coordinator.isStrict = try tasks.state(of: claim.action.task, tx).terms.strict
+                var coordinator = try tasks.coordinator(of: claim.action.task, tx)
+                coordinator.isStrict = try tasks.find(claim.action.task, tx)?.terms.strict ?? false
                 return coordinator
             } confirm: {
                 try $0.confirmed($1, $3)
             }
         ) { try $0.claim($1, &$2) },
+        Route(
+            .post, "/api/tasks/claim", "Wait for work",
+            about: "Posted tasks and steps that the agent can do, by priority. On `/ws` they are pushed.", tag: tag,
+            needs: working, traits: RequestTraits(.write, needsWritable: false),
+            statuses: [200: "The tasks; none if the time is up."]
+        ) { try $0.poll($1, &$2) },
         Route(
             .post, "/api/tasks/{id}/input", "Send input to a task's agent",
             about: "For example the answer to its question.",
@@ -71,9 +82,9 @@ extension Tasks {
             .post, "/api/tasks/{id}/rate", "Rate a task's worker or poster",
             about: "The poster of a completed task rates the work, and the worker rates the poster; each once.",
             tag: tag, needs: changing, statuses: statuses,
-            coordinated: Coordination { (_, rating: Rate, tx) in
+            coordinated: Coordination { (tasks: inout Self, rating: Rate, tx) in
                 _ = try rating.action.sender(tx)
-                return try coordinator(of: rating.action.task, tx)
+                return try tasks.coordinator(of: rating.action.task, tx)
             }
         ) { try $0.rate($1, &$2) },
         Route(
@@ -162,7 +173,7 @@ extension Tasks {
 
         static let fields: [JSONField<Self>] = [
             .inline(\.action),
-            .field("lease_ms", \.leaseMs, .optional(.integer(TaskTerms.leases)), "The task's by default."),
+            .field("lease_ms", \.leaseMs, .optional(.integer(AttemptSettings.leases)), "The task's by default."),
         ]
     }
 
@@ -187,7 +198,7 @@ extension Tasks {
         }
     }
 
-    struct Offer: JSONRecord {
+    struct BidRequest: JSONRecord {
         var action = Action(), price = 0, note: String?
 
         static let fields: [JSONField<Self>] = [

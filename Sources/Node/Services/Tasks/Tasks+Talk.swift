@@ -7,7 +7,7 @@ import Kit
 /// The output and input of a running task (`hypha.tasks.ID.output` and `hypha.tasks.ID.input`), and requests that wait
 /// for a task.
 extension Tasks {
-    /// Where an agent says something about its task, and where it is told something.
+
     package enum Direction: String, Sendable { case output, input }
 
     /// A task's id as a segment of a topic: cut to fit, and with `_` for characters that a segment cannot have. Events
@@ -23,27 +23,24 @@ extension Tasks {
 
     // MARK: - Questions
 
-    /// Notes what the agent of a task wants to know, until somebody tells it; nil once it goes on.
-    package static func noteQuestion(
-        _ question: JSONValue?, of task: Name, attempt: Int? = nil, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let (name, field) = (DocumentKind.task.name(task), TaskField.question)
-        if let question, let attempt {
-            try tx.put(name, [field.set(TaskQuestion(question: question, attempt: attempt))])
-        } else if tx.documents.value(of: field.name, in: name) != nil {
-            try tx.put(name, [field.unset])
-        }
+    /// Stores the question of a task's agent, or with nil that it no longer waits for an answer.
+    func note(question: JSONValue?, of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
+        guard question != nil || state.question != nil else { return }
+        let asked = TaskQuestion(question: question ?? .null, attempt: question == nil ? 0 : state.attempts)
+        try put(TaskField.question.set(asked), in: state, &tx)
     }
 
     mutating func tell(_ input: Input, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let task = input.action.task
-        let status = try state(of: task, tx).status
+        try check([.write, .read], task, tx)
+        let state = try state(of: task, tx)
+        let status = state.status
         guard !status.isFinal else {
             throw .conflict("task \(task.shown) is \(status.rawValue); nobody works on it any more")
         }
         guard (input.text == .null) != (input.data == .null) else {
             throw input.text == .null
-                ? .invalid(field: "text", "required, what to tell the agent; or data, any JSON")
+                ? .invalid(field: "text", "required, the input for the agent; or data, any JSON")
                 : .invalid(field: "data", "send either text or data")
         }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
@@ -51,8 +48,8 @@ extension Tasks {
             ("task_id", .name(task)), input.data == .null ? ("text", input.text) : ("data", input.data),
         ])
         try tx.publish(
-            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: task, data)
-        try Self.noteQuestion(nil, of: task, &tx)
+            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject, data)
+        try note(question: nil, of: state, &tx)
         return .ok(try view(of: task, tx))
     }
 
@@ -60,8 +57,9 @@ extension Tasks {
 
     /// Responds at once, or when the task is over or its agent asks a question.
     mutating func show(_ query: Read, _ tx: borrowing Transaction) throws(NodeError) -> Response<TaskView> {
+        try check([.read], query.task, tx)
         let state = try state(of: query.task, tx)
-        let view = TaskView(state, tx)
+        let view = view(of: state, tx)
         guard query.waitMs > 0, !state.needsAttention else { return .ok(view) }
         return .wait(for: Self.attention(query.task), ms: query.waitMs, else: .ok(view))
     }
@@ -72,6 +70,7 @@ extension Tasks {
     /// Responds with the events of a task after the cursor, or waits for the next one.
     mutating func follow(_ query: Follow, _ tx: inout Transaction) throws(NodeError) -> Response<TaskEvents> {
         let (task, waitMs) = (query.read.task, query.read.waitMs)
+        try check([.read], task, tx)
         let view = try view(of: task, tx)
         var covered = VersionVector()
         if let cursor = query.cursor {
@@ -87,16 +86,7 @@ extension Tasks {
             for: .correlation(task), Self.key(topic: Self.topic(of: task, .input)), ms: waitMs, else: .ok(found))
     }
 
-    private static func key(topic: String) -> WaitKey { .condition("task input", Name(topic)) }
-
-    /// Wakes the requests that follow a task for an input event without a correlation id. The core does so for other events.
-    func wakeFollowers(_ event: AppliedEvent, _ tx: borrowing Transaction) {
-        guard event.view.correlation.isEmpty else { return }
-        let topic = tx.events.read(at: event.position, for: .node) {
-            JSONText.text(canonical: $0.extracting(event.view.address))
-        }
-        if let topic, topic.hasSuffix(".input") { tx.wake(Self.key(topic: topic)) }
-    }
+    static func key(topic: String) -> WaitKey { .condition("task input", Name(topic)) }
 
     /// The positions of the events that may be about a task, in the order of the log.
     private func candidates(_ task: Name, _ tx: borrowing Transaction) -> [Int] {
@@ -160,7 +150,7 @@ extension Tasks {
     /// The output of a task's agent since it was given the task, as one text; nil if there is none, or if it is not all text.
     ///
     /// - Throws: 422 if there is too much of it.
-    package func said(about task: Name, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue? {
+    func joinedOutput(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue? {
         let positions = candidates(task, tx).filter { tx.events.holds($0) }
         var texts: [String] = []
         for (position, _) in positions.map({ ($0, tx.events.stamp(at: $0)) }).sorted(by: { $0.1 > $1.1 }) {

@@ -5,35 +5,56 @@ import Gossip
 import JSON
 import Kit
 
-/// Tasks (docs/guides/tasks.md): an agent posts one, others claim it for a while, and complete it or give it up.
+/// Units of work that one agent does at a time (docs/guides/tasks.md).
 ///
-/// A task is a document. Its coordinator, the node in whose log it stands, decides who does it (`TaskDecider`).
+/// Clients post tasks, each as a document, and a `WorkSource` offers more inside its own documents. This service treats both
+/// alike. The document's coordinator matches a task with a worker (`Workers`) and decides about its claims (`TaskDecider`). The
+/// node to which the agent is connected sees the claim in the log, and sends the task.
 package struct Tasks: Service {
     package static let declarations = Declarations(
         reportedFields: [
             .task: .except([
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
-                TaskField.question.name, TaskField.reward + "/", TaskField.payments.prefix,
+                TaskField.question.name, TaskField.attempts.prefix, TaskField.usage.prefix, TaskField.reward + "/",
+                TaskField.payments.prefix,
             ])
         ],
         reports: [
-            Report(topic, on: .task, .correlationID), Report("hypha.tasks.*.output", on: .task, .field),
+            Report(topic, on: .task, .field), Report("hypha.tasks.*.output", on: .task, .field),
             Report("hypha.tasks.*.input", on: .task, .field, isOpen: true),
         ])
     package static let reconcilers = [Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) }]
-    /// The topic on which nodes publish what becomes of tasks.
+    /// The topic of `TaskEvent`s.
     static let topic = "hypha.tasks"
 
-    private var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
+    package var source: (any WorkSource)?
+    /// It also has the ids of offered tasks, which have no document of their own.
+    var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
     private(set) var index = TaskIndex()
     private var decoded = DecodedDocuments<TaskState>()
-    /// Tasks that have changed since `takeChanged`.
-    private var changed: Set<Name> = []
+    /// The unfinished tasks that are offered in each document of the source, and the document of each.
+    private var offered: [Name: Set<Name>] = [:]
+    private var owners: [Name: Name] = [:]
+    /// The offered tasks whose claims wait for a majority.
+    private var proposals: Set<Name> = []
+
+    package internal(set) var workers = Workers()
+    /// The tasks whose agents have disconnected, with the time until which they may return.
+    var absent: [Name: UInt64] = [:]
+    /// The tasks that were held when a member died, and may have been given away by that member.
+    var unaffirmed: Set<Name> = []
+    var polls: [SessionID: Poll] = [:]
+    /// The session id of the latest long poll.
+    var lastPoll: SessionID?
+    var deliveries: [Name: Delivery] = [:]
+    var outputs: [Name: OutputBuffer] = [:]
+    /// The positions of input events that were not sent to their agents yet.
+    var inputs: [Int] = []
     /// Until when a request may be waiting for the events of a task.
     var followedUntil: Instant?
     /// How many events of each type this node has published.
     private var published: [String: Int] = [:]
-    private var refused = 0
+    var counters = (refused: 0, given: 0, lost: 0)
 
     package init() {}
 
@@ -67,7 +88,7 @@ package struct Tasks: Service {
             throw .invalid(field: "deadline_at", "has passed: it is \(ISOTime.text(milliseconds: tx.nowMs)) here")
         }
         guard index.hasCapacity else {
-            refused += 1
+            counters.refused += 1
             throw NodeError(
                 .limitReached,
                 "there are \(TaskIndex.maximum) tasks already, which is the most; those that have ended are "
@@ -84,7 +105,7 @@ package struct Tasks: Service {
             changes.append(try reward.change(TaskField.reward, in: name, tx))
         }
         let stamp = try tx.put(name, changes)
-        try publish("TaskPosted", terms, source: terms.createdBy, Posted(terms: terms), &tx)
+        try publish("TaskPosted", terms, subject: terms.id, source: terms.createdBy, Posted(terms: terms), &tx)
         return .done(.created(TaskView(TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp)), tx), stamp: stamp))
     }
 
@@ -100,26 +121,48 @@ package struct Tasks: Service {
     }
 
     /// - Throws: 404 for an unknown task.
-    package mutating func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
+    mutating func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
         guard let state = try find(task, tx) else { throw Self.unknown(task) }
         return state
     }
 
     /// The same, with nil for an unknown task.
-    package mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+    mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+        guard !task.isOfferedTask else { return try source?.state(of: task, tx) }
         let name = DocumentKind.task.name(task)
         if let version = tx.documents.version(of: name), let known = decoded[name, version] { return known }
         guard let (state, bytes) = try Self.read(task, tx) else { return nil }
-        note(state, bytes: bytes, tx)
+        cache(state, bytes: bytes, tx)
         return state
     }
 
-    mutating func view(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskView {
-        TaskView(try state(of: task, tx), tx)
+    func input(of state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {
+        guard let source, state.offer != nil else { return state.terms.input }
+        return try source.input(of: state.id, tx)
     }
 
-    private mutating func note(_ state: TaskState, bytes: Int, _ tx: borrowing Transaction) {
-        let name = DocumentKind.task.name(state.terms.id)
+    mutating func view(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskView {
+        view(of: try state(of: task, tx), tx)
+    }
+
+    func view(of state: TaskState, _ tx: borrowing Transaction) -> TaskView {
+        TaskView(state, input: try? input(of: state, tx), tx)
+    }
+
+    /// Refuses a caller without the grants for a task's id, or for the workflow of a step. Returns the task's document.
+    ///
+    /// - Throws: 403, and 404 if there is no such document.
+    @discardableResult
+    func check(_ verbs: [Grant.Verb], _ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> String {
+        let owner = task.isOfferedTask ? try source?.owner(of: task, tx) : nil
+        for verb in verbs { try tx.check(verb, .task, owner?.subject ?? task) }
+        let document = owner?.document ?? DocumentKind.task.name(task)
+        guard tx.documents.exists(document) else { throw Self.unknown(task) }
+        return document
+    }
+
+    private mutating func cache(_ state: TaskState, bytes: Int, _ tx: borrowing Transaction) {
+        let name = state.address.document
         if let version = tx.documents.version(of: name) { decoded.note(name, version, state, bytes: bytes) }
     }
 
@@ -134,86 +177,72 @@ package struct Tasks: Service {
     }
 
     private static func unknown(_ task: Name) -> NodeError {
-        .notFound(
-            "unknown task \(task.shown): post it with POST /api/tasks; if that was done at another node, send that "
-                + "answer's Hypha-Clock along")
+        let hint =
+            task.isOfferedTask
+            ? "no execution has reached a step of this name that an agent does" : "post it with POST /api/tasks"
+        return .notFound(
+            "unknown task \(task.shown): \(hint); if that was done at another node, send that response's Hypha-Clock")
     }
 
     // MARK: - Deciding
 
-    /// - Throws: 404 for an unknown task.
-    package static func coordinator(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
-        guard tx.documents.created(DocumentKind.task.name(task)) != nil else { throw unknown(task) }
-        return Coordinator(decidingNode(of: task, tx), of: "task \(task.shown)")
+    /// The coordinator for a request that changes a task. Throws like `check`.
+    func coordinator(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
+        Coordinator(Self.decidingNode(of: try check([.write, .read], task, tx), tx), of: "task \(task.shown)")
     }
 
-    static func decidingNode(of task: Name, _ tx: borrowing Transaction) -> ReplicaID {
-        let name = DocumentKind.task.name(task)
-        return tx.cluster.coordinator(of: name, preferred: tx.documents.created(name)?.replica)
+    static func decidingNode(of address: TaskAddress, _ tx: borrowing Transaction) -> ReplicaID {
+        decidingNode(of: address.document, tx)
     }
 
-    private static func decider(of state: TaskState, decides: Bool, _ tx: inout Transaction) -> TaskDecider {
+    private static func decidingNode(of document: String, _ tx: borrowing Transaction) -> ReplicaID {
+        tx.cluster.coordinator(of: document, preferred: tx.documents.created(document)?.replica)
+    }
+
+    static func decider(of state: TaskState, decides: Bool, _ tx: inout Transaction) -> TaskDecider {
         TaskDecider(state, ClusterView(&tx, decides: decides, isStrict: state.terms.strict))
     }
 
     /// Runs at the coordinator. Returns the stamp of the write, if there is one.
     @discardableResult
-    private mutating func decide(
+    mutating func decide(
         _ input: TaskDecider.Input, _ state: TaskState, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         var decider = Self.decider(of: state, decides: true, &tx)
-        var effects: [TaskDecider.Effect] = []
-        try decider.handle(input, into: &effects)
-        return try carryOut(effects, of: decider, &tx)
+        return try apply(input, to: &decider, &tx)
     }
 
     private mutating func respond(
         deciding input: TaskDecider.Input, _ state: TaskState, _ tx: inout Transaction
     ) throws(NodeError) -> Response<TaskView> {
         let stamp = try decide(input, state, &tx)
-        return .ok(try view(of: state.terms.id, tx), stamp: stamp)
+        return .ok(try view(of: state.id, tx), stamp: stamp)
     }
 
     mutating func claim(_ claim: Claim, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let (agent, state) = (try tx.agent(or: claim.action.agent), try state(of: claim.action.task, tx))
-        try tx.agents.check(agent)
-        try Self.checkSkills(of: agent, state.terms, tx)
-        let input = TaskDecider.Input.claim(agent, leaseMs: claim.leaseMs)
-        guard state.terms.strict else { return try respond(deciding: input, state, &tx) }
-        return .proposed(stamp: try decide(input, state, &tx))
+        if state.offer == nil { try tx.agents.check(agent) }
+        var decider = Self.decider(of: state, decides: true, &tx)
+        if state.offer == nil || state.claimed?.agent != agent { try Self.checkSkills(of: agent, state.terms, tx) }
+        if state.isAvailable, let offer = state.offer {
+            guard !offer.isDispatched, offer.refusal == nil, state.need(tx).fits(agent, tx) else {
+                throw .forbidden("the execution of task \(state.id.shown) may not give it to \(agent.shown)")
+            }
+            _ = try hasValidInput(&decider, &tx)
+        }
+        let stamp = try apply(.claim(agent, leaseMs: claim.leaseMs), to: &decider, &tx)
+        return state.terms.strict ? .proposed(stamp: stamp) : .ok(try view(of: state.id, tx), stamp: stamp)
     }
 
     /// The response to a strict claim; nil until the coordinator has confirmed it.
     mutating func confirmed(_ claim: Claim, _ tx: borrowing Transaction) throws(NodeError) -> Response<TaskView>? {
         let (state, agent) = (try state(of: claim.action.task, tx), try tx.agent(or: claim.action.agent))
-        guard let claimed = state.claimed, claimed.agent == agent else {
+        guard let claimed = state.active, claimed.agent == agent else {
             throw .conflict(
-                "the claim of \(agent.shown) ended before it was confirmed, and task \(state.terms.id.shown) is "
+                "the claim of \(agent.shown) ended before it was confirmed, and task \(state.id.shown) is "
                     + "\(state.status.rawValue) now; claim it again, or another one")
         }
-        return claimed.isProposal ? nil : .ok(TaskView(state, tx))
-    }
-
-    /// Runs at the coordinator.
-    package mutating func complete(
-        _ task: Name, by agent: Name, token: FencingToken, result: JSONValue, _ tx: inout Transaction
-    ) throws(NodeError) -> Response<TaskView> {
-        let state = try state(of: task, tx)
-        try tx.agents.check(agent)
-        return try respond(deciding: .complete(agent, token, result), state, &tx)
-    }
-
-    /// Runs at the coordinator. With `isLost`, the agent is gone, and the attempt does not count.
-    package mutating func fail(
-        _ task: Name, by agent: Name, token: FencingToken, reason: String?, isLost: Bool, isFinal: Bool,
-        pauseMs: UInt64?,
-        _ tx: inout Transaction
-    ) throws(NodeError) -> Response<TaskView> {
-        let state = try state(of: task, tx)
-        try tx.agents.check(agent)
-        let input = TaskDecider.Input.fail(
-            agent, token, reason: reason, isLost: isLost, isFinal: isFinal, pauseMs: pauseMs)
-        return try respond(deciding: input, state, &tx)
+        return claimed.isProposal ? nil : .ok(view(of: state, tx))
     }
 
     mutating func cancel(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
@@ -251,162 +280,266 @@ package struct Tasks: Service {
                 + "; add it to its capabilities or available_resources if it has it")
     }
 
-    /// Writes and publishes what was decided, all of it together. Returns the stamp of the task's document.
-    @discardableResult
-    private mutating func carryOut(
-        _ effects: [TaskDecider.Effect], of decider: TaskDecider, _ tx: inout Transaction
-    ) throws(NodeError) -> HybridTimestamp? {
-        guard !effects.isEmpty else { return nil }
-        return try tx.atomically { try write(effects, of: decider, &$0) }
-    }
+    // MARK: - Writing
 
-    private mutating func write(
-        _ effects: [TaskDecider.Effect], of decider: TaskDecider, _ tx: inout Transaction
+    /// The work of writing a decision and publishing its event, in steps of the `Meter`.
+    private static let stepsPerDecision = 500
+
+    /// Passes an input to a task's state machine, and writes and publishes its effects together. After an error, `decider` is
+    /// unchanged. Returns the stamp of the write, if there is one.
+    @discardableResult
+    mutating func apply(
+        _ input: TaskDecider.Input, to decider: inout TaskDecider, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
-        let name = DocumentKind.task.name(decider.id)
-        guard !effects.contains(.forget) else {
-            // A node that is away may still have to pay somebody.
-            return try hasPendingFrames(decider.state, tx) ? nil : tx.cluster.forgetFinished(name)
-        }
-        var fields = FieldChanges()
-        for case .set(let field, let value) in effects { fields.set(field, value) }
-        let stamp = try tx.put(name, fields.changes(of: name, in: tx.documents))
-        // What was written need not be read again.
-        var state = decider.state
-        state.noteWritten(at: tx.wallMs(of: stamp))
-        note(state, bytes: 0, tx)
-        for effect in effects {
-            switch effect {
-            // Whoever does its own tasks has earned nothing by that.
-            case .count(_, decider.state.terms.createdBy, _, _)
-            where decider.state.agent == decider.state.terms.createdBy:
-                break
-            case .count(let merit, let agent, let by, let note):
-                try Reputation.count(merit, of: agent, about: decider.id, by: by, note: note, &tx)
-                if merit == .completed || merit == .failed {
-                    try Self.mark(merit, of: agent, decider.state.terms, &tx)
-                }
-            case .publish(var event):
-                let by = event.by ?? Name(tx.settings.name)
-                event.by = by
-                try publish(event.type, decider.state.terms, source: by, event, &tx)
-            case .set, .forget: break
-            }
-        }
+        var (next, effects) = (decider, [TaskDecider.Effect]())
+        try next.handle(input, into: &effects)
+        guard !effects.isEmpty else { return nil }
+        tx.meter.charge(steps: Self.stepsPerDecision)
+        let isLimited = if case .complete = input { true } else { false }
+        let (stamp, refusal) = try tx.atomically { try write(effects, next.state, isLimited: isLimited, &$0) }
+        decider = next
+        if let refusal { try apply(.reject(refusal.message), to: &decider, &tx) }
         return stamp
     }
 
+    /// `refusal` is the error with which the source has failed to dispatch the task.
+    private mutating func write(
+        _ effects: [TaskDecider.Effect], _ state: TaskState, isLimited: Bool, _ tx: inout Transaction
+    ) throws(NodeError) -> (stamp: HybridTimestamp?, refusal: NodeError?) {
+        guard !effects.contains(.forget) else {
+            // A node that is away may still have to pay somebody.
+            return (try hasPendingFrames(state, tx) ? nil : tx.cluster.forgetFinished(state.address.document), nil)
+        }
+        var fields = FieldChanges()
+        for case .set(let field, let value) in effects { fields.set(field, value) }
+        let stamp = try put(
+            fields.changes(of: state.address.document, in: tx.documents), in: state, isLimited: isLimited, &tx)
+        var refusal: NodeError?
+        if state.offer == nil {
+            var written = state
+            written.record.noteWritten(at: tx.wallMs(of: stamp))
+            cache(written, bytes: 0, tx)
+        }
+        for effect in effects {
+            switch effect {
+            case .count(let merit, let agent, let by, let note):
+                // An agent earns nothing with its own tasks, and a step counts only if it is rated.
+                let isOutcome = merit == .completed || merit == .failed
+                if agent == state.terms.createdBy && state.agent == agent || isOutcome && state.offer != nil { break }
+                try Reputation.count(merit, of: agent, about: state.id, by: by, note: note, &tx)
+                if isOutcome { try Self.mark(merit, of: agent, state.terms, &tx) }
+            case .publish(var event):
+                let by = event.by.flatMap { $0.isEmpty ? nil : $0 } ?? Name(tx.settings.name)
+                event.by = by
+                try publish(event.kind.rawValue, state.terms, subject: state.subject, source: by, event, &tx)
+                guard state.offer != nil else { break }
+                do throws(NodeError) { try source?.announce(event, of: state.id, &tx) } catch { refusal = error }
+            case .set, .forget: break
+            }
+        }
+        return (stamp, refusal)
+    }
+
+    /// Writes a field of a task. With `isLimited`, the value comes from a client, and the task's source may refuse it.
+    @discardableResult
+    func put(
+        _ change: DocumentMap.Change, in state: TaskState, isLimited: Bool = true, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp { try put([change], in: state, isLimited: isLimited, &tx) }
+
+    private func put(
+        _ changes: [DocumentMap.Change], in state: TaskState, isLimited: Bool, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        guard let address = state.offer?.address else { return try tx.put(state.address.document, changes) }
+        let changes = changes.map { change -> DocumentMap.Change in
+            if case .set(let field, let value) = change {
+                .set(field: address.prefix + field, value: value)
+            } else {
+                change
+            }
+        }
+        if isLimited { try source?.reserve(changes, for: state.id, tx) }
+        return try tx.put(address.document, changes)
+    }
+
     private mutating func publish(
-        _ type: String, _ terms: TaskTerms, source: Name, _ details: some JSONView, _ tx: inout Transaction
+        _ type: String, _ terms: TaskTerms, subject: Name, source: Name, _ details: some JSONView,
+        _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.publish(
-            topic: Self.topic, type, source: source, correlation: terms.id, EventData(terms: terms, details: details))
+            topic: Self.topic, type, source: source, correlation: terms.id, subject: subject,
+            EventData(terms: terms, details: details))
         published[type, default: 0] += 1
     }
 
     // MARK: - Following the log
 
-    package var followedEvents: EventKinds { followedUntil == nil ? [] : .bus }
+    package var followedEvents: EventKinds { followedUntil == nil && deliveries.isEmpty ? [] : .bus }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        // The agent may have retired: its tasks are open again.
-        case .document(.agent, let agent): for task in index.claimed(by: agent) { documents.recheck(task) }
+        case .document(.agent, let agent):
+            for task in index.claimed(by: agent) { documents.recheck(task) }
+            workers.noteCapacity(of: agent)
+        case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
+        case .document(.prompt, _): documents.recheckLive()
         case .everything: index = TaskIndex()
-        case .event(let event): wakeFollowers(event, tx)
+        case .event(let event):
+            let topic = tx.events.read(at: event.position, for: .node) { json in
+                let address = json.extracting(event.view.address)
+                let isAboutTask =
+                    address.byteCount > Self.topic.utf8.count
+                    && address.extracting(0..<Self.topicBytes.count).isEqual(to: Self.topicBytes)
+                return isAboutTask ? JSONText.text(canonical: address) : nil
+            }
+            guard let topic, topic.hasSuffix(".input") else { break }
+            if !deliveries.isEmpty { inputs.append(event.position) }
+            // The core wakes the requests that wait for events with a correlation id.
+            if event.view.correlation.isEmpty { tx.wake(Self.key(topic: topic)) }
         case .document: break
+        }
+    }
+
+    private static let topicBytes = Array(topic.utf8)
+
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        switch occurrence {
+        // A link may show that a peer has restarted, and has lost its agents.
+        case .opened, .closed, .consumersChanged, .linked: workers.notePresenceChanged()
+        case .membersChanged:
+            workers.notePresenceChanged()
+            unaffirmed = tx.cluster.mayBePartitioned ? Set(workers.heldTasks) : []
+        case .stored(_, let key): for task in proposals where owners[task] == key { documents.recheck(task) }
+        case .abandoned(let id): for (session, poll) in polls where poll.request == id { closePoll(session, &tx) }
+        case .stopping: for session in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { closePoll(session, &tx) }
+        default: break
         }
     }
 
     package mutating func advance(_ tx: inout Transaction) {
         if let until = followedUntil, until < tx.now { followedUntil = nil }
+        refreshWorkers(tx)
+        if let changes = source?.takeChanges() {
+            for task in changes.tasks { documents.recheck(task) }
+            for key in changes.documents { for task in offered[key] ?? [] { documents.recheck(task) } }
+        }
+        Self.reconcilers[0].run(&self, &tx)
+        assignWaiting(&tx)
+        if !inputs.isEmpty { deliverInputs(&tx) }
+        if !outputs.isEmpty { flushOutputs(&tx) }
     }
 
-    /// Updates the lists, reports and revokes double claims, ends what is due, and sets the next timer.
-    private mutating func check(_ task: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
+    package var wake: Instant? {
+        inputs.isEmpty ? .earliest(workers.wake, outputs.values.map(\.due).min()) : Instant(microseconds: 0)
+    }
+
+    /// Follows the agents that have connected or disconnected. It has to precede every decision.
+    private mutating func refreshWorkers(_ tx: borrowing Transaction) {
+        for task in workers.refresh(tx) { documents.recheck(task) }
+    }
+
+    /// Makes the decisions that are due, updates the indexes, serves the task's agent and sets the next timer.
+    private mutating func check(_ task: Name, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
+        -> NextCheck
     {
-        changed.insert(task)
-        guard let state = try find(task, tx) else {
-            index.note(task, nil)
-            tx.wake(Self.attention(task))
+        refreshWorkers(tx)
+        let state: TaskState?
+        do throws(NodeError) { state = try find(task, tx) } catch {
+            follow(task, nil, isQueued: false, &tx)
+            throw error
+        }
+        guard let state else {
+            follow(task, nil, isQueued: false, &tx)
             return .onChange
         }
-        let decides = Self.decidingNode(of: task, tx) == tx.cluster.me
+        let decides = Self.decidingNode(of: state.address, tx) == tx.cluster.me
         var decider = Self.decider(of: state, decides: decides, &tx)
-        var (dueMs, keptUntilMs) = (dueMs, UInt64?.none)
-        if dueMs != nil, state.status.isFinal, let end = state.dueMs {
+        var (dueMs, keptUntilMs, superviseMs) = (timerMs, UInt64?.none, UInt64?.none)
+        if timerMs != nil, state.offer == nil, state.status.isFinal, let end = state.dueMs {
             keptUntilMs = documents.keptUntilMs(task, dueMs: end, keptMs: TaskState.keptMs, tx)
             dueMs = keptUntilMs == nil ? end : nil
         }
         if tx.cluster.canDecide {
-            if let since = tx.cluster.partitionedSinceMs {
-                for conflict in decider.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
+            do throws(NodeError) {
+                try settleClaims(&decider, dueMs: dueMs, &tx)
+                if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
+            } catch {
+                if error.status != 503 { tx.log(.warning, "task \(task.shown): \(error.message)") }
+                superviseMs = tx.nowMs + Self.retryMs
             }
-            var effects: [TaskDecider.Effect] = []
-            if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
-                try TaskField.claims.isStoredByMajority(decisionOf: claim.node, in: task, &tx)
-            {
-                try decider.handle(.confirm, into: &effects)
-            }
-            if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
-            let hasRetired = state.claimed.map { !tx.agents.exists($0.agent) } ?? false
-            try decider.handle(.check(agentHasRetired: hasRetired), into: &effects)
-            try carryOut(effects, of: decider, &tx)
         }
-        let status = decider.state.status
+        let (new, status) = (decider.state, decider.state.status)
+        if new.demand == .blocked { superviseMs = tx.nowMs + Self.retryMs }
         // The timer is set again when the majority is back.
-        let due = dueMs != nil && decider.lacksMajority && !status.isFinal ? nil : decider.state.dueMs
-        let owedMs = status.isFinal ? try settle(decider.state, &tx) : nil
-        index.note(task, TaskIndex.Entry(decider.state))
-        if decider.state.needsAttention { tx.wake(Self.attention(task)) }
-        // A task that has ended is removed by whichever node is its coordinator by then.
+        let due = dueMs != nil && decider.lacksMajority && (new.offer != nil || !status.isFinal) ? nil : new.dueMs
+        let owedMs = status.isFinal ? try settle(new, &tx) : nil
+        follow(task, new, isQueued: decides && new.isAvailable && !decider.lacksMajority, &tx)
+        // A posted task that has ended is removed by whichever node is its coordinator by then.
+        let next = [superviseMs, decides || status.isFinal && new.offer == nil ? due : nil].compactMap { $0 }.min()
         return NextCheck(
-            atMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil),
-            isLive: !status.isFinal && (due != nil || state.terms.strict) || decider.awaitsRevocation || owedMs != nil)
+            atMs: owedMs ?? keptUntilMs ?? next,
+            isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil)
     }
 
-    // MARK: - Handing out
+    private static let retryMs: UInt64 = 1_000
 
-    /// The tasks that have changed since the last call, for the service that hands them to waiting agents.
-    package mutating func takeChanged() -> [Name] {
-        defer { changed.removeAll(keepingCapacity: true) }
-        return changed.sorted()
-    }
-
-    /// Whether this node decides about a task now.
-    package func decides(about task: Name, _ tx: borrowing Transaction) -> Bool {
-        tx.cluster.canDecide && Self.decidingNode(of: task, tx) == tx.cluster.me
-    }
-
-    /// Gives a task to an agent that waits for work, or again to one that has connected elsewhere.
-    package mutating func give(_ task: Name, to agent: Name, at seat: ConsumerID?, _ tx: inout Transaction)
+    /// Confirms a proposal, ends the lease or pause that is due, and reports and revokes double claims.
+    private mutating func settleClaims(_ decider: inout TaskDecider, dueMs: UInt64?, _ tx: inout Transaction)
         throws(NodeError)
     {
-        try decide(seat == nil ? .award(agent) : .claim(agent, leaseMs: nil, at: seat), try state(of: task, tx), &tx)
+        let (state, address) = (decider.state, decider.state.address)
+        // A source reports the conflicts of its tasks.
+        if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
+            for conflict in decider.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
+        }
+        if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
+            tx.cluster.isStoredByMajority(
+                address.prefix + TaskField.claims.prefix + claim.writer, of: address.kind, address.key)
+        {
+            try apply(.confirm, to: &decider, &tx)
+        }
+        let hasRetired = state.offer == nil && state.claimed.map { !tx.agents.exists($0.agent) } ?? false
+        try apply(.check(agentHasRetired: hasRetired), to: &decider, &tx)
+        if let dueMs { try apply(.due(dueMs), to: &decider, &tx) }
     }
 
-    /// The agent that was given a task has not come back.
-    package mutating func takeBack(_ task: Name, _ tx: inout Transaction) throws(NodeError) {
-        try decide(.lost, try state(of: task, tx), &tx)
-    }
-
-    /// Tells the coordinator that nobody waits here any more for a task that it has given away.
-    package func giveBack(_ task: Name, _ token: FencingToken, _ tx: inout Transaction) throws(NodeError) {
-        try tx.put(DocumentKind.task.name(task), [TaskField.returned["\(tx.cluster.me)"].set(token)])
-    }
-
-    package func keep(_ note: JSONValue, of task: Name, _ tx: inout Transaction) throws(NodeError) {
-        try tx.put(DocumentKind.task.name(task), [TaskField.note.set(note)])
+    /// Updates everything that this node derives from a task. `state` is nil for a task that no longer exists.
+    private mutating func follow(_ task: Name, _ state: TaskState?, isQueued: Bool, _ tx: inout Transaction) {
+        if task.isOfferedTask {
+            let owner = state.flatMap { !$0.status.isFinal || $0.claimed != nil ? $0.address.key : nil }
+            if let old = owners[task], owner == nil {
+                offered[old]?.remove(task)
+                if offered[old]?.isEmpty == true { offered[old] = nil }
+            }
+            if let owner { offered[owner, default: []].insert(task) }
+            owners[task] = owner
+            if state?.claimed?.isProposal == true { proposals.insert(task) } else { proposals.remove(task) }
+        } else {
+            index.note(task, state.map(TaskIndex.Entry.init))
+        }
+        if !isQueued { workers.dequeue(task) }
+        if state?.active == nil {
+            absent[task] = nil
+            unaffirmed.remove(task)
+        }
+        workers.note(task, heldBy: state?.active == nil ? nil : state?.worker)
+        deliver(task, state, &tx)
+        if state?.needsAttention ?? true { tx.wake(Self.attention(task)) }
     }
 
     // MARK: - Metrics
 
     package func measure(into out: inout MetricsWriter) {
-        out.family("tasks", .gauge, "Tasks known, by what has become of them.")
+        out.family("tasks", .gauge, "Posted tasks, by status.")
         for status in TaskState.Status.allCases { out.sample(["status": status.rawValue], index.all.count(of: status)) }
         out.gauge("tasks_timed", "Claims, pauses and deadlines whose end this node decides.", documents.timedCount)
+        out.gauge("workers", "Connections over which agents take work.", workers.count)
+        out.gauge(
+            "tasks_waiting", "Tasks and steps for which this node waits for an agent with capacity.",
+            workers.waitingCount)
+        out.counter("tasks_assigned_total", "Tasks and steps that this node has assigned to agents.", counters.given)
+        out.counter("tasks_lost_total", "Tasks and steps taken from agents that had disconnected.", counters.lost)
         out.counter("tasks_posted_total", "Tasks accepted from clients.", published["TaskPosted"] ?? 0)
-        out.counter("tasks_refused_total", "Tasks refused at the bound.", refused)
+        out.counter("tasks_refused_total", "Tasks refused at the limit.", counters.refused)
         out.counter("tasks_claimed_total", "Claims granted by this node.", published["TaskClaimed"] ?? 0)
         out.counter("tasks_completed_total", "Results taken by this node.", published["TaskCompleted"] ?? 0)
         out.counter("tasks_failed_total", "Attempts that failed, as decided here.", published["TaskFailed"] ?? 0)

@@ -15,7 +15,12 @@ struct Basis: Hashable, JSONRepresentable {
     private init(hash: UInt64) { self.hash = hash }
 
     static let jsonType = JSONType<String>.text.converting(
-        expecting: "a hash", read: { UInt64($0, radix: 36).map { Basis(hash: $0) } }, write: { $0.text })
+        expecting: "a hash", read: { Basis(text: $0) }, write: { $0.text })
+
+    init?(text: String) {
+        guard let hash = UInt64(text, radix: 36) else { return nil }
+        self.hash = hash
+    }
 
     init(digesting value: JSONValue) { self.init(digesting: value.encoded()) }
     init(digesting text: [UInt8]) { hash = XXH64.hash(text.span.bytes) }

@@ -18,12 +18,13 @@ struct EventFinder {
     private var onTopic: [Name: [Int]] = [:]
 
     /// The events that have ended a wait of the execution.
-    private var consumed: Set<UUID>
+    private var consumed: Set<UUID> = []
+
+    init(since: HybridTimestamp, _ mandate: Mandate) { (self.since, self.mandate) = (since, mandate) }
 
     init(for execution: Execution, _ mandate: Mandate) {
-        (since, self.mandate, consumed) = (
-            execution.created, mandate, execution.waitCount > 1 ? execution.consumedEvents : []
-        )
+        self.init(since: execution.created, mandate)
+        if execution.waitCount > 1 { consumed = execution.consumedEvents }
     }
 
     /// The event that ends a wait. No other wait of the execution gets it.

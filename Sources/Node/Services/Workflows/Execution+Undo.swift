@@ -5,21 +5,13 @@ import JSON
 /// The execution first waits for the running attempts of steps with an undo, and then undoes every finished part. A result that
 /// arrives even later makes the ending void until it is undone too.
 extension Execution {
-    /// The parts of a step that may have begun.
-    private func parts(ofStep at: Int, isUndo: Bool = false) -> [Part] {
-        let name = (isUndo ? "undo." : "") + workflow.steps[at].id
-        guard let items = steps[at].items else { return [Part(name: name, step: at, isUndo: isUndo)] }
-        return items.enumerated().map { Part(name: "\(name).\($0)", step: at, item: $1, index: $0, isUndo: isUndo) }
-    }
 
     /// The running attempts of steps with an undo.
     func draining() -> [Part] {
         let budget = Budget()
         return steps.indices.filter { workflow.steps[$0].undo != nil }.flatMap { parts(ofStep: $0) }.compactMap {
             part in
-            guard let claim = claim(part.name), claim.state == .running, !claim.isProposal, result(part.name) == nil,
-                failure(part.name) == nil
-            else { return nil }
+            guard isRunning(part.name) else { return nil }
             var part = named(part, budget)
             part.isDraining = true
             return part
@@ -38,26 +30,21 @@ extension Execution {
     }
 
     /// The undos to do next: those of one step at a time, in reverse order.
-    func undoing() -> [Part] {
-        let budget = Budget()
+    func undoing() -> (step: Int, parts: [Part])? {
         for at in workflow.order.reversed() {
-            let open = undoParts(ofStep: at).filter { result($0.name) == nil && claim($0.name)?.state != .failed }
-            if !open.isEmpty {
-                return open.reversed().prefix(workflow.steps[at].maximumParallel).map { named($0, budget) }
-            }
+            let unfinished = undoParts(ofStep: at).filter { !isOver($0.name) }
+            if !unfinished.isEmpty { return (at, unfinished.reversed()) }
         }
-        return []
+        return nil
     }
 
     /// The state of a step's undo, and the first reason for which it has failed; nil if nothing is to be undone.
     func undo(ofStep at: Int) -> (status: StepStatus, error: String?)? {
         guard isCancelled || cause != nil, end?.status != .completed, case let all = undoParts(ofStep: at), !all.isEmpty
         else { return nil }
-        if let failed = all.lazy.compactMap({ failedClaim($0.name) }).first {
-            return (.failed, failed.reason ?? "failed")
-        }
+        if let failed = all.lazy.compactMap({ failure($0.name) }).first { return (.failed, failed.reason) }
         if all.allSatisfy({ result($0.name) != nil }) { return (.completed, nil) }
-        return (all.contains { claim($0.name) != nil } ? .running : .pending, nil)
+        return (all.contains { startMs($0.name) != nil } ? .running : .pending, nil)
     }
 
     /// Why it has not completed, followed by the undos that have failed.

@@ -1,4 +1,5 @@
 import JSON
+import Tasks
 
 extension Execution {
     /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this includes
@@ -28,26 +29,31 @@ extension Execution {
                     AwaitedEvent(
                         topic: text(topic, part, of: step).asTopic,
                         correlation: correlation.map { text($0, part, of: step) }))
-            } else if case .request = work, let part, let claim = claim(part.name) {
-                let asked = Workflows.correlation(self, part, claim.attempt)
+            } else if case .request = work, let part, let claim = task(part.name)?.claimed {
+                let asked = correlation(part, attempt: claim.attempt)
                 all.insert(AwaitedEvent(topic: .exactly(Workflows.answerTopic), correlation: .exactly(asked)))
             }
         }
-        for part in open { add(work(part), part, of: part.step) }
+        for part in openParts.values { add(work(part), part, of: part.step) }
         for (at, view) in steps.enumerated() where !view.isOver {
             let step = workflow.steps[at]
             // The elements beyond `max_parallel` are not open yet.
-            if view.open.isEmpty || view.open.count == step.maximumParallel { add(step.work, nil, of: at) }
+            if !view.hasBegun || windows[at]?.pending.isEmpty == false || cause != nil || isCancelled {
+                add(step.work, nil, of: at)
+            }
         }
         return all
     }
+
+    /// The correlation id under which an agent is asked by an event: the task's id, and the number of any attempt after the first.
+    func correlation(_ part: Part, attempt: Int) -> Name { "\(id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")" }
 
     /// The ids of the events that have ended a wait. Each ends only one.
     var consumedEvents: Set<UUID> {
         Set(
             results.keys.compactMap { name in
                 guard let part = part(name), case .event = work(part) else { return nil }
-                return result(name)?.value?["id"]?.string.flatMap { UUID($0) }
+                return result(name)?.value["id"]?.string.flatMap { UUID($0) }
             })
     }
 

@@ -4,7 +4,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
-import Spending
+import Tasks
 
 extension DocumentKind {
     /// One run of a workflow.
@@ -18,26 +18,38 @@ extension HybridTimestamp {
     static let none = HybridTimestamp(time: 0, replica: ReplicaID(0))
 }
 
-/// The document `execution/<id>`. Every field has one writer, so the sides of a partition overwrite nothing. That writer
-/// is a log, so a disk image cannot overwrite the results of the node whose id it shares. Only claims belong to nodes.
+/// The document `execution/<id>`. Each node writes fields of its own, so the sides of a partition overwrite nothing. Most are
+/// named by the node's log, so that a disk image cannot overwrite the results of the node whose id it shares.
 ///
 /// | field | written by | value |
 /// |---|---|---|
-/// | `terms` | who accepted it | `ExecutionTerms` |
-/// | `claim/<node>/<part>` | a node that decided | `PartClaim`: who does a part, or until when it waits |
-/// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
-/// | `note/<log>/<part>` | the node at which the agent spoke | `{basis, value}`: the checkpoint for the next attempt |
-/// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[Usage]` |
-/// | `wish/<log>` | the node that was asked | `{state, by}`: cancelled, paused, running, or failed for a deadline that has passed |
-/// | `orphan/<log>` | a node that decided | whether its parent no longer leads to it; the latest counts |
-/// | `end/<log>` | a node that decided | `ExecutionEnd` |
+/// | `terms` | the node that accepted it | `ExecutionTerms` |
+/// | `task/<part>/<basis>/…` | `Tasks` | the `TaskRecord` of a part that an agent does |
+/// | `claim/<node>/<part>` | a coordinator | `PartDecision`: a child or a wait has begun, or has failed |
+/// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
+/// | `wish/<log>` | the node that took the request | `ExecutionWish` |
+/// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
+/// | `end/<log>` | a coordinator | `ExecutionEnd` |
 ///
-/// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Claims, results, notes and endings count
-/// only while their `Basis` holds.
+/// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions, results
+/// and endings count only while their `Basis` holds.
 enum ExecutionField: String {
-    case claim, result, note, usage, wish, orphan, end
+    case claim, result, wish, orphan, end
 
     static let terms = "terms"
+
+    /// The beginning of the fields of a part's task.
+    static func taskPrefix(_ part: String, _ basis: Basis) -> String { "task/\(part)/\(basis.text)/" }
+
+    /// Parses `task/<part>/<basis>/<field>`.
+    static func splitTask(_ name: String) -> (part: String, basis: Basis, field: String)? {
+        guard name.utf8.starts(with: "task/".utf8) else { return nil }
+        let words = name.utf8.split(separator: UInt8(ascii: "/"), maxSplits: 3).map {
+            String(decoding: $0, as: UTF8.self)
+        }
+        guard words.count == 4, let basis = Basis(text: words[2]) else { return nil }
+        return (words[1], basis, words[3])
+    }
 
     /// The name of the field that this node writes now.
     func own(_ part: String?, _ tx: borrowing Transaction) -> String {
@@ -58,22 +70,6 @@ enum ExecutionField: String {
         let rest = name.dropping(bytes: kind.utf8.count + 1)
         guard let kind = Self(rawValue: kind), let writer = ReplicaID(text: String(rest.prefix(16))) else { return nil }
         return (kind, writer, rest.dropping(bytes: 17))
-    }
-}
-
-extension JSONField {
-    /// A stored flag, which is left out while it is false.
-    fileprivate static func flag(_ name: String, _ path: Path<Bool>) -> Self {
-        field(name, path, .bool).omitting(json: "false")
-    }
-
-    /// A stored value, which is left out while it is nil.
-    package static func ifSet<Value>(
-        _ name: String, _ path: Path<Value?>, _ type: JSONType<Value>, _ about: String = ""
-    )
-        -> Self
-    {
-        field(name, path, .nullable(type), about).omittingNull
     }
 }
 
@@ -133,127 +129,86 @@ struct ExecutionTerms: Equatable, JSONRecord {
     ]
 }
 
-/// What a node decided last about one part of an execution.
-struct PartClaim: FencedDecision, JSONRecord, Equatable {
+/// A node's latest decision about a part that is not a task: a child workflow, an approval or a wait.
+struct PartDecision: JSONRecord, Equatable {
     enum State: String, CaseIterable, Sendable {
-        /// An agent does it, or another execution.
+        /// Its child runs, or a merge has opened it again.
         case running
-        /// It is tried again at `untilMs`, or time, an answer or an event has to come until then.
+        /// It waits for an answer, an event or a time.
         case waiting
-        /// All attempts have failed.
         case failed
     }
 
     /// It is stored in the name of the field.
     var node = ReplicaID(0)
+    /// Orders the decisions about the part.
     var token = FencingToken.lowest
     var state = State.running
-    var agent: Name = ""
-    /// The connection over which the agent works; nil for one that asks for work by HTTP, and while it is gone.
-    var seat: ConsumerID? {
-        get { connection.consumer }
-        set { connection = GrantConnection(newValue) }
-    }
-    var connection = GrantConnection()
-    /// Until when the claim or the pause lasts, in milliseconds since the Unix epoch; 0 for ever.
+    /// The end of the wait, in milliseconds since the Unix epoch; 0 for none.
     var untilMs: UInt64 = 0
-    /// Which attempt it is, from 1 on, and how often its agent was lost: that is no failure.
-    var attempt = 1
-    var lost = 0
     var reason: String?
-    /// When the attempt began.
     var atMs: UInt64 = 0
-    var seen = SeenTokens()
-    /// Other agents that had the part before, the latest last. Their results may still come.
-    var earlierAgents: [Name] = []
-    var isProposal = false
-    var confirmed: GrantVersion?
     var basis = Basis.start
-    /// Tokens up to this one were given out on another basis.
-    var voidToken: FencingToken?
-    /// How many acts the decisions about the part have followed so far: grants to agents, and reported failures.
-    var acts = 0
-    /// It was concluded from a timer, a lost connection or a child's ending, and yields to a claim with more `acts`.
+    /// How often a merge has changed the part's outcome.
+    var revision = 0
+    /// It follows from a timer or from a child's ending, and yields to a higher revision.
     var isProvisional = false
     /// For a failure: the `Execution.ending` of the child that has failed.
     var childEnding: Basis?
 
-    /// No decision revokes a losing claim, because its agent's node withdraws it. So `seen` lists every claim.
-    func holds(at nowMs: UInt64) -> Bool { false }
-
-    private var otherAgents: [Name] {
-        get { earlierAgents.filter { $0 != agent } }
-        set { earlierAgents = newValue }
-    }
-
     static let fields: [JSONField<Self>] = [
-        .required("token", \.token, .record), .required("state", \.state, .choice), .field("agent", \.agent, .anyName),
-        .field("until", \.untilMs, .count), .field("attempt", \.attempt, .integer(1...1 << 31)),
-        .field("at", \.atMs, .count), .inline(\.connection), .flag("proposal", \.isProposal),
-        .ifSet("confirmed", \.confirmed, .record), .field("basis", \.basis, .record).omitting(json: #""0""#),
-        .ifSet("void", \.voidToken, .record), .field("acts", \.acts, .integer(0...1 << 31)).omitting(json: "0"),
-        .flag("provisional", \.isProvisional), .ifSet("child", \.childEnding, .record),
-        .field("lost", \.lost, .integer(0...1 << 31)).omitting(json: "0"), .ifSet("reason", \.reason, .text),
-        .field("earlier", \.otherAgents, .list(of: .anyName)).omitting(json: "[]"),
-        .field("seen", \.seen, .record).omitting(json: "{}"),
+        .required("token", \.token, .record), .required("state", \.state, .choice),
+        .field("until", \.untilMs, .count).omitting(json: "0"), .field("at", \.atMs, .count),
+        .field("basis", \.basis, .record).omitting(json: #""0""#),
+        .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"), .flag("provisional", \.isProvisional),
+        .ifSet("child", \.childEnding, .record), .ifSet("reason", \.reason, .text),
     ]
 }
 
-/// What an agent said about a part, at whichever node.
+extension Sequence<PartDecision> {
+    var highest: PartDecision? { self.max { ($0.token, $0.node) < ($1.token, $1.node) } }
+}
+
+/// The outcome of a part. That of a task is derived from its `TaskRecord`, and is stored only in a fork.
 struct PartResult: Equatable, JSONRecord {
     var token = FencingToken.lowest
     var agent: Name = ""
-    /// What came out; nil for a failure.
-    var value: JSONValue?
-    /// Why it failed, when to try again, and whether that is of any use.
-    var reason: String?
-    var retryMs: UInt64?
-    var isFinal = false
-    /// The agent has never heard of it: that is no failure.
-    var isLost = false
-    /// What models the agent asked for it.
-    var usage: [Usage] = []
+    var value = JSONValue.null
+    /// The parts and the metadata that an agent has returned.
+    var parts: [TaskPart] = [], metadata: JSONValue?
     /// Nil for a result that a fork began with, which always counts.
     var basis: Basis?
     /// A hash of `value`. It is stored, so that reading an execution does not encode its results.
     var digest = Basis.start
     /// A timer has ended the part. Any other result outranks this one.
     var isTimeout = false
-    /// It came after the part had failed, and counts only for the undo.
-    var isLate = false
-    /// For a child's output: its `Execution.ending`, and the `PartClaim.acts` of the part. Further acts make it void.
+    /// For a child's output: its `Execution.ending`, and the `PartDecision.revision`. A higher revision makes it void.
     var childEnding: Basis?
-    var acts = 0
-    var stamp = HybridTimestamp.none
-    /// The wall time of `stamp`, at which it was written.
-    var atMs: UInt64 = 0
+    var revision = 0
+    /// The log in the name of its field, its stamp, and the wall time of that.
+    var writer = ReplicaID(0), stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
-        .required("token", \.token, .record), .field("agent", \.agent, .anyName),
-        .field("value", \.value, .optional(.json)), .field("digest", \.digest, .record).omitting(json: #""0""#),
-        .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout), .ifSet("child", \.childEnding, .record),
-        .field("acts", \.acts, .integer(0...1 << 31)).omitting(json: "0"), .ifSet("reason", \.reason, .text),
-        .ifSet("retry_ms", \.retryMs, .count), .flag("final", \.isFinal), .flag("lost", \.isLost),
-        .flag("late", \.isLate),
-        .field("usage", \.usage, .record).omitting(json: "[]"),
+        .required("token", \.token, .record), .field("agent", \.agent, .anyName), .field("value", \.value, .json),
+        .field("parts", \.parts, TaskPart.list).omitting(json: "[]"), .ifSet("metadata", \.metadata, .object),
+        .field("digest", \.digest, .record), .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout),
+        .ifSet("child", \.childEnding, .record), .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"),
     ]
 
     /// Its JSON, with the digest of its value.
     var stored: [UInt8] {
         var result = self
-        result.digest = value.map { Basis(digesting: $0) } ?? .start
+        result.digest = Basis(digesting: value)
         return result.encoded()
     }
 }
 
-/// A checkpoint for the next attempt at a part.
-struct PartNote: JSONRecord {
-    var basis: Basis?
-    var value = JSONValue.null
-
-    static let fields: [JSONField<Self>] = [
-        .field("basis", \.basis, .optional(.record)), .field("value", \.value, .json),
-    ]
+extension PartResult {
+    init(_ result: TaskResult) {
+        self.init(
+            token: result.token, agent: result.agent, value: result.output.value, parts: result.output.parts,
+            metadata: result.output.metadata, digest: Basis(digesting: result.output.value), atMs: result.atMs)
+    }
 }
 
 /// A client's request to cancel, pause or resume an execution.

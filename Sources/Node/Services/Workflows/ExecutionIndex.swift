@@ -36,11 +36,12 @@ struct ExecutionIndex: Sendable {
         init(_ execution: Execution) {
             (created, status) = (execution.created, execution.status)
             (createdMs, labels, asks) = (
-                execution.createdMs, execution.terms.labels, execution.open.contains(where: execution.asks)
+                execution.createdMs, execution.terms.labels,
+                execution.workflow.hasApprovals && execution.openParts.values.contains(where: execution.asks)
             )
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
-            (parent, ending) = (ParentLink(execution.terms), execution.ending)
+            (parent, ending) = (execution.parent, execution.ending)
         }
     }
 

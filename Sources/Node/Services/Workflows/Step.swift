@@ -1,4 +1,5 @@
 import JSON
+import Tasks
 
 struct Step: Sendable {
     enum Work: Sendable {
@@ -12,6 +13,16 @@ struct Step: Sendable {
         case approval(question: Template, by: [Name], withinMs: UInt64?, otherwise: Bool)
         case pause(ms: UInt64)
         case event(topic: Template, correlation: Template?, withinMs: UInt64?)
+
+        /// Whether an agent does it, as a task.
+        var isTask: Bool {
+            switch self {
+            case .agent, .capability, .request: true
+            case .workflow, .approval, .pause, .event: false
+            }
+        }
+
+        var isApproval: Bool { if case .approval = self { true } else { false } }
 
         /// All its templates.
         var templates: [Template] {
@@ -46,31 +57,33 @@ struct Step: Sendable {
         /// The pauses between attempts in milliseconds; the last one counts for all later ones.
         var delaysMs: [UInt64] = [2_000, 4_000, 8_000]
 
-        func delayMs(after attempt: Int) -> UInt64 { delaysMs.isEmpty ? 0 : delaysMs[min(attempt, delaysMs.count) - 1] }
     }
 
+    static let defaultTimeoutMs: UInt64 = 300_000
+
     let id: String
+    let description: String?
     let work: Work
     let input: Template
+    /// The other fields of its `TaskInput`; nil if it sets none.
+    let context: Template?
     let when: Expression?
     /// The step is done once for each element of this list.
     let forEach: Expression?
     let maximumParallel: Int
-    let retry: Retry
-    /// How long an agent may take.
-    let timeoutMs: UInt64
+    let retry: Retry?
+    let settings: AttemptSettings
     let onFailure: OnFailure
     /// What makes it undone when the execution fails or is cancelled.
     let undo: (work: Work, input: Template)?
-    /// Given only to agents that more than half of the cluster can vouch for.
-    let isStrict: Bool
+
     /// The names of the steps that have to be over before.
     let needs: [String]
 
     /// The agent that does it, if that is known before.
     var agentName: Name? { if case .event = work { nil } else { work.target?.constant.map { Name($0) } } }
 
-    var isApproval: Bool { if case .approval = work { true } else { false } }
+    var isApproval: Bool { work.isApproval }
 
     /// The indices of the steps that have to be over before, and of those whose failure it mends.
     var dependsOn: Set<Int> = []
@@ -96,12 +109,12 @@ struct Step: Sendable {
             do throws(NodeError) { return try Expression(text) } catch { throw error.located(at: field) }
         }
         (when, forEach) = (try expression(given.when, "when"), try expression(given.forEach, "for_each"))
-        (maximumParallel, timeoutMs, isStrict) = (
-            given.maximumParallel ?? 10_000, given.timeoutMs ?? 300_000, given.isStrict
-        )
+        (maximumParallel, settings) = (given.maximumParallel ?? Execution.maximumParts, given.settings)
+        description = given.description.flatMap { (1...64 << 10).contains($0.utf8.count) ? $0 : nil }
+        context = given.context.isEmpty ? nil : try Template(.object(given.context))
         needs = given.dependsOn.all
         onFailure = given.onFail == "fail" ? .fail : given.onFail == "continue" ? .goOn : .step(given.onFail)
-        retry = given.retry?.policy ?? Retry()
+        retry = given.retry?.policy
         do throws(NodeError) {
             undo = try given.undo.map { (undo) throws(NodeError) in (try undo.work(), try Template(undo.input ?? .null))
             }
@@ -119,6 +132,7 @@ struct Step: Sendable {
 
     /// The names that its expressions use, except those of its undo.
     var names: Set<String> {
-        ([input] + work.templates).reduce((when?.names ?? []).union(forEach?.names ?? [])) { $0.union($1.names) }
+        ([input, context ?? .constant(.null)] + work.templates).reduce((when?.names ?? []).union(forEach?.names ?? []))
+        { $0.union($1.names) }
     }
 }

@@ -1,8 +1,9 @@
 import JSON
+import Tasks
 
 /// A step as clients write it (docs/reference/workflows.md, "Steps").
 struct StepDefinition: JSONRecord {
-    private static let longestMs = 366 * 86_400_000
+    private static let longestMs = AttemptSettings.longestMs
 
     var id = ""
     var action = Action()
@@ -10,10 +11,11 @@ struct StepDefinition: JSONRecord {
     var when: String?, forEach: String?
     var maximumParallel: Int?
     var retry: Retry?
-    var timeoutMs: UInt64?
+    var settings = AttemptSettings()
+    var parts: JSONValue?, conversation: String?, metadata: JSONValue?
     var onFail = "fail"
     var undo: Action?
-    var isStrict = false
+
     /// For readers of the definition.
     var name: String?, description: String?
 
@@ -23,20 +25,35 @@ struct StepDefinition: JSONRecord {
         .field("depends_on", \.dependsOn, .either(.text, .list(of: .shortText, count: 0...1_000))),
         .ifSet("when", \.when, .text(bytes: 1...4_096)), .ifSet("for_each", \.forEach, .text(bytes: 1...4_096)),
         .ifSet("max_parallel", \.maximumParallel, .integer(1...10_000)), .ifSet("retry", \.retry, .record),
-        .ifSet("timeout_ms", \.timeoutMs, .integer(1...longestMs)), .field("on_fail", \.onFail, .shortText),
-        .ifSet("undo", \.undo, .record), .field("strict", \.isStrict, .bool), .ifSet("name", \.name, .text),
+        .inline(\.settings), .ifSet("parts", \.parts, .json), .ifSet("conversation_id", \.conversation, .shortText),
+        .ifSet("metadata", \.metadata, .json), .field("on_fail", \.onFail, .shortText),
+        .ifSet("undo", \.undo, .record), .ifSet("name", \.name, .text),
         .ifSet("description", \.description, .text),
     ]
+
+    /// The templates for the fields of `TaskInput` besides `input`.
+    var context: [(key: String, value: JSONValue)] {
+        [("parts", parts), ("conversation_id", conversation.map { .string($0) }), ("metadata", metadata)]
+            .compactMap { key, value in value.map { (key, $0) } }
+    }
 
     /// Refuses settings that would have no effect on this kind of step.
     mutating func validate() throws(NodeError) {
         guard maximumParallel == nil || forEach != nil else {
             throw .invalid(field: "max_parallel", "applies to for_each; set for_each")
         }
-        guard !action.isForAgent, undo?.isForAgent != true, (try? action.work()) != nil else { return }
-        for (field, isSet) in [("timeout_ms", timeoutMs != nil), ("retry", retry != nil), ("strict", isStrict)]
-        where isSet {
-            throw .invalid(field: field, "applies only to steps that an agent does; limit a wait with within_ms")
+        guard (try? action.work()) != nil else { return }
+        if let field = context.first?.key, !action.isForAgent || action.event != nil {
+            throw .invalid(field: "\(field)", "applies only to steps with agent_id or capability; pass it in input")
+        }
+        guard !action.isForAgent, undo?.isForAgent != true else { return }
+        // The timeout of a step that runs a workflow is the deadline of that execution.
+        var unused = settings
+        if action.workflow != nil { unused.timeoutMs = nil }
+        guard case .object(let fields) = unused.json else { return }
+        if let field = retry != nil ? "retry" : fields.first(where: { AttemptSettings().json[$0.key] != $0.value })?.key
+        {
+            throw .invalid(field: "\(field)", "applies only to steps that an agent does; limit a wait with within_ms")
         }
     }
 

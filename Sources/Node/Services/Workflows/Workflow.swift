@@ -20,7 +20,9 @@ struct Workflow: Sendable {
     /// The number of steps and of their `undo` that start other workflows.
     let childSteps: Int
 
-    /// Names the definition by what it says.
+    var hasApprovals: Bool { steps.contains { $0.isApproval || $0.undo?.work.isApproval == true } }
+
+    /// A hash of the definition.
     var version: String {
         let bytes = definition.encoded()
         return UUID(computed: XXH64.hash(bytes.span.bytes), XXH64.hash(bytes.span.bytes, seed: 1)).text

@@ -1,13 +1,11 @@
 import CRDT
 import JSON
 import Kit
+import Tasks
 
 extension JSONField {
     static func execution(_ path: Path<Name>) -> Self { required("id", path, .anyName, "The execution's id.") }
 
-    static func agent(_ path: Path<Name?>) -> Self {
-        ifSet("agent_id", path, .name, "The agent; by default the caller.")
-    }
 }
 
 /// The requests and responses of the routes.

@@ -3,6 +3,7 @@ import Engine
 import JSON
 import Kit
 import Spending
+import Tasks
 
 /// The model calls of executions, and their costs.
 extension Workflows {
@@ -12,14 +13,6 @@ extension Workflows {
             tag: Spending.tag, needs: [.read(.task)]
         ) { (service: inout Self, query: CostQuery, tx) in try service.costs(query, tx) },
         Route(
-            .post, "/api/costs", "Count a model call",
-            about: """
-                For gateways: it needs `write cluster gateway`. A request with an `id` can be repeated. One without a model \
-                and tokens only returns its reservation.
-                """, tag: Spending.tag, needs: [.write(.cluster, "gateway")],
-            statuses: [201: "The call is counted.", 200: "It was counted before."]
-        ) { try $0.count($1, &$2) }.idempotent(.byID).with { $0.body?.isRequired = true },
-        Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution",
             about: """
                 Each step counts with its earlier average, or else with 1,000 prompt and 500 completion tokens. The prices \
@@ -28,42 +21,6 @@ extension Workflows {
             statuses: [200: "The estimate, in dollars.", 404: unknown]
         ) { (service: inout Self, request: ByName, tx) in .ok(try CostEstimate(request.name, &service, tx)) },
     ]
-
-    /// Counts a call once, however often the gateway reports it.
-    private mutating func count(_ report: CallReport, _ tx: inout Transaction) throws -> Response<MessageView> {
-        let (call, usage) = (report.call, report.call.usage == Usage() ? nil : report.call.usage)
-        let fields: [(key: String, value: JSONValue)] = [
-            ("topic", .string(Spending.topic)), ("type", "asked"),
-            ("source", .string(call.agent?.text ?? "gateway")), ("correlation_id", .optional(call.task?.text)),
-            ("data", call.json),
-        ]
-        let event = JSONValue.object(fields + (report.id.map { [("id", .string($0.text))] } ?? [])).encoded()
-        // The topic is reserved and the source is the agent that spent, so the node publishes the event.
-        let status = try tx.acting(as: .node) {
-            try $0.posting.post(BusDraft(event.span.bytes), event.span.bytes).status
-        }
-        guard status == 201 else { return .ok(MessageView(message: "It was counted before")) }
-        if let reservation = report.reservation {
-            try tx.with(Spending.self) { try $0.settle(reservation, usage, &$1) }
-        }
-        if let usage {
-            let isFirst = try call.task.map { try record(usage, for: $0, &tx) }
-            try Spending.count([usage], by: call.agent ?? "", isFirst: isFirst ?? false, &tx)
-        }
-        return .created(MessageView(message: "Counted"))
-    }
-
-    /// Records a model call with the part that `task` names, if there is one.
-    ///
-    /// - Returns: Whether it is the first call of its execution.
-    private mutating func record(_ usage: Usage, for task: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        guard let (id, part) = Self.part(task, tx) else { return false }
-        let isFirst = try execution(id, for: tx.caller, tx).usages.isEmpty
-        let field = Stored(.execution, ExecutionField.usage.own(part, tx), [Usage].jsonType)
-        let earlier = try field.value(of: id, tx) ?? []
-        try tx.put(DocumentKind.execution.name(id), [field.set(earlier.suffix(Usage.maximumCalls - 1) + [usage])])
-        return isFirst
-    }
 
     package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> Response<[CallCost]> {
         let (prices, last, slice) = (Spending.prices(tx), query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
@@ -87,16 +44,19 @@ extension Workflows {
 
     private static let searchedExecutions = 1_000
 
-    /// The calls of an execution's finished parts, in the order of their names; none if the caller cannot read it.
+    /// The calls of an execution's finished attempts, in the order of their parts' names; none if the caller cannot read it.
     fileprivate mutating func calls(of id: Name, _ prices: Prices, _ tx: borrowing Transaction) -> [CallCost] {
         do throws(NodeError) {
             let known = try execution(id, for: tx.caller, tx)
-            return known.results.keys.sorted().flatMap { part -> [CallCost] in
-                guard let result = known.result(part) else { return [] }
-                return known.usage(part).enumerated().map {
+            return (known.hasUsage ? known.tasks.keys.sorted() : []).flatMap { part -> [CallCost] in
+                let calls = (known.task(part)?.attempts ?? []).flatMap { attempt in
+                    attempt.endedMs.map { atMs in attempt.usage.map { (agent: attempt.agent, usage: $0, atMs: atMs) } }
+                        ?? []
+                }
+                return calls.enumerated().map {
                     CallCost(
-                        execution: id, workflow: known.terms.workflow, agent: result.agent, part: part, number: $0,
-                        usage: $1, cost: prices.cost(of: $1), atMs: result.atMs)
+                        execution: id, workflow: known.terms.workflow, agent: $1.agent, part: part, number: $0,
+                        usage: $1.usage, cost: prices.cost(of: $1.usage), atMs: $1.atMs)
                 }
             }
         } catch {
@@ -106,35 +66,7 @@ extension Workflows {
     }
 }
 
-struct MessageView: JSONView {
-    let message: String
-
-    static let fields: [JSONField<Self>] = [.computed("message", \.message, .text)]
-}
-
 // MARK: - Model calls
-
-private struct CallReport: JSONRecord {
-    /// The `data` of the published event.
-    struct ModelCall: JSONRecord {
-        var agent: Name?, task: Name?
-        var usage = Usage()
-
-        static let fields: [JSONField<Self>] = [
-            .field("agent_id", \.agent, .optional(.name)), .field("task_id", \.task, .optional(.name)),
-            .inline(\.usage),
-        ]
-    }
-
-    var id: UUID?
-    var call = ModelCall()
-    var reservation: String?
-
-    static let fields: [JSONField<Self>] = [
-        .field("id", \.id, .optional(.uuid)), .inline(\.call),
-        .field("reservation", \.reservation, .optional(.shortText), "From `POST /api/budgets/{agent_id}/reserve`."),
-    ]
-}
 
 package struct CostQuery: JSONRecord {
     /// A call of the execution with this stamp, or without `part` the end of its calls.
@@ -187,7 +119,7 @@ package struct CallCost: JSONView {
         .computed("agent_id", \.agent, .anyName), .computed("model", \.usage.model, .anyName),
         .inline(computed: { TokenCounts([$0.usage]) }), .computed("cost", { $0.cost ?? 0 }, .number, "In dollars."),
         .computed("has_price", { $0.cost != nil }, .bool, "False if the context `prices` lacks the model."),
-        .computed("created_at", \.atMs, .time, "When its step ended."),
+        .computed("created_at", \.atMs, .time, "When its attempt ended."),
     ]
 }
 

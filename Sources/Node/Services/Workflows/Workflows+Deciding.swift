@@ -4,183 +4,153 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Tasks
 
-/// Lets executions go on for which this node decides.
+/// The reconciler of executions.
 extension Workflows {
+    /// The work of looking at one execution, in steps of the `Meter`, besides reading it.
+    private static let stepsPerCheck = 300
+
     mutating func check(_ key: Name, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
-        refreshWorkers(tx)
-        workers.stopWaiting(key)
         index.release(key)
-        let execution: Execution
-        do throws(NodeError) { execution = try self.execution(key, for: .node, tx) } catch {
+        tx.meter.charge(steps: Self.stepsPerCheck)
+        var agenda = agendas.removeValue(forKey: key) ?? Agenda()
+        do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
             index.note(key, nil)
             expiredWaits.note(key, [])
-            for other in workers.note(key, [:], orphans: [], tx) { goOn(other) }
+            listeners.remove(key)
+            requesters.remove(key)
+            taskChanges.documents.append(key)
             guard error.status == 404 else { throw error }
             return .onChange
         }
-        let name = DocumentKind.execution.name(key)
-        noteSeats(key, execution, tx)
-        reviewChildren(of: execution, tx)
+        let changes = cache.takeChanges(of: key)
+        let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
+        follow(execution, changes, &tx)
         let keptUntilMs = execution.end.flatMap {
             documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, tx)
         }
-        // An execution that has ended is removed by whichever node is its coordinator by then.
-        var dueMs = keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs }
-        if tx.cluster.canDecide, let since = tx.cluster.partitionedSinceMs {
-            for conflict in execution.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
+        guard Self.coordinates(name, tx), tx.cluster.canDecide else {
+            // An execution that has ended is removed by whichever node is its coordinator by then.
+            return NextCheck(
+                atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs }, isLive: execution.end == nil)
         }
-        if Self.coordinates(name, tx), tx.cluster.canDecide {
-            if execution.end != nil, keptUntilMs == nil {
-                _ = try? tx.cluster.forgetFinished(name)
-                return .unchanged
-            }
-            let isStrict = execution.end == nil && execution.workflow.steps.contains(where: \.isStrict)
-            var decider = ExecutionDecider(
-                execution, ClusterView(&tx, decides: true, isStrict: isStrict, dueMs: timerMs))
-            var retryMs: UInt64?
-            do throws(NodeError) {
-                // The write comes back as a change of the document. Lists and agents must not wait for the last of many.
-                var hasWritten = try markOrphan(key, execution, &tx)
-                if !hasWritten { hasWritten = try revise(decider, key, &tx) }
-                if !hasWritten, execution.end == nil { hasWritten = try decide(&decider, key, &tx) }
-                if hasWritten {
-                    follow(key, execution, &tx)
-                    return .unchanged
-                }
-            } catch {
-                tx.log(.warning, "execution \(key.shown): \(error.message)")
-                retryMs = tx.nowMs + 1_000
-            }
-            dueMs = retryMs ?? keptUntilMs ?? decider.dueMs
+        if execution.end != nil, keptUntilMs == nil {
+            _ = try? tx.cluster.forgetFinished(name)
+            return .unchanged
         }
-        follow(key, execution, &tx)
-        return NextCheck(atMs: dueMs, isLive: execution.end == nil)
+        if timerMs != nil { agenda.dueMs = nil }
+        if exchange(&agenda.isStale, with: false) || changes.isWide || timerMs != nil {
+            tx.meter.charge(steps: execution.openParts.count)
+            agenda.add(execution.openParts.values.filter { !execution.work($0).isTask }.sorted().map(\.name))
+            agenda.add(index.children[key]?.values.map(\.part).sorted() ?? [])
+        }
+        agenda.add(
+            changes.parts.filter {
+                execution.openParts[$0].map { !execution.work($0).isTask } ?? (execution.decisions[$0] != nil)
+            }.sorted())
+        // A small execution is looked at as a whole.
+        defer { if !agenda.isEmpty || execution.windows.count > 0 { agendas[key] = agenda } }
+        var decider = ExecutionDecider(execution, me: tx.cluster.me, nowMs: max(timerMs ?? 0, tx.nowMs))
+        do throws(NodeError) {
+            // A write comes back as a change of the document, and the same parts are then looked at again.
+            if try markOrphan(key, execution, &tx) { return .unchanged }
+            if try revise(agenda.next, decider, &tx) { return .unchanged }
+            if execution.end == nil, try decide(agenda.next, &decider, &tx) { return .unchanged }
+        } catch {
+            tx.log(.warning, "execution \(key.shown): \(error.message)")
+            return NextCheck(atMs: tx.nowMs + 1_000, isLive: execution.end == nil)
+        }
+        agenda.removeNext()
+        agenda.dueMs = [agenda.dueMs, decider.dueMs].compactMap { $0 }.min()
+        if !agenda.isEmpty { documents.recheck(key) }
+        return NextCheck(atMs: keptUntilMs ?? agenda.dueMs, isLive: execution.end == nil)
     }
 
-    /// Decides the next steps of an execution and writes them. Returns whether it wrote anything.
+    /// Decides about an execution and some of its parts. Returns whether it wrote anything.
     ///
     /// An execution that cannot continue fails at once, without undoing anything: its authors have lost their access, or
     /// a write was refused that would be refused again.
     ///
     /// - Throws: 503 if this node cannot write now.
     private mutating func decide(
-        _ decider: inout ExecutionDecider, _ key: Name, _ tx: inout Transaction
+        _ names: ArraySlice<String>, _ decider: inout ExecutionDecider, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         do throws(NodeError) {
             let mandate = try mandate(of: execution.terms, tx)
-            if let end = Self.cancellation(ofStrayRun: execution, tx) {
-                return try carryOut([end], of: decider, key, mandate, &tx)
-            }
-            // The decider's own claims count, too. They may exceed the limit for results a little.
-            try execution.checkCapacity(for: [], added: -Execution.maximumWeight / 4)
-            var facts = facts(execution, mandate, tx)
-            for part in execution.open where decider.cluster.majority.isHere {
-                guard let claim = execution.claim(part.name), claim.isProposal else { continue }
-                let field = "\(ExecutionField.claim.rawValue)/\(claim.node)/\(part.name)"
-                if tx.cluster.isStoredByMajority(field, of: .execution, execution.id) {
-                    facts.stored.insert(part.name)
-                }
-            }
-            let effects = decider.check(facts)
-            listen(key, execution)
-            return try carryOut(effects, of: decider, key, mandate, &tx)
+            if let end = Self.cancellation(ofStrayRun: execution, tx) { return try carryOut([end], of: decider, &tx) }
+            // Claims and attempts count too, and may exceed the limit for results.
+            try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
+            let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
+            let effects = decider.check(outcomes(of: parts, execution, mandate, tx))
+            return try carryOut(effects, of: decider, &tx)
         } catch {
             guard error.status != 503 else { throw error }
-            let end = ExecutionDecider.Effect.end(ExecutionEnd(status: .failed, error: error.message))
-            return try carryOut([end], of: decider, key, Mandate(callers: []), &tx)
+            return try carryOut([.end(ExecutionEnd(status: .failed, error: error.message))], of: decider, &tx)
         }
     }
 
-    /// Notes the topics on which an execution waits for events.
-    private mutating func listen(_ key: Name, _ execution: Execution) {
-        for part in execution.open {
-            switch execution.work(part) {
-            case .event:
-                listening[part.target ?? "", default: []].insert(key)
-                if let topic = part.target, let pattern = topic.wildcardPattern { patterns[topic] = pattern }
-            case .request: listening[Self.answerTopic, default: []].insert(key)
-            case .agent, .capability, .workflow, .approval, .pause: continue
-            }
-        }
-    }
-
-    /// Notes who does what of an execution, besides what was just given. Others may go on with whoever is free.
-    mutating func noteSeats(
-        _ key: Name, _ execution: Execution, given: [String: ConsumerID] = [:], _ tx: borrowing Transaction
-    ) {
-        var (seats, orphans) = (given, Set<Name>())
-        for part in execution.open where given[part.name] == nil {
-            guard let claim = execution.claim(part.name), claim.state == .running, !claim.agent.isEmpty else {
-                continue
-            }
-            if let seat = claim.seat, workers.workers[seat] != nil {
-                seats[part.name] = seat
-            } else {
-                orphans.insert(claim.agent)
-            }
-        }
-        for other in workers.note(key, seats, orphans: orphans, tx) { goOn(other) }
-    }
-
-    /// Updates the lists, and serves the agents and clients of this node.
-    private mutating func follow(
-        _ key: Name, _ execution: Execution, _ tx: inout Transaction
-    ) {
+    /// Updates everything that this node derives from an execution, and passes the changes of its tasks on to `Tasks`.
+    private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: inout Transaction) {
+        let key = execution.id
         let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution))
         index.note(key, entry)
-        expiredWaits.note(key, execution.expiredWaits)
-        if execution.isOrphan || !isUnneeded(key, execution, tx) { deliver(execution, &tx) }
+        if changes.isWide {
+            reviewChildren(of: execution, tx)
+            expiredWaits.note(key, execution.expiredWaits)
+            listeners.remove(key)
+            requesters.remove(key)
+            taskChanges.documents.append(key)
+        }
+        for name in changes.isWide ? changes.parts.union(execution.openParts.keys) : changes.parts {
+            let part = execution.openParts[name]
+            if part.map({ execution.work($0).isTask }) ?? (execution.tasks[name] != nil) {
+                taskChanges.tasks.append("\(key):\(name)")
+            }
+            switch part.map(execution.work) {
+            case .event: listeners.add(key, on: part?.target ?? "")
+            case .request: requesters.insert(key)
+            default: break
+            }
+        }
+        if let since = tx.cluster.partitionedSinceMs {
+            let parts = changes.isWide || changes.parts.isEmpty ? execution.begunParts : changes.parts
+            if tx.cluster.canDecide {
+                for conflict in execution.conflicts(in: parts, sinceMs: since) { tx.cluster.noteConflict(conflict) }
+            } else {
+                cache.widenChanges(of: key)
+            }
+        }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
+            agendas[parent.id]?.add([parent.part])
             documents.recheck(parent.id)
         }
-        guard execution.end != nil else { return }
-        for topic in listening.keys where listening[topic]?.remove(key) != nil && listening[topic]?.isEmpty == true {
-            (listening[topic], patterns[topic]) = (nil, nil)
-        }
-        tx.wake(Self.end(of: execution.id))
+        if execution.end != nil { tx.wake(Self.end(of: key)) }
     }
 
-    /// Finds the outcomes of children and events, and the parts that the authors may not do.
-    private mutating func facts(
-        _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
-    ) -> ExecutionDecider.Facts {
-        var facts = ExecutionDecider.Facts(workers: workers.workers)
-        var events = EventFinder(for: execution, mandate)
+    /// Finds the outcomes of children and events, and refuses the parts that the authors may not do. It stops early if that takes
+    /// long, because writing the outcomes leads to another decision.
+    private mutating func outcomes(
+        of parts: [Execution.Part], _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
+    ) -> [(part: Execution.Part, outcome: ExecutionDecider.PartOutcome?)] {
+        var (found, hasOutcome) = ([(Execution.Part, ExecutionDecider.PartOutcome?)](), false)
+        var events: EventFinder?
         let slice = tx.meter.slice()
-        tx.meter.charge(steps: 20 * execution.open.count)
-        for part in execution.open {
-            let work = execution.work(part)
-            do throws(NodeError) {
-                if let problem = part.problem { throw .evaluation(problem) }
-                try mandate.check(work, target: part.target, tx)
-            } catch {
-                facts.refusals[part.name] = error.message
-                continue
+        for part in parts where !hasOutcome || !tx.meter.isOver(slice) {
+            tx.meter.charge(steps: 20)
+            var outcome = mandate.refusal(of: part, execution, tx).map(ExecutionDecider.PartOutcome.failure)
+            if outcome == nil, execution.decision(part.name) != nil {
+                if case .workflow = execution.work(part) { outcome = self.outcome(ofChildFor: part, execution, tx) }
+                if case .event = execution.work(part) {
+                    if events == nil { events = EventFinder(for: execution, mandate) }
+                    outcome = events?.take(for: part, tx).map { .value($0) }
+                }
             }
-            guard let claim = execution.claim(part.name), claim.state != .failed else { continue }
-            // Writing the outcomes that were found leads to another decision.
-            guard facts.outcomes.isEmpty || !tx.meter.isOver(slice) else {
-                facts.unknown.insert(part.name)
-                continue
-            }
-            switch work {
-            case .workflow: facts.outcomes[part.name] = outcome(ofChildFor: part, execution, tx)
-            case .event:
-                let event = events.take(for: part, tx)
-                facts.outcomes[part.name] = event.map { .value($0) }
-            case .request where claim.state == .running:
-                let asked = Self.correlation(execution, part, claim.attempt)
-                let answer = events.first(on: Self.answerTopic, correlation: asked, from: part.target, tx)
-                guard let data = answer?["data"] else { continue }
-                let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
-                facts.outcomes[part.name] =
-                    hasFailed ? .failure(data["error"]?.plain ?? "failed") : .value(data["result"] ?? data)
-            case .request, .agent, .capability, .approval, .pause: continue
-            }
+            found.append((part, outcome))
+            hasOutcome = hasOutcome || outcome != nil
         }
-        return facts
+        return found
     }
 
     mutating func outcome(
@@ -202,31 +172,10 @@ extension Workflows {
     static let requestTopic: Name = "action-requests"
     static let answerTopic: Name = "action-results"
 
-    /// The correlation id under which an agent is asked by an event: the id of the task, and which attempt it is after the first.
-    static func correlation(_ execution: Execution, _ part: Execution.Part, _ attempt: Int) -> Name {
-        "\(execution.id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")"
-    }
-
     /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same basis.
     static func child(for part: Execution.Part, _ execution: Execution) -> Name {
         let basis = execution.basis(part)
         return id(of: "\(execution.id)/\(part.name)\(basis == .start ? "" : "/\(basis.text)")")
     }
 
-    /// Who can do a part. Where its agent is a model and a prompt, and no program takes work under that name, a gateway does it.
-    func need(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Workers.Need {
-        let need = Self.need(of: part, execution)
-        guard let agent = need.agents.first, !workers.isThere(need, tx),
-            tx.documents.exists(DocumentKind.prompt.name(agent))
-        else { return need }
-        return Workers.Need(skills: [AgentDirectory.gatewaySkill])
-    }
-
-    static func need(of part: Execution.Part, _ execution: Execution) -> Workers.Need {
-        switch execution.work(part) {
-        case .capability(let skill): Workers.Need(skills: [skill])
-        case .agent: Workers.Need(agents: [part.target ?? ""])
-        case .workflow, .approval, .pause, .event, .request: Workers.Need(agents: [""])
-        }
-    }
 }

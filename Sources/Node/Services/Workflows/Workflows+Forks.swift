@@ -41,7 +41,7 @@ extension Workflows {
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
-        var results = old.results.keys.sorted().compactMap { part -> (part: String, result: PartResult)? in
+        var results = old.begunParts.sorted().compactMap { part -> (part: String, result: PartResult)? in
             guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step] else { return nil }
             // A step that was undone has to be done again.
             guard old.result("undo.\(part)") == nil else { return nil }
@@ -56,7 +56,7 @@ extension Workflows {
                 throw .forbidden("outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
             }
             results.removeAll { $0.part == step }
-            let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
+            let token = old.result(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
         let new = request.newID ?? Name(tx.newID().text)
@@ -67,9 +67,9 @@ extension Workflows {
             return .ok(view(of: known, tx))
         }
         let fields = results.map { part, result in
-            // The tokens were counted when they were used.
+
             var free = result
-            (free.usage, free.basis, free.childEnding) = ([], nil, nil)
+            (free.basis, free.childEnding) = (nil, nil)
             return DocumentMap.Change.set(field: ExecutionField.result.own(part, tx), value: free.stored)
         }
         let stamp = try begin(new, terms, fields: fields, &tx)

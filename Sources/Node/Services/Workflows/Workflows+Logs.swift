@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 
 /// The logs of agents: events on one topic for each workflow.
 extension Workflows {
@@ -23,28 +24,16 @@ extension Workflows {
             if let id = new.id, let position = tx.events.position(of: id) {
                 let stored = tx.events.read(at: position, for: .node, tx.meter.parse)
                 guard stored?["topic"]?.string?.hasPrefix(logTopic) == true,
-                    stored?["data"]?["message"]?.string == LogScrubber.clean(new.line.message)
+                    stored?["data"]?["message"]?.string == new.line.scrubbedMessage
                 else { throw NodeError.conflict("another event has the id \(id.text); choose another id") }
                 return .ok(MessageView(message: "It was logged before"))
             }
-            try service.log(new.line, known, id: new.id, by: agent, &tx)
+            if let known { try tx.check(.write, .task, known.terms.workflow) }
+            try new.line.publish(execution: known.map { ($0.id, $0.terms.workflow) }, id: new.id, by: agent, &tx)
             return .created(MessageView(message: "Logged"))
         }.idempotent(.byID),
     ]
 
-    /// Publishes a line without the secrets in it.
-    func log(
-        _ line: LogLine, _ execution: Execution?, postedTask: Name? = nil, id: UUID? = nil, by agent: Name?,
-        _ tx: inout Transaction
-    ) throws(NodeError) {
-        if let execution { try tx.check(.write, .task, execution.terms.workflow) }
-        var fields: [(key: String, value: JSONValue)] = [("message", .string(LogScrubber.clean(line.message)))]
-        if let more = line.metadata { fields.append(("metadata", LogScrubber.clean(more))) }
-        try tx.publish(
-            topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed).text, line.level.rawValue,
-            source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id, subject: postedTask,
-            JSONValue.object(fields))
-    }
 }
 
 private struct NewLine: JSONRecord {
@@ -112,19 +101,4 @@ package struct LoggedLine: JSONView {
         .computed("execution_id", { $0.event["correlation_id"]?.string }, .optional(.text)),
         .computed("metadata", { $0.event["data"]?["metadata"] ?? .null }, .json),
     ]
-}
-
-package struct LogLine: JSONRecord {
-    package enum Level: String, CaseIterable, Sendable { case debug, info, warn, error }
-
-    var level = Level.info
-    var message = ""
-    var metadata: JSONValue?
-
-    package static let fields: [JSONField<Self>] = [
-        .required("message", \.message, .text(bytes: 1...65_536), "Secrets in it are removed."),
-        .field("level", \.level, .choice), .ifSet("metadata", \.metadata, .json),
-    ]
-
-    package init() {}
 }

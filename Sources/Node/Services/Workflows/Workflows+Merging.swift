@@ -9,7 +9,7 @@ import Kit
 extension Workflows {
     /// Whether an execution's parent no longer leads to it. The parent is read once; `reviewChildren` has later changes.
     mutating func isUnneeded(_ key: Name, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
-        guard let link = ExecutionIndex.ParentLink(execution.terms) else { return false }
+        guard let link = execution.parent else { return false }
         if let known = index.isUnneeded[key] { return known }
         guard let parent = try? self.execution(link.id, for: .node, tx) else { return execution.isOrphan }
         let isUnneeded = !parent.needsChild(for: link.part, basis: link.basis)
@@ -41,11 +41,11 @@ extension Workflows {
 
     /// Corrects the parts whose outcome came from outside and no longer holds. Returns whether it wrote anything.
     mutating func revise(
-        _ decider: ExecutionDecider, _ key: Name, _ tx: inout Transaction
+        _ names: ArraySlice<String>, _ decider: ExecutionDecider, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         var effects: [ExecutionDecider.Effect] = []
-        for part in partsWithChangedChildren(execution, tx) {
+        for part in names.compactMap({ partWithChangedChild($0, execution, tx) }) {
             effects += decider.revise(part, to: outcome(ofChildFor: part, execution, tx))
         }
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
@@ -56,62 +56,70 @@ extension Workflows {
             let event = events.take(for: part, untilMs: untilMs, tx)
             if let event { effects += decider.revise(part, to: .value(event)) }
         }
-        return try carryOut(effects, of: decider, key, mandate, &tx)
+        return try carryOut(effects, of: decider, &tx)
     }
 
-    private mutating func partsWithChangedChildren(
-        _ execution: Execution, _ tx: borrowing Transaction
-    ) -> [Execution.Part] {
-        let suspects = (index.children[execution.id] ?? [:]).filter { key, link in
-            execution.copiedEnding(link.part).map { $0 != index.all[key]?.ending } ?? false
-        }
-        return suspects.sorted { $0.key < $1.key }.compactMap { key, link in
-            // The index may be behind. A child without any ending was forgotten and started again, which changes nothing.
-            guard let part = execution.part(link.part), execution.basis(part) == link.basis,
-                let child = try? self.execution(key, for: .node, tx),
-                child.hasEverEnded, !child.isOrphan, child.ending != execution.copiedEnding(link.part)
-            else { return nil }
-            return part
-        }
+    /// A part whose child has another ending than the one that was copied from it.
+    private mutating func partWithChangedChild(
+        _ name: String, _ execution: Execution, _ tx: borrowing Transaction
+    ) -> Execution.Part? {
+        guard let copied = execution.copiedEnding(name), let part = execution.part(name) else { return nil }
+        let id = Self.child(for: part, execution)
+        // The index may be behind. A child without any ending was forgotten and started again, which changes nothing.
+        guard let entry = index.all[id], entry.parent?.id == execution.id, entry.ending != copied,
+            let child = try? self.execution(id, for: .node, tx), child.hasEverEnded, !child.isOrphan,
+            child.ending != copied
+        else { return nil }
+        return part
     }
 }
 
-/// The waits for events that have timed out. An event that was posted in time may still arrive from another node.
-struct ExpiredWaits: Sendable {
-    private struct Topic {
-        var executions: Set<Name> = []
-        /// No deadline of `executions` is later, so a new event takes one comparison.
-        var latestMs: UInt64 = 0
-    }
-
-    private var topics: [Name: Topic] = [:]
+/// The executions that wait for events, by topic or pattern.
+struct Listeners: Sendable {
+    private var topics: [Name: Set<Name>] = [:]
     /// The keys of `topics` that have wildcards.
     private var patterns: [Name: AddressPattern] = [:]
     private var byExecution: [Name: [Name]] = [:]
 
     var isEmpty: Bool { topics.isEmpty }
 
+    mutating func add(_ key: Name, on topic: Name) {
+        guard topics[topic, default: []].insert(key).inserted else { return }
+        byExecution[key, default: []].append(topic)
+        patterns[topic] = topic.wildcardPattern
+    }
+
+    mutating func remove(_ key: Name) {
+        for topic in byExecution.removeValue(forKey: key) ?? [] {
+            topics[topic]?.remove(key)
+            if topics[topic]?.isEmpty == true { (topics[topic], patterns[topic]) = (nil, nil) }
+        }
+    }
+
+    func executions(on topic: Name) -> Set<Name> {
+        patterns.keys(matching: topic).reduce(topics[topic] ?? []) { $0.union(topics[$1] ?? []) }
+    }
+}
+
+/// The waits for events that have timed out. An event that was posted in time may still arrive from another node.
+struct ExpiredWaits: Sendable {
+    private var listeners = Listeners()
+    /// No deadline is later, so a new event takes one comparison.
+    private var latestMs: UInt64 = 0
+
+    var isEmpty: Bool { listeners.isEmpty }
+
     /// Replaces the waits of an execution.
     mutating func note(_ key: Name, _ waits: [(part: Execution.Part, untilMs: UInt64)]) {
-        for topic in byExecution.removeValue(forKey: key) ?? [] {
-            topics[topic]?.executions.remove(key)
-            if topics[topic]?.executions.isEmpty == true { (topics[topic], patterns[topic]) = (nil, nil) }
-        }
+        listeners.remove(key)
         for (part, untilMs) in waits {
-            let topic = part.target ?? ""
-            let latestMs = max(untilMs, topics[topic]?.latestMs ?? 0)
-            if topics[topic, default: Topic()].executions.insert(key).inserted {
-                byExecution[key, default: []].append(topic)
-            }
-            topics[topic]?.latestMs = latestMs
-            patterns[topic] = topic.wildcardPattern
+            listeners.add(key, on: part.target ?? "")
+            latestMs = max(latestMs, untilMs)
         }
     }
 
     /// The executions for which an event of this time may have been in time.
     func executions(on topic: Name, atMs: UInt64) -> Set<Name> {
-        ([topic] + patterns.keys(matching: topic)).reduce(into: []) { found, key in
-            if let waits = topics[key], atMs <= waits.latestMs { found.formUnion(waits.executions) }
-        }
+        atMs <= latestMs ? listeners.executions(on: topic) : []
     }
 }

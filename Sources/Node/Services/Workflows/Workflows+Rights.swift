@@ -54,6 +54,13 @@ struct Mandate: Sendable {
         }
     }
 
+    /// The reason for which an open part must fail; nil if it may be done.
+    func refusal(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> String? {
+        if let problem = part.problem { return problem }
+        do throws(NodeError) { try check(execution.work(part), target: part.target, tx) } catch { return error.message }
+        return nil
+    }
+
     /// Whether every author may see the event at a position.
     func mayRead(_ position: Int, _ tx: borrowing Transaction) -> Bool {
         for caller in callers where !tx.events.isReadable(position, for: caller) { return false }

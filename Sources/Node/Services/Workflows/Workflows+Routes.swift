@@ -5,7 +5,7 @@ import Kit
 
 extension Workflows {
     package static let routes =
-        definitionRoutes + executionRoutes + reportRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
+        definitionRoutes + executionRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)
@@ -103,11 +103,7 @@ extension Workflows {
             .post, "/api/executions/{id}/steps/{step}/answer", "Answer a question", tag: tag, needs: [.write(.task)],
             statuses: [403: "The step asks others.", 404: unknown, 409: "It has another answer already."]
         ) { (service: inout Self, answer: Answer, tx) in try service.answer(answer, &tx) },
-        Route(
-            .post, "/api/tasks/claim", "Wait for work",
-            about: "Steps of workflows and posted tasks that the agent can do. On `/ws` they are pushed.", tag: tag,
-            needs: working, traits: writesThenWaits, statuses: [200: "The tasks; none if the time is up."]
-        ) { (service: inout Self, claim: Claim, tx) in try service.claim(claim, &tx) },
+
     ]
 
     private static func wish(_ word: String, _ summary: String, _ state: Execution.Status) -> Route<Self> {

@@ -4,6 +4,7 @@ import Gossip
 import JSON
 import Kit
 import Spending
+import Tasks
 
 /// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
 /// `correlation_id`.
@@ -67,20 +68,21 @@ extension Workflows {
                 output: end == nil ? .null : execution.output, error: execution.error)
         ]
         let parts = execution.begunParts.sorted().compactMap { name in
-            execution.part(name).map { (part: $0, from: execution.startMs(name)) }
+            let fromMs = execution.startMs(name) ?? execution.result(name)?.atMs ?? execution.failure(name)?.atMs
+            return execution.part(name).flatMap { part in fromMs.map { (part: part, from: $0) } }
         }
         for (part, fromMs) in parts.sorted(by: { $0.from < $1.from }) where events.count < TraceTree.maximumEvents {
             try tx.meter.require(steps: 100, for: "showing this trace")
-            let (claim, result) = (execution.claim(part.name), execution.result(part.name))
+            let (failure, result) = (execution.failure(part.name), execution.result(part.name))
             let id = "\(execution.id):\(part.name)"
             let kind = if case .workflow = execution.work(part) { "workflow" } else { "agent" }
             events.append(
                 TracedEvent(
-                    kind: kind, id: id, type: part.name, agent: (result?.agent ?? claim?.agent)?.text ?? "",
+                    kind: kind, id: id, type: part.name, agent: execution.agent(part.name)?.text ?? "",
                     atMs: fromMs,
-                    endMs: result?.atMs ?? (claim?.state == .failed ? claim?.atMs : nil), parents: [execution.id.text],
+                    endMs: result?.atMs ?? failure?.atMs, parents: [execution.id.text],
                     payload: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
-                    error: result == nil ? claim?.reason : nil))
+                    error: result == nil ? failure?.reason ?? execution.task(part.name)?.decision?.reason : nil))
             for (number, usage) in execution.usage(part.name).enumerated() {
                 events.append(
                     TracedEvent(

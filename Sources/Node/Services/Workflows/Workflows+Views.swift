@@ -4,6 +4,7 @@ import Engine
 import JSON
 import Kit
 import Spending
+import Tasks
 
 /// An execution as clients see it.
 package struct ExecutionView: JSONView {
@@ -51,7 +52,7 @@ package struct ExecutionView: JSONView {
 
     private var usage: TokenCounts? {
         guard isFull else { return nil }
-        let usages = Set(execution.results.keys).union(execution.usages.keys).flatMap(execution.usage)
+        let usages = execution.tasks.keys.flatMap(execution.usage)
         return usages.isEmpty ? nil : TokenCounts(usages)
     }
 
@@ -68,11 +69,14 @@ package struct ExecutionView: JSONView {
 
         static let schemaName: String? = "ExecutionStep"
         static let fields: [JSONField<Self>] = [
-            .computed("id", \.id, .text), .computed("status", \.state.status, .choice),
+            .computed("id", \.id, .text), .computed("status", { $0.execution.status(ofStep: $0.at) }, .choice),
             .computed("error", \.state.error, .optional(.text)),
-            .computed("agent_id", { $0.result?.agent ?? $0.claim?.agent }, .optional(.anyName)),
-            .computed("attempt", { $0.claim?.attempt ?? 0 }, JSONType<Int>.count),
-            .computed("started_at", { $0.claim?.atMs }, .optional(.time)),
+            .computed("agent_id", { $0.execution.agent($0.id) }, .optional(.anyName)),
+            .computed("attempt", \.attempt, .count),
+            .computed(
+                "task_id", \.task, .optional(.anyName), "For `/api/tasks/{id}`. The task of an element adds `.INDEX`."
+            ).omittingNull,
+            .computed("started_at", { $0.execution.startMs($0.id) }, .optional(.time)),
             .computed("completed_at", { $0.result?.atMs }, .optional(.time)),
             .computed("depends_on", \.dependencies, .list(of: .text)),
             .computed(
@@ -83,8 +87,9 @@ package struct ExecutionView: JSONView {
         ]
 
         var id: String { execution.workflow.steps[at].id }
-        var state: Execution.StepView { execution.steps[at] }
-        var claim: PartClaim? { execution.claim(id) }
+        var state: Execution.StepState { execution.steps[at] }
+        var attempt: Int { execution.task(id)?.decision?.attempt ?? (execution.decision(id) == nil ? 0 : 1) }
+        var task: Name? { state.hasBegun && execution.workflow.steps[at].work.isTask ? "\(execution.id):\(id)" : nil }
         var result: PartResult? { execution.result(id) }
         var dependencies: [String] {
             execution.workflow.steps[at].dependsOn.sorted().map { execution.workflow.steps[$0].id }
@@ -111,7 +116,7 @@ extension Workflows {
         return ExecutionView(execution: execution, isFull: !isShort, waiting: isShort ? nil : waiting(execution, tx))
     }
 
-    /// For what an execution waits, in words.
+    /// The reasons for which an execution is not over, for people.
     private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [ExecutionView.Waiting] {
         let slice = tx.meter.slice()
         return execution.open.prefix(100).map {
@@ -122,21 +127,11 @@ extension Workflows {
     private func reason(
         toWaitFor part: Execution.Part, _ execution: Execution, _ slice: Meter.Slice, _ tx: borrowing Transaction
     ) -> String {
-        let claim = execution.claim(part.name)
-        let (agent, due) = (claim?.agent ?? "", ISOTime.text(milliseconds: claim?.untilMs ?? 0))
+        let decision = execution.decision(part.name)
         if part.isDraining { return "its running attempt, whose result would have to be undone" }
-        if claim == nil, execution.status == .paused { return "the execution is paused" }
-        switch (execution.work(part), claim?.state) {
-        case (.agent, nil), (.capability, nil):
-            let (need, nodes) = (need(of: part, execution, tx), tx.cluster.presentNodes.count)
-            if workers.isThere(need, tx) { return "no \(need.text) has room" }
-            if need.agents.isEmpty, case .agent = execution.work(part) {
-                return "its agent is a model and a prompt, and waits for a gateway: start one with hypha llm"
-            }
-            return "no \(need.text) takes work at any of \(nodes) node\(nodes == 1 ? "" : "s")"
-        case (.agent, .running?), (.capability, .running?):
-            return claim?.seat == nil ? "\(agent) is gone, and may come back" : "\(agent) works on it"
-        case (.agent, .waiting?), (.capability, .waiting?): return "tried again at \(due): \(claim?.reason ?? "")"
+        if execution.work(part).isTask { return reason(toWaitForTask: part, execution, tx) }
+        if decision == nil, execution.status == .paused { return "the execution is paused" }
+        switch (execution.work(part), decision) {
         case (.approval(let question, let by, _, _), _):
             let who = (by.isEmpty ? [execution.terms.definer.name] : by).map(\.text).joined(separator: " or ")
             // Every question is in its event `asked`, too.
@@ -144,12 +139,30 @@ extension Workflows {
                 let text = try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
             else { return "\(who) is to answer" }
             return "\(who) is to answer: \(text.plain)"
-        case (.pause, _?): return "goes on at \(due)"
+        case (.pause, _?): return "goes on at \(ISOTime.text(milliseconds: decision?.untilMs ?? 0))"
         case (.event, _?): return "an event on \(part.target ?? "")"
-        case (.request(let type, _), .running?): return "an answer to the event \(type)"
-        case (.request, .waiting?): return "asked again at \(due): \(claim?.reason ?? "")"
         case (.workflow(let name), _): return "workflow \(name)"
         default: return "the coordinating node is about to start it"
+        }
+    }
+
+    private func reason(toWaitForTask part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction)
+        -> String
+    {
+        let (record, work) = (execution.task(part.name), execution.work(part))
+        if let claim = record?.claimed {
+            if case .request(let type, _) = work { return "an answer to the event \(type)" }
+            let isGone = tx.reading(Tasks.self) { $0.workers.hasDisconnected(claim) }
+            return isGone ? "\(claim.agent) is gone, and may come back" : "\(claim.agent) works on it"
+        }
+        if let claim = record?.decision, claim.state == .waiting {
+            return "tried again at \(claim.lease.text): \(claim.reason ?? "")"
+        }
+        if execution.status == .paused { return "the execution is paused" }
+        if case .request = work { return "the coordinating node is about to start it" }
+        let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }
+        return tx.reading(Tasks.self) {
+            $0.workers.shortage(of: Workers.Need(step: part.target, skills: skills, tx), tx)
         }
     }
 
@@ -188,7 +201,7 @@ extension Workflows {
             let questions = execution.open.filter(execution.asks).prefix(100).compactMap {
                 part -> Approvals.Question? in
                 guard case .approval(let question, let by, _, _) = execution.work(part),
-                    let claim = execution.claim(part.name)
+                    let claim = execution.decision(part.name)
                 else { return nil }
                 let text =
                     tx.meter.isOver(slice) ? nil : try? execution.render(question, for: part, limit: 64 << 10, tx.meter)

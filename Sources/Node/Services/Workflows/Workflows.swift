@@ -7,13 +7,15 @@ import Kit
 import Spending
 import Tasks
 
-/// Workflows and their executions (docs/guides/workflows.md), and the work that agents take.
+/// Workflows and their executions (docs/guides/workflows.md).
 ///
-/// An execution is a document whose state is a fold of its fields (`Execution`). The node in whose log it stands decides how it goes on
-/// (`ExecutionDecider`), and agents answer at any node.
+/// An execution is a document, and its state is a function of the fields (`Execution`). Its coordinator starts children, times
+/// waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks` (`StepSource`).
 package struct Workflows: Service {
-    package static let reconcilers = [Reconciler<Self>(\.schedules) { try $0.checkSchedule($1, $2, &$3) }, executions]
-    private static let executions = Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) }
+    package static let reconcilers = [
+        Reconciler<Self>(\.schedules) { try $0.checkSchedule($1, $2, &$3) },
+        Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) },
+    ]
 
     package static let declarations = Declarations(
         reportedFields: [.execution: .only([ExecutionField.terms]), .workflow: .only(["current"])],
@@ -23,9 +25,9 @@ package struct Workflows: Service {
         ], selfLimitedKinds: [.execution])
 
     package static let executionTopic = "hypha.executions."
-    package static let logTopic = "hypha.logs."
+    package static let logTopic = LogLine.topic
     /// The workflow under which executions are listed that have no name of their own.
-    package static let unnamed: Name = "agents"
+    package static let unnamed = LogLine.unnamed
 
     static let maximumWorkflows = 10_000
     private static let maximumVersions = 100
@@ -45,34 +47,26 @@ package struct Workflows: Service {
     var documents = ReconcileQueue(.execution)
     var schedules = ReconcileQueue(.schedule)
     var index = ExecutionIndex()
-    var workers = Workers()
+
     var authors = Authors()
     private var parsed = ParsedWorkflows()
-    private var decoded = DecodedDocuments<Execution>()
-    var polls: [RequestID: Poll] = [:]
-    /// Requests for work that got none, the last of them last. Work that was on its way to them goes to somebody else.
-    var missed = Missed()
-    /// An agent has room for executions that the reconciler has not seen since.
-    var hasWokenExecutions = false
-    /// Posted tasks to look at, those that anybody may do, and those whose agents are gone, with the time until which they are
-    /// waited for.
-    var posted = ReconcileQueue(.task)
-    var open: Set<Name> = []
-    var absent: [Name: Instant] = [:]
-    /// What agents have said lately, by task, and events that tell them something.
-    var outputs: [Name: TaskOutput] = [:]
-    var inputs: [Int] = []
-    /// What was sent to agents here, by session: the tasks and their tokens.
-    var sent: [SessionID: [Name: FencingToken]] = [:]
-    /// Executions that wait for an event on a topic.
-    var listening: [Name: Set<Name>] = [:]
-    /// The keys of `listening` that have wildcards.
-    var patterns: [Name: AddressPattern] = [:]
+    var cache = ExecutionCache()
+    /// For the large executions that this node coordinates.
+    var agendas: [Name: Agenda] = [:]
+    /// The changes that `Tasks` has not taken yet.
+    var taskChanges = SourceChanges()
+    var listeners = Listeners()
+    /// The executions that have asked agents by events.
+    var requesters: Set<Name> = []
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
-    var counters = (started: 0, ended: 0, given: 0, lost: 0, refused: 0, dropped: 0)
+    var counters = (started: 0, ended: 0, refused: 0, dropped: 0)
 
     package init() {}
+
+    package static func configure(_ services: ServiceDirectory) {
+        services[Tasks.self].service.source = StepSource(workflows: services[Self.self])
+    }
 
     // MARK: - Definitions
 
@@ -225,7 +219,7 @@ package struct Workflows: Service {
         let stamp = try tx.create(
             DocumentKind.execution.name(id), [.set(field: ExecutionField.terms, value: text)] + fields)
         counters.started += 1
-        publish("started", id, terms, [("by", .name(terms.by))], &tx)
+        Self.publish("started", id, terms, [("by", .name(terms.by))], &tx)
         return stamp
     }
 
@@ -251,7 +245,31 @@ package struct Workflows: Service {
         }
     }
 
-    func publish(
+    /// Accounts for a client's value that is about to be written into an execution, or refuses it.
+    mutating func reserve(_ value: [UInt8], _ field: String, of execution: Execution, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        if value.count > 1_024 {
+            let old = tx.documents.value(of: field, in: DocumentKind.execution.name(execution.id))
+            try execution.checkCapacity(for: value, added: -(old.map { Meter.steps(toParse: $0.span.bytes) } ?? 0))
+            try checkCapacity(for: execution.terms.author, isNew: false, tx)
+        }
+        index.reserve(value.count, for: execution.id, of: execution.terms.author.account)
+    }
+
+    /// Publishes that an attempt at a part has ended.
+    static func announce(
+        _ part: String, by agent: Name, error: String?, _ execution: Execution, _ tx: inout Transaction
+    ) {
+        publish(
+            "step", execution.id, execution.terms,
+            [
+                ("step", .string(part)), ("agent_id", .name(agent)),
+                ("status", error == nil ? "completed" : "failed"), ("reason", .optional(error)),
+            ], &tx)
+    }
+
+    static func publish(
         _ type: String, _ id: Name, _ terms: ExecutionTerms, _ fields: [(key: String, value: JSONValue)],
         _ tx: inout Transaction
     ) {
@@ -270,22 +288,32 @@ package struct Workflows: Service {
     mutating func execution(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> Execution
     {
         let name = DocumentKind.execution.name(id)
-        let version = tx.documents.version(of: name)
-        let known = version.flatMap { decoded[name, $0] }
-        guard let created = tx.documents.created(name),
-            let terms = known == nil ? try Self.terms.value(of: id, tx) : known?.terms
-        else {
-            throw .notFound(
-                "unknown execution \(id.shown); if it began at another node, send that answer's Hypha-Clock along")
-        }
-        guard reader.may(.read, .task, terms.workflow) else {
+        func checkReader(_ terms: ExecutionTerms) throws(NodeError) {
+            guard !reader.may(.read, .task, terms.workflow) else { return }
             throw NodeError(.forbidden, "this needs the grant `read task \(terms.workflow.shown)`")
         }
-        if let known { return known }
-        let fields = tx.documents.fields(of: name)
-        let execution = try Execution(id, terms, workflow(of: terms, tx), created: created, fields)
-        tx.meter.charge(steps: execution.weight + execution.foldSteps + 10 * execution.steps.count)
-        if let version { decoded.note(name, version, execution, bytes: execution.byteCount) }
+        let version = tx.documents.version(of: name)
+        if cache.version(of: id) != version, var entry = cache.remove(id), let version,
+            let fields = tx.documents.fields(of: name, after: &entry.position),
+            !fields.contains(where: { $0.name == ExecutionField.terms })
+        {
+            try entry.execution.update(fields, tx.meter)
+            entry.version = version
+            cache.insert(entry)
+        }
+        if let known = cache[id] {
+            try checkReader(known.terms)
+            return known
+        }
+        guard let version, let created = tx.documents.created(name), let terms = try Self.terms.value(of: id, tx) else {
+            throw .notFound(
+                "unknown execution \(id.shown); if it began at another node, send that response's Hypha-Clock")
+        }
+        try checkReader(terms)
+        var position = DocumentMap.ReadPosition()
+        let fields = tx.documents.fields(of: name, after: &position) ?? []
+        let execution = try Execution(id, terms, workflow(of: terms, tx), created: created, fields, tx.meter)
+        cache.insert(ExecutionCache.Entry(execution: execution, version: version, position: position))
         return execution
     }
 
@@ -330,12 +358,14 @@ package struct Workflows: Service {
                 throw .conflict("\(by) has answered already, and otherwise")
             }
         } else {
-            guard known.open.contains(where: { $0.name == step }) else {
+            guard known.openParts[step] != nil else {
                 throw .conflict("execution \(id.shown) does not wait for an answer in \(step.shown) now")
             }
-            let token = known.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
-            try put(
-                PartResult(token: token, agent: agent, value: value), step, known, &tx)
+            let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
+            let result = PartResult(token: token, agent: agent, value: value, basis: known.resultBasis(step)).stored
+            try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
+            try ExecutionField.result.put(result, part: step, of: id, &tx)
+            Self.announce(step, by: agent, error: nil, known, &tx)
         }
         return .ok(try view(of: id, for: tx.caller, tx))
     }
@@ -385,12 +415,13 @@ package struct Workflows: Service {
     // MARK: - Following the log
 
     package var followedEvents: EventKinds {
-        listening.isEmpty && expiredWaits.isEmpty && sent.isEmpty ? [] : .bus
+        listeners.isEmpty && requesters.isEmpty && expiredWaits.isEmpty ? [] : .bus
     }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         awaited.note(change)
         if authors.note(change) {
+            cache.widenChanges()
             documents.recheckLive()
             schedules.recheckLive()
         }
@@ -398,29 +429,26 @@ package struct Workflows: Service {
         case .everything:
             (index, expiredWaits) = (ExecutionIndex(), ExpiredWaits())
             parsed = ParsedWorkflows()
-            decoded.removeAll()
+            (cache, agendas) = (ExecutionCache(), [:])
         case .event(let event):
             func name(at range: Range<Int>) -> Name? {
                 tx.events.read(at: event.position, for: .node) { Name(canonical: $0.extracting(range)) }
             }
             guard let topic = name(at: event.view.address) else { break }
-            if !sent.isEmpty, topic.text.hasPrefix("hypha.tasks."), topic.text.hasSuffix(".input") {
-                inputs.append(event.position)
-            }
+
             if !expiredWaits.isEmpty {
                 let atMs = tx.wallMs(of: tx.events.stamp(at: event.position))
                 for key in expiredWaits.executions(on: topic, atMs: atMs) { documents.recheck(key) }
             }
-            for pattern in patterns.keys(matching: topic) {
-                for key in listening[pattern] ?? [] { documents.recheck(key) }
+            for key in listeners.executions(on: topic) {
+                agendas[key]?.isStale = true
+                documents.recheck(key)
             }
-            if topic == Self.answerTopic, listening[topic] != nil {
-                // Many executions may wait for answers, and each answer names its own.
-                if let id = name(at: event.view.correlation)?.text.utf8.prefix(while: { $0 != UInt8(ascii: ":") }) {
-                    documents.recheck(Name(bytes: id))
-                }
-            } else {
-                for key in listening[topic] ?? [] { documents.recheck(key) }
+            // An answer names its task, followed by the number of the attempt.
+            if topic == Self.answerTopic, let (id, rest) = name(at: event.view.correlation)?.executionAndPart,
+                requesters.contains(id)
+            {
+                taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
         case .document(.schedule, let key):
             // Runs that this node began after the deletion have to be cancelled.
@@ -430,55 +458,24 @@ package struct Workflows: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        switch occurrence {
-        // A link may show that a peer has restarted, and has lost its agents.
-        case .opened, .consumersChanged, .linked: workers.noteChange()
-        case .membersChanged:
-            workers.noteChange()
-            // This node may decide about them now.
-            if workers.count > 0 { for key in open { posted.recheck(key) } }
-        case .closed(let session, _):
-            sent[session] = nil
-            workers.noteChange()
-        case .abandoned(let id): closePoll(id, &tx)
-        case .stopping: for id in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { closePoll(id, &tx) }
-        default: break
-        }
+        // The report after a partition needs all parts.
+        if case .membersChanged = occurrence { cache.widenChanges() }
     }
 
-    /// Follows the agents that have come or gone. It has to precede every decision.
-    mutating func refreshWorkers(_ tx: borrowing Transaction) { for key in workers.refresh(tx) { goOn(key) } }
-
-    package mutating func advance(_ tx: inout Transaction) {
-        refreshWorkers(tx)
-        if hasWokenExecutions { Self.executions.run(&self, &tx) }
-        hasWokenExecutions = false
-        if !inputs.isEmpty { deliverInputs(&tx) }
-        if !outputs.isEmpty { flushOutputs(&tx) }
-        forgetOldest(&tx)
-        handOut(&tx)
-    }
-
-    package var wake: Instant? {
-        if !inputs.isEmpty || hasWokenExecutions { return Instant(microseconds: 0) }
-        let due = Instant.earliest(workers.wake, .earliest(absent.values.min(), outputs.values.map(\.due).min()))
-        return .earliest(Self.postedTasks.wake(self), due)
-    }
+    package mutating func advance(_ tx: inout Transaction) { forgetOldest(&tx) }
 
     // MARK: - Metrics
 
     package func measure(into out: inout MetricsWriter) {
-        out.family("executions", .gauge, "Executions of workflows known, by what has become of them.")
+        out.family("executions", .gauge, "Executions of workflows known, by status.")
         for status in Execution.Status.allCases { out.sample(["status": status.rawValue], index.all.count(of: status)) }
         out.gauge("executions_bytes", "Memory that executions take.", index.bytes)
         out.gauge("schedules", "Schedules whose next time this node awaits.", schedules.timedCount)
-        out.gauge("workers", "Connections over which agents take work.", workers.count)
-        out.gauge("executions_waiting", "Executions that wait for an agent with room.", workers.waitingCount)
+
         out.counter("executions_started_total", "Executions accepted here.", counters.started)
         out.counter("executions_ended_total", "Executions whose end this node decided.", counters.ended)
         out.counter("executions_refused_total", "Executions refused at the bound.", counters.refused)
         out.counter("executions_dropped_total", "Ended ones forgotten early, as memory was short.", counters.dropped)
-        out.counter("parts_given_total", "Parts of executions given to agents by this node.", counters.given)
-        out.counter("parts_lost_total", "Of them, those whose agent before was lost.", counters.lost)
+
     }
 }

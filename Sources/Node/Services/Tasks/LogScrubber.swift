@@ -1,7 +1,7 @@
 import JSON
 
-/// Takes secrets out of what agents log: keys and tokens by how they begin, what stands behind words like `password`, JSON Web Tokens, and
-/// mail addresses. It errs on the side of taking out too much.
+/// Removes secrets from log lines: keys and tokens with known prefixes, values after words like `password`, JSON Web Tokens and
+/// email addresses. In doubt it removes too much.
 enum LogScrubber {
     static let mark = "[removed]"
 
@@ -46,7 +46,9 @@ enum LogScrubber {
             word = []
         }
         for byte in text.utf8 {
-            if byte.isInName || byte >= 0x80 || "-.@+/~".utf8.contains(byte) {
+            if (0x61...0x7a).contains(byte | 0x20) || (0x30...0x39).contains(byte) || byte >= 0x80
+                || "_-.@+/~".utf8.contains(byte)
+            {
                 word.append(byte)
                 continue
             }

@@ -4,8 +4,9 @@ import Spending
 
 /// An agent's report about a task, whichever route or command it came by.
 enum Statement: Sendable {
-    case complete(result: JSONValue?, usage: [Usage])
+    case complete(CompletionReport)
     case fail(FailureReport)
+    case heartbeat
     case checkpoint(JSONValue)
     case remark(Remark)
 
@@ -13,7 +14,7 @@ enum Statement: Sendable {
     var isFinal: Bool {
         switch self {
         case .complete, .fail: true
-        case .checkpoint, .remark: false
+        case .heartbeat, .checkpoint, .remark: false
         }
     }
 }
@@ -55,6 +56,17 @@ struct ReportCommand<Body: ReportBody>: JSONRecord {
 }
 
 extension JSONField {
+    package static func agent(_ path: Path<Name?>) -> Self {
+        ifSet("agent_id", path, .name, "The agent; by default the caller.")
+    }
+
+    fileprivate static func usage(_ path: Path<[Usage]>) -> Self {
+        let calls = JSONType.either(Usage.jsonType, .list(of: Usage.jsonType, count: 0...Usage.maximumCalls))
+        return field(
+            "usage", path, calls.converting(read: { $0.all }, write: { .second($0) }),
+            "One model call or a list of them. Leave out calls through a gateway.")
+    }
+
     fileprivate static func token(_ path: Path<FencingToken?>, isRequired: Bool = false) -> Self {
         (isRequired ? required : field)("token", path, .optional(.record), "The token that came with the task.")
     }
@@ -74,18 +86,18 @@ struct CompletionReport: ReportBody {
     static let verb: StaticString = "complete", done: StaticString = "completed"
     var token: FencingToken?
     var result: JSONValue?
+    var parts: [TaskPart] = []
+    var metadata: JSONValue?
     var usage: [Usage] = []
-
-    private static let calls = JSONType.either(Usage.jsonType, .list(of: Usage.jsonType, count: 0...Usage.maximumCalls))
-        .converting(read: { $0.all }, write: { .second($0) })
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true),
         .ifSet("result", \.result, .json, "The result; by default the agent's `output`."),
-        .field("usage", \.usage, calls, "One model call or a list of them. Leave out calls through a gateway."),
+        .field("parts", \.parts, TaskPart.list, "Texts, data and files that belong to the result."),
+        .ifSet("metadata", \.metadata, .object, "The agent's own fields."), .usage(\.usage),
     ]
 
-    var statement: Statement { .complete(result: result, usage: usage) }
+    var statement: Statement { .complete(self) }
 }
 
 struct FailureReport: ReportBody {
@@ -94,12 +106,13 @@ struct FailureReport: ReportBody {
     var reason: String?
     var isLost = false, mayRetry = true
     var retryMs: UInt64?
+    var usage: [Usage] = []
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true), .ifSet("reason", \.reason, .shortText),
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
         .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
-        .field("retry", \.mayRetry, .bool, "False if another attempt is useless."),
+        .field("retry", \.mayRetry, .bool, "False if another attempt is useless."), .usage(\.usage),
     ]
 
     var statement: Statement { .fail(self) }
@@ -110,6 +123,15 @@ struct FailureReport: ReportBody {
             throw .invalid(field: "lost", "excludes retry and retry_after_ms; a lost task is offered again at once")
         }
     }
+}
+
+struct HeartbeatReport: ReportBody {
+    static let verb: StaticString = "heartbeat", done: StaticString = "renewed"
+    var token: FencingToken?
+
+    static let fields: [JSONField<Self>] = [.token(\.token, isRequired: true)]
+
+    var statement: Statement { .heartbeat }
 }
 
 struct CheckpointReport: ReportBody {
@@ -146,7 +168,7 @@ struct OutputReport: ReportBody {
 
     mutating func validate() throws(NodeError) {
         guard text != nil || data != nil else {
-            throw .invalid(field: "text", "required, what the agent has to say; or data, any JSON")
+            throw .invalid(field: "text", "required, the output; or data, any JSON")
         }
         guard text == nil || data == nil else { throw .invalid(field: "data", "excludes text") }
     }

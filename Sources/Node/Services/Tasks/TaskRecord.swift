@@ -1,0 +1,168 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Spending
+
+/// Everything that nodes have written about one task, except its terms (`TaskField`).
+package struct TaskRecord: Equatable, Sendable {
+    /// The latest decision of each node, in the order of the nodes.
+    package private(set) var claims: [TaskClaim] = []
+    package private(set) var results: [TaskResult] = []
+    /// By the keys of their fields.
+    private var endedAttempts: [String: TaskAttempt] = [:]
+    private var gatewayUsage: [String: [Usage]] = [:]
+    var rating: TaskRating?, posterRating: TaskRating?
+    /// By price, then by age.
+    private(set) var bids: [Bid] = []
+    private(set) var paid: TaskPayment?
+    private(set) var checkpoint = JSONValue.null
+    private(set) var question: TaskQuestion?
+    /// By node: the token of a claim that did not reach its agent.
+    private(set) var returned: [String: FencingToken] = [:]
+    /// The time of the last write, in milliseconds since the Unix epoch.
+    private(set) var updatedMs: UInt64 = 0
+
+    package init() {}
+
+    /// Adds a field, or replaces its earlier value. `name` is the field's name without the `TaskAddress.prefix`.
+    package mutating func read(_ field: DocumentMap.Field, named name: String) throws(NodeError) {
+        func value<Value>(_ type: JSONType<Value>) throws(NodeError) -> Value {
+            try type.read(stored: field.value, at: "\(field.name) of a task")
+        }
+        func node(_ key: String) -> ReplicaID? { ReplicaID(text: String(decoding: key.utf8.prefix(16), as: UTF8.self)) }
+        updatedMs = max(updatedMs, field.wallMs)
+        if let key = name.dropping(prefix: TaskField.claims.prefix), let node = node(key) {
+            var claim = try value(TaskClaim.jsonType)
+            (claim.node, claim.writer, claim.stamp, claim.writtenMs) = (node, key, field.stamp, field.wallMs)
+            // A node that was started from a disk image has a second field (`ClusterView.decisionField`).
+            if let other = claims.first(where: { $0.node == node && $0.writer != key }),
+                (other.token, other.revision, other.stamp) > (claim.token, claim.revision, claim.stamp)
+            {
+                return
+            }
+            set(claim)
+        } else if let key = name.dropping(prefix: TaskField.results.prefix), let node = node(key) {
+            var result = try value(TaskResult.jsonType)
+            (result.node, result.writer, result.writtenMs) = (node, key, field.wallMs)
+            set(result)
+        } else if let key = name.dropping(prefix: TaskField.attempts.prefix) {
+            endedAttempts[key] = try value(TaskAttempt.jsonType)
+        } else if let key = name.dropping(prefix: TaskField.usage.prefix) {
+            gatewayUsage[key] = try value([Usage].jsonType)
+        } else if let key = name.dropping(prefix: TaskField.returned.prefix) {
+            returned[key] = try value(FencingToken.jsonType)
+        } else if let key = name.dropping(prefix: TaskField.bids.prefix) {
+            var bid = try value(Bid.jsonType)
+            bid.agent = Name(key)
+            bids.removeAll { $0.agent == bid.agent }
+            bids.insert(
+                bid, at: bids.partitionPoint { ($0.price, $0.atMs, $0.agent) > (bid.price, bid.atMs, bid.agent) })
+        } else if name.dropping(prefix: TaskField.payments.prefix) != nil {
+            paid = try value(TaskPayment.jsonType)
+        } else {
+            switch name {
+            case TaskField.note.name: checkpoint = try value(.json)
+            case TaskField.question.name: question = try value(TaskQuestion.jsonType)
+            case TaskField.rating.name: rating = try value(TaskRating.jsonType)
+            case TaskField.posterRating.name: posterRating = try value(TaskRating.jsonType)
+            default: break
+            }
+        }
+    }
+
+    /// The decision that counts.
+    package var decision: TaskClaim? { claims.count == 1 ? claims[0] : claims.highest }
+
+    /// The result that counts: the first one. It completes the task, whatever else was decided.
+    package var result: TaskResult? { first { !$0.isLate } }
+    package var lateResult: TaskResult? { first { $0.isLate } }
+
+    private func first(where isWanted: (TaskResult) -> Bool) -> TaskResult? {
+        results.filter(isWanted).min { ($0.atMs, $1.token, $0.writer) < ($1.atMs, $0.token, $1.writer) }
+    }
+
+    /// The claim under which an agent does the task. Its lease may be over, but only the coordinator ends it.
+    package var claimed: TaskClaim? { result == nil ? decision.flatMap { $0.state == .claimed ? $0 : nil } : nil }
+
+    /// The decision that has ended the task without a result.
+    package var failure: TaskClaim? {
+        result == nil ? decision.flatMap { [.failed, .expired, .cancelled].contains($0.state) ? $0 : nil } : nil
+    }
+
+    package var hasUsage: Bool {
+        !gatewayUsage.isEmpty || results.contains { !$0.usage.isEmpty }
+            || endedAttempts.values.contains { !$0.usage.isEmpty }
+    }
+
+    /// All attempts, in the order in which they began.
+    package var attempts: [TaskAttempt] {
+        var all: [Name: TaskAttempt] = [:]
+        func key(_ token: FencingToken, _ agent: Name) -> Name { "\(token.rawValue)/\(agent)" }
+        // Later entries replace earlier ones: a record outranks a losing claim, and a running claim or a result outranks the
+        // record of a timeout on the other side of a partition.
+        func add(_ attempt: TaskAttempt) {
+            var attempt = attempt
+            attempt.lastToken = max(attempt.lastToken, all[key(attempt.token, attempt.agent)]?.lastToken ?? .lowest)
+            all[key(attempt.token, attempt.agent)] = attempt
+        }
+        for claim in claims where claim.isGranted {
+            var attempt = TaskAttempt(claim)
+            (attempt.endedMs, attempt.error) = (claim.atMs, "another decision has superseded its claim")
+            add(attempt)
+        }
+        for (_, attempt) in endedAttempts.sorted(by: { $0.key < $1.key }) { add(attempt) }
+        if let claimed, claimed.isGranted { add(TaskAttempt(claimed)) }
+        for result in results {
+            var attempt = TaskAttempt()
+            (attempt.number, attempt.agent, attempt.token) = (result.attempt, result.agent, result.token)
+            (attempt.lastToken, attempt.startedMs, attempt.endedMs) = (result.token, result.startedMs, result.atMs)
+            attempt.usage = (all[key(result.token, result.agent)]?.usage ?? []) + result.usage
+            add(attempt)
+        }
+        var sorted = all.values.sorted { ($0.token, $0.agent) < ($1.token, $1.agent) }
+        // The count of a gateway replaces that of the agent.
+        var counted: [Int: [Usage]] = [:]
+        for (key, calls) in gatewayUsage.sorted(by: { $0.key < $1.key }) where !sorted.isEmpty {
+            let token = Int(key.prefix { $0 != "/" }) ?? 0
+            counted[sorted.lastIndex { $0.token.rawValue <= token } ?? 0, default: []] += calls
+        }
+        for (at, calls) in counted { sorted[at].usage = calls }
+        return sorted
+    }
+
+    /// The attempt for which an agent was given a token.
+    func attempt(of agent: Name, _ token: FencingToken) -> TaskAttempt? {
+        if let claimed, claimed.isGranted, claimed.covers(agent, token) { return TaskAttempt(claimed) }
+        return attempts.last { $0.agent == agent && $0.token <= token && token <= $0.lastToken }
+    }
+
+    /// Whether a gateway has counted model calls for the attempt with this first token.
+    func hasGatewayUsage(for token: FencingToken) -> Bool {
+        gatewayUsage.keys.contains { $0.hasPrefix("\(token.rawValue)/") }
+    }
+
+    func hasEnded(_ attempt: TaskAttempt) -> Bool {
+        endedAttempts.values.contains { $0.isSame(as: attempt) }
+            || results.contains { $0.token == attempt.token && $0.agent == attempt.agent }
+    }
+
+    /// Notes when the decisions were written that were made since this was read.
+    mutating func noteWritten(at ms: UInt64) {
+        for at in claims.indices where claims[at].writtenMs == 0 { claims[at].writtenMs = ms }
+        for at in results.indices where results[at].writtenMs == 0 { results[at].writtenMs = ms }
+        updatedMs = max(updatedMs, ms)
+    }
+
+    mutating func set(_ claim: TaskClaim) {
+        claims.removeAll { $0.node == claim.node }
+        claims.insert(claim, at: claims.partitionPoint { $0.node > claim.node })
+    }
+
+    mutating func set(_ result: TaskResult) {
+        results.removeAll { $0.writer == result.writer }
+        results.insert(result, at: results.partitionPoint { $0.writer > result.writer })
+    }
+
+    mutating func set(_ attempt: TaskAttempt, key: String) { endedAttempts[key] = attempt }
+}

@@ -1,0 +1,178 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+extension TaskState {
+    func need(_ tx: borrowing Transaction) -> Workers.Need {
+        guard let offer else {
+            return Workers.Need(
+                agents: bids.isEmpty ? terms.reservedFor : bids.map(\.agent), skills: terms.skills, isRegistered: true,
+                maximumPrice: terms.reward)
+        }
+        var need = Workers.Need(step: terms.reservedFor.first, skills: terms.skills, tx)
+        need.restrictions = offer.restrictions
+        return need
+    }
+
+    /// The connection over which its agent received it; nil if the agent has claimed it by its id.
+    var worker: Workers.Worker? {
+        claimed.flatMap { claim in claim.seat.map { .init(connection: $0, agent: claim.agent) } }
+    }
+}
+
+/// The coordinator's part in matching tasks with the agents that wait for work.
+extension Tasks {
+    /// How long an agent whose WebSocket has closed keeps its tasks, in milliseconds.
+    private static let reconnectMs: UInt64 = 10_000
+
+    /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
+    mutating func assignWaiting(_ tx: inout Transaction) {
+        guard workers.hasAssignments else { return }
+        guard tx.cluster.canDecide else {
+            workers.suspend()
+            return documents.recheckLive()
+        }
+        let slice = tx.meter.slice(steps: Meter.backgroundStepsPerTurn / 2)
+        while !tx.meter.isOver(slice), let task = workers.next(tx) {
+            tx.meter.beginUnit()
+            do throws(NodeError) {
+                guard let state = try find(task, tx), state.isAvailable, state.offer?.refusal == nil,
+                    Self.decidingNode(of: state.address, tx) == tx.cluster.me,
+                    let (connection, agent) = choose(for: state, tx)
+                else {
+                    documents.retry(task, tx)
+                    continue
+                }
+                var decider = Self.decider(of: state, decides: true, &tx)
+                try grant(to: agent, at: connection, &decider, &tx)
+                workers.note(task, heldBy: decider.state.worker)
+            } catch {
+                // For example, a strict task has lost its majority, or the memory for documents is full.
+                documents.retry(task, tx)
+            }
+        }
+    }
+
+    /// Gives an open task to an agent, or fails it if its input cannot be computed. Without a connection, the task is
+    /// reserved for the agent.
+    private mutating func grant(
+        to agent: Name, at connection: ConsumerID?, _ decider: inout TaskDecider, _ tx: inout Transaction
+    ) throws(NodeError) {
+        guard try hasValidInput(&decider, &tx) else { return }
+        let isAward = connection == nil && decider.state.offer == nil
+        try apply(isAward ? .award(agent) : .claim(agent, leaseMs: nil, at: connection), to: &decider, &tx)
+        counters.given += 1
+    }
+
+    /// Fails a step whose input cannot be computed. The agent's node computes it again, and must not fail then.
+    mutating func hasValidInput(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        do throws(NodeError) { _ = try input(of: decider.state, tx) } catch {
+            try apply(.reject(error.message), to: &decider, &tx)
+            return false
+        }
+        return true
+    }
+
+    /// Makes the coordinator's decisions that depend on workers or on the task's source, and queues an open task.
+    ///
+    /// - Parameter timerMs: The deadline whose timer has fired, if any.
+    /// - Returns: When to look again, in milliseconds since the Unix epoch.
+    mutating func supervise(
+        _ decider: inout TaskDecider, timerMs: UInt64?, _ tx: inout Transaction
+    ) throws(NodeError) -> UInt64? {
+        let (state, absentUntilMs) = (decider.state, absent.removeValue(forKey: decider.id))
+        guard !state.status.isFinal else { return nil }
+        if let reason = state.offer?.refusal, !state.isDraining {
+            try apply(.reject(reason), to: &decider, &tx)
+        } else if state.isAvailable, !decider.lacksMajority {
+            try place(&decider, &tx)
+        } else if let claim = state.claimed, !claim.isProposal, state.offer?.isDispatched == true {
+            var failure = FailureReport()
+            switch source?.response(to: state.id, attempt: claim.attempt, tx) {
+            case .result(let value):
+                do throws(NodeError) {
+                    try apply(.complete(claim.agent, claim.token, TaskOutput(value: value)), to: &decider, &tx)
+                } catch {
+                    guard error.status != 503 else { throw error }
+                    try apply(.reject(error.message), to: &decider, &tx)
+                }
+            case .failure(let reason):
+                failure.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
+                try apply(.fail(claim.agent, claim.token, failure), to: &decider, &tx)
+            case nil: break
+            }
+        } else if let worker = state.worker, state.claimed?.isProposal == false,
+            !worker.connection.session.isPoll
+        {
+            if workers.isConnected(worker) {
+                if unaffirmed.remove(state.id) != nil { try apply(.reaffirm, to: &decider, &tx) }
+                return nil
+            }
+            let other = workers.connection(of: worker.agent)
+            // An agent that seems gone may still work on a strict task, which therefore stays with it until the lease ends.
+            if state.terms.strict, other == nil || !tx.cluster.isPresent(worker.connection.node) { return nil }
+            if let other {
+                try apply(.claim(worker.agent, leaseMs: nil, at: other), to: &decider, &tx)
+            } else if let absentUntilMs, absentUntilMs == timerMs {
+                try apply(.lost, to: &decider, &tx)
+                counters.lost += 1
+            } else {
+                absent[state.id] = absentUntilMs ?? tx.nowMs + Self.reconnectMs
+            }
+        }
+        return absent[state.id]
+    }
+
+    /// Dispatches an open task, reserves it for a bidder that is not connected, or queues it.
+    private mutating func place(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError) {
+        let state = decider.state
+        if state.offer?.isDispatched == true {
+            return try grant(to: state.terms.reservedFor.first ?? "", at: nil, &decider, &tx)
+        }
+        if !state.bids.isEmpty, let (connection, agent) = choose(for: state, tx), connection == nil {
+            return try grant(to: agent, at: nil, &decider, &tx)
+        }
+        let ticket = Workers.Ticket(
+            priority: state.terms.settings.priority, createdMs: state.createdMs, index: state.offer?.index ?? 0,
+            task: state.id)
+        // An error must not wait for an agent that may never come. The later elements of a list are checked in their turn.
+        if workers.enqueue(ticket, for: state.need(tx)) || ticket.index == 0 { _ = try hasValidInput(&decider, &tx) }
+    }
+
+    /// The agent that gets a task, of those that fit and have capacity. The agent that held it last is the last choice.
+    private func choose(for state: TaskState, _ tx: borrowing Transaction) -> (connection: ConsumerID?, agent: Name)? {
+        let (terms, last, need) = (state.terms, state.last, state.need(tx))
+        let all = workers.free(need, tx)
+        let others = all.filter { $0.worker.agent != last }
+        let free = others.isEmpty ? all : others
+        for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {
+            let connection = free.first { $0.worker.agent == bid.agent }?.worker.connection
+            // A bidder that is not connected has to claim the task.
+            if connection != nil || !workers.isConnected(bid.agent) { return (connection, bid.agent) }
+        }
+        guard free.count > 1 else { return free.first.map { ($0.worker.connection, $0.worker.agent) } }
+        guard terms.choice == .signals else {
+            // Reputations that differ little count as equal, or one agent would get everything.
+            let ranked = free.map { worker, load in
+                let quality = Int(Reputation(of: worker.agent, tx).quality * 10)
+                let distance = worker.connection.node == tx.cluster.me ? 0 : 1
+                return (
+                    rank: (-quality, load, tx.agents.price(of: worker.agent), distance, worker.connection),
+                    worker: worker
+                )
+            }
+            return ranked.min { $0.rank < $1.rank }.map { ($0.worker.connection, $0.worker.agent) }
+        }
+        // The choice is random, but every node makes the same one.
+        let text = Array("\(terms.id)\u{0}\(state.attempts)".utf8)
+        let weights = free.map { Tasks.strength(of: $0.worker.agent, for: terms, tx) }
+        var point = Double(XXH64.hash(text.span.bytes) >> 11) / Double(1 << 53) * weights.reduce(0, +)
+        for (one, weight) in zip(free, weights) {
+            point -= weight
+            if point < 0 { return (one.worker.connection, one.worker.agent) }
+        }
+        return free.last.map { ($0.worker.connection, $0.worker.agent) }
+    }
+}

@@ -1,0 +1,214 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// A step or a posted task, as its agent receives it.
+struct Assignment: JSONView {
+    let state: TaskState, claim: TaskClaim
+    let input: TaskInput
+    /// For a gateway: the agent whose work it does.
+    let prompt: (agent: Name, settings: Prompt)?
+
+    static let schemaName: String? = "Work"
+    static let fields: [JSONField<Self>] = [
+        .computed("id", \.state.id, .anyName),
+        .computed("execution_id", \.state.offer?.address.key, .optional(.anyName)).omittingNull,
+        .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
+        .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
+        .computed("description", \.state.terms.description, .text),
+        .computed("created_by", \.state.terms.createdBy, .anyName),
+        .computed(
+            "capability", \.state.terms.skills.first, .optional(.anyName),
+            "The capability for which the agent was chosen."),
+        .computed("attempt", \.claim.attempt, .count), .computed("token", \.claim.token, .record),
+        .computed("input", { $0.input.value ?? .string($0.state.terms.description) }, .json),
+        .computed("parts", \.input.parts, TaskPart.list).omitting(json: "[]"),
+        .computed("conversation_id", \.input.conversation, .optional(.anyName)).omittingNull,
+        .computed("metadata", \.input.metadata, .optional(.object)).omittingNull,
+        .computed("checkpoint", \.state.record.checkpoint, .json, "The checkpoint of an earlier attempt."),
+        .computed(
+            "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,
+            "The timeout of the attempt; without one, the end of its lease."),
+        .computed("lease_expires_at", \.claim.lease.untilMs, .time, "Heartbeats move this time."),
+        .computed("agent_id", { $0.prompt?.agent }, .optional(.anyName), "For a gateway: the agent whose work it does.")
+            .omittingNull,
+        .computed(
+            "prompt", { $0.prompt?.settings }, .optional(.record), "For a gateway: that agent's model and prompt."
+        ).omittingNull,
+    ]
+}
+
+/// A claim that this node has sent to its agent.
+struct Delivery: Sendable {
+    let session: SessionID
+    /// The first token of the attempt.
+    let token: FencingToken
+    /// See `TaskState.subject`.
+    let subject: Name
+    /// Whether the agent has reported its end, and so needs no `cancel`.
+    var isReported = false
+}
+
+/// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each run of
+/// the node, and a counter. So a claim for a poll that has ended is never sent to a later one.
+extension SessionID {
+    var isPoll: Bool { rawValue >> 63 == 1 }
+    fileprivate var run: UInt64 { rawValue >> 40 }
+
+    fileprivate static func firstPoll(_ tx: inout Transaction) -> SessionID {
+        let random = Array(tx.newID().text.utf8)
+        return SessionID((XXH64.hash(random.span.bytes) | 1 << 63) & ~(1 << 40 - 1))
+    }
+}
+
+/// The connections of agents to this node: WebSockets and long polls that take work.
+extension Tasks {
+    /// An agent that waits for work may be given any task.
+    static let working: [Need] = [.all(.read, .task, ">"), .all(.write, .task, ">")]
+
+    /// A request that waits for work.
+    struct Poll: Sendable {
+        let request: RequestID, agent: Name
+        var due: Instant
+        var isExtended = false
+        var tasks: [Assignment] = []
+    }
+
+    struct WorkRequest: JSONRecord {
+        var agent: Name?
+        var most = 1, waitMs = 0
+
+        static let fields: [JSONField<Self>] = [
+            .agent(\.agent), .field("max", \.most, .integer(1...1_000), "The most tasks."), .waitMs(\.waitMs),
+        ]
+    }
+
+    private struct Capacity: JSONRecord {
+        var most = 1
+
+        static let fields: [JSONField<Self>] = [.field("max", \.most, .integer(0...Presence.maximumLimit))]
+    }
+
+    package static let commands = [workCommand] + reportCommands
+
+    private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: working) {
+        (service: inout Self, capacity: Capacity, tx) in try service.work(atMost: capacity.most, &tx)
+    }
+
+    /// The session of a command, and its agent.
+    static func worker(_ tx: borrowing Transaction) throws(NodeError) -> (session: SessionID, agent: Name) {
+        guard let session = tx.call.session, let agent = tx.clients.sessions[session]?.agent else {
+            throw .invalid(
+                "identify the agent first: {\"type\":\"identify\",\"agent_id\":\"NAME\"}, or connect with ?agent=NAME")
+        }
+        return (session, agent)
+    }
+
+    private mutating func work(atMost most: Int, _ tx: inout Transaction) throws -> Response<NoContent> {
+        let (session, agent) = try Self.worker(tx)
+        if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
+        if most == 0 {
+            tx.clients.presence.leave(session, Workers.group)
+        } else {
+            tx.clients.presence.join(session, Workers.group, limit: most)
+        }
+        workers.notePresenceChanged()
+        return .noContent()
+    }
+
+    // MARK: - Long polls
+
+    /// Makes a request a worker, until it has tasks or its time is up.
+    mutating func poll(_ claim: WorkRequest, _ tx: inout Transaction) throws -> Response<[Assignment]> {
+        let (agent, nowMs) = (try tx.agent(or: claim.agent), tx.nowMs)
+        if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
+        guard let request = tx.call.request, tx.call.canWait else {
+            throw NodeError.unavailable("too many requests wait here already; retry later or at another node")
+        }
+        let session = lastPoll.map { SessionID($0.rawValue + 1) } ?? .firstPoll(&tx)
+        lastPoll = session
+        polls[session] = Poll(
+            request: request, agent: agent, due: tx.now.advanced(milliseconds: UInt64(max(claim.waitMs, 20))))
+        tx.clients.presence.open(session, agent: agent, isStream: true, nowMs: nowMs)
+        tx.clients.presence.join(session, Workers.group, limit: claim.most)
+        workers.notePresenceChanged()
+        return respond(toPoll: session, &tx)
+    }
+
+    private static func work(for poll: SessionID) -> WaitKey { .condition("work", "\(poll.rawValue)") }
+
+    /// The core's own time limit is never reached, because a poll has to be closed when it ends.
+    private mutating func respond(toPoll session: SessionID, _ tx: inout Transaction) -> Response<[Assignment]> {
+        guard let poll = polls[session], poll.tasks.isEmpty, tx.now < poll.due, !tx.call.isClosing else {
+            return .ok(closePoll(session, &tx))
+        }
+        return .wait(
+            for: Self.work(for: session), ms: Int(Int32.max), retryAt: poll.due, isLongPoll: true, else: .ok([])
+        ) {
+            (service: inout Self, tx) in service.respond(toPoll: session, &tx)
+        }
+    }
+
+    /// Returns the tasks that the request was given.
+    @discardableResult
+    mutating func closePoll(_ session: SessionID, _ tx: inout Transaction) -> [Assignment] {
+        guard let poll = polls.removeValue(forKey: session) else { return [] }
+        tx.clients.presence.close(session)
+        workers.notePresenceChanged()
+        return poll.tasks
+    }
+
+    // MARK: - Sending
+
+    /// Sends a task to its agent if that is connected to this node, and tells an earlier agent to stop. `state` is nil for a
+    /// task that no longer exists.
+    mutating func deliver(_ task: Name, _ state: TaskState?, _ tx: inout Transaction) {
+        let claim = state?.active.flatMap { $0.seat?.node == tx.cluster.me ? $0 : nil }
+        if let sent = deliveries[task] {
+            guard sent.session != claim?.seat?.session || sent.token != claim?.firstToken else { return }
+            deliveries[task] = nil
+            if !sent.isReported, state?.result?.token != sent.token, tx.clients.sessions[sent.session] != nil {
+                tx.clients.send("cancel", to: sent.session) { $0.append(member: "task", canonical: task.canonical) }
+            }
+        }
+        guard let state, let claim, let session = claim.seat?.session, state.demand != .blocked else { return }
+        guard !claim.isProposal else { return extendPoll(session, tx) }
+        if session.isPoll {
+            guard polls[session] != nil else {
+                // A poll from before a restart may have received the task.
+                guard session.run == lastPoll?.run, !state.isReturned else { return }
+                _ = try? put(
+                    TaskField.returned["\(tx.cluster.me)"].set(claim.firstToken), in: state, isLimited: false, &tx)
+                return
+            }
+            let assignment = assignment(state, claim, tx)
+            polls[session]?.tasks.append(assignment)
+            tx.wake(Self.work(for: session))
+        } else {
+            guard tx.clients.sessions[session]?.agent == claim.agent else { return }
+            let text = assignment(state, claim, tx).encoded()
+            tx.clients.send("task", to: session, ref: nil) { out in
+                out.append(key: "data")
+                out += text
+            }
+        }
+        deliveries[task] = Delivery(session: session, token: claim.firstToken, subject: state.subject)
+    }
+
+    /// Keeps a long poll open until a majority has had the time to store the claim that was proposed for it.
+    private mutating func extendPoll(_ session: SessionID, _ tx: borrowing Transaction) {
+        guard var poll = polls[session], !poll.isExtended else { return }
+        (poll.due, poll.isExtended) = (max(poll.due, tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs)), true)
+        polls[session] = poll
+    }
+
+    private func assignment(_ state: TaskState, _ claim: TaskClaim, _ tx: borrowing Transaction) -> Assignment {
+        var prompt: (Name, Prompt)?
+        if let agent = state.terms.reservedFor.first, !state.terms.reservedFor.contains(claim.agent) {
+            prompt = Prompt(of: agent, tx).map { (agent, $0) }
+        }
+        return Assignment(state: state, claim: claim, input: (try? input(of: state, tx)) ?? TaskInput(), prompt: prompt)
+    }
+}

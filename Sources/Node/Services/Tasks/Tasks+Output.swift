@@ -1,0 +1,100 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// The pieces of a task's output that wait to be published together, on `hypha.tasks.<id>.output`.
+struct OutputBuffer: Sendable {
+    /// The shortest time between two events of one task, in milliseconds.
+    static let pauseMs: UInt64 = 200
+    /// A larger buffer is published at once.
+    static let maximumBytes = 64 << 10
+
+    let agent: Name
+    /// See `TaskState.subject`.
+    let subject: Name
+    var due: Instant
+    var pieces: [JSONValue] = []
+    var bytes = 0
+
+    /// An empty output that collects the pieces of the next pause.
+    func next(after now: Instant) -> OutputBuffer {
+        OutputBuffer(agent: agent, subject: subject, due: now.advanced(milliseconds: Self.pauseMs))
+    }
+
+    /// The fields of the event. Pieces that are all text are joined.
+    var fields: [(key: String, value: JSONValue)] {
+        let texts = pieces.compactMap(\.string)
+        return texts.count == pieces.count ? [("text", .string(texts.joined()))] : [("data", .array(pieces))]
+    }
+}
+
+extension Tasks {
+    func publish(
+        _ type: String, _ task: Name, _ fields: [(key: String, value: JSONValue)], like output: OutputBuffer,
+        _ tx: inout Transaction
+    ) throws(NodeError) {
+        try tx.publish(
+            topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
+            subject: output.subject,
+            JSONValue.object([("task_id", .name(task))] + fields))
+    }
+
+    /// The first piece is published at once; those that follow soon are collected.
+    mutating func add(
+        _ piece: JSONValue, to task: Name, like empty: OutputBuffer, _ tx: inout Transaction
+    ) throws(NodeError) {
+        var output = outputs[task] ?? empty
+        output.pieces.append(piece)
+        output.bytes += piece.encoded().count
+        if output.due <= tx.now || output.bytes > OutputBuffer.maximumBytes {
+            try publish("chunk", task, output.fields, like: output, &tx)
+            output = empty.next(after: tx.now)
+        }
+        outputs[task] = output
+    }
+
+    /// Publishes the buffered output of a task.
+    mutating func flush(_ task: Name, _ tx: inout Transaction) {
+        guard let output = outputs.removeValue(forKey: task), !output.pieces.isEmpty else { return }
+        do throws(NodeError) {
+            try publish("chunk", task, output.fields, like: output, &tx)
+        } catch {
+            tx.log(.warning, "task \(task.shown): its output is not published: \(error.message)")
+        }
+    }
+
+    /// Publishes the buffers that are due.
+    mutating func flushOutputs(_ tx: inout Transaction) {
+        for (task, output) in outputs.filter({ $0.value.due <= tx.now }).sorted(by: { $0.key < $1.key }) {
+            flush(task, &tx)
+            if !output.pieces.isEmpty { outputs[task] = output.next(after: tx.now) }
+        }
+    }
+
+    /// Sends the events on `hypha.tasks.<id>.input` to the agents that do these tasks over `/ws`.
+    mutating func deliverInputs(_ tx: inout Transaction) {
+        for position in exchange(&inputs, with: []) where tx.events.holds(position) {
+            // A worker may read all tasks.
+            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
+            // Several ids map to one topic, so an event of a node names its task. A client's event has no subject.
+            let named = event["subject"]?.string.map {
+                (subject: Name($0), task: Name(event["correlation_id"]?.string ?? $0))
+            }
+            if named == nil { tx.meter.charge(steps: 4 * deliveries.count) }
+            for task in named.map({ [$0.task] }) ?? deliveries.keys.sorted() {
+                guard let sent = deliveries[task], tx.clients.sessions[sent.session] != nil,
+                    named?.subject ?? sent.subject == sent.subject,
+                    event["topic"]?.string == Self.topic(of: task, .input)
+                else { continue }
+                tx.clients.send("input", to: sent.session) { out in
+                    out.append(member: "task", canonical: task.canonical)
+                    out.append(key: "data")
+                    out += event.encoded()
+                }
+                if let state = try? find(task, tx) { try? note(question: nil, of: state, &tx) }
+            }
+        }
+    }
+}

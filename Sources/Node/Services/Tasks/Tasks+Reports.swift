@@ -1,0 +1,223 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+import Spending
+
+/// The reports of agents about their tasks, over HTTP and on `/ws`.
+///
+/// Results, failures, heartbeats and checkpoints go to the task's coordinator. Output, questions and log lines are events, which
+/// the receiving node publishes.
+extension Tasks {
+    private struct Receipt: JSONView {
+        let id: Name
+        let status: String
+        var leaseMs: UInt64?
+
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .anyName), .computed("status", \.status, .text),
+            .computed("lease_expires_at", \.leaseMs, .optional(.time), "After a heartbeat or a checkpoint.")
+                .omittingNull,
+        ]
+    }
+
+    static let reportRoutes: [Route<Self>] = [
+        route(
+            ending: CompletionReport.self, "Complete a task",
+            "The first result of any agent that has held a claim counts. A `strict` task refuses superseded tokens."),
+        route(
+            ending: FailureReport.self, "Give up a task",
+            "After a pause it is open again, until it has failed `max_attempts` times."),
+        route(
+            HeartbeatReport.self, "Show that a task's agent is alive",
+            "From the first heartbeat on, the claim lasts `heartbeat_ms` after the latest one. Send one every 3 seconds."
+        ),
+        route(CheckpointReport.self, "Save the progress of a task", "The next attempt gets `value`."),
+        route(LogReport.self, "Log a line about a task", "Secrets are removed, as with `POST /api/logs`."),
+        route(
+            OutputReport.self, "Publish output of a task",
+            "Events of type `chunk` on the topic `hypha.tasks.ID.output`, at most five a second for each task."
+        ).example(#"{"text":"half done"}"#),
+        route(
+            QuestionReport.self, "Ask a question about a task",
+            "An event of type `question` on the topic `hypha.tasks.ID.output`. The answer is an event on `hypha.tasks.ID.input`."
+        ),
+    ]
+
+    static let reportCommands: [Command<Self>] = [
+        command(CompletionReport.self), command(FailureReport.self), command(HeartbeatReport.self),
+        command(CheckpointReport.self), command(LogReport.self), command(OutputReport.self),
+        command(QuestionReport.self),
+    ]
+
+    private static let reportStatuses: KeyValuePairs = [
+        404: "The task or the agent is unknown.", 409: "The task has ended, or the agent does not hold it.",
+        503: "The task's coordinator did not respond. Send the request again.",
+    ]
+
+    private static func route<Body: ReportBody>(ending: Body.Type, _ summary: String, _ about: String) -> Route<Self> {
+        Route(
+            .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: changing, traits: .end,
+            statuses: reportStatuses, coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) })
+        ) { (service: inout Self, report: TaskReport<Body>, tx) -> Response<TaskView> in
+            let stamp = try service.accept(report, &tx)
+            return .ok(try service.view(of: report.task, tx), stamp: stamp)
+        }
+    }
+
+    private static func route<Body: ReportBody>(_ body: Body.Type, _ summary: String, _ about: String) -> Route<Self> {
+        Route(
+            .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: changing, traits: .end,
+            statuses: reportStatuses,
+            coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) }, confirm: { try $0.receipt(for: $1, $3) })
+        ) { (service: inout Self, report: TaskReport<Body>, tx) in try service.respond(to: report, &tx) }
+        .with { $0.body?.isRequired = true }
+    }
+
+    private static func command<Body: ReportBody>(_ body: Body.Type) -> Command<Self> {
+        Command(
+            Body.verb, reply: .acknowledgement(Body.done), needs: [], traits: RequestTraits(.write, frees: true),
+            coordinated: Coordination(
+                by: { try $0.coordinator(of: $1.report, &$2) }, confirm: { try $0.receipt(for: $1.report, $3) })
+        ) { (service: inout Self, command: ReportCommand<Body>, tx) in try service.respond(to: command.report, &tx) }
+    }
+
+    private static func reporter(_ named: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Name {
+        if tx.call.session != nil { _ = try worker(tx) }
+        return try tx.agent(or: named)
+    }
+
+    /// A completion without a result carries the agent's output to the coordinator, as the attachment.
+    private mutating func coordinator<Body>(of report: TaskReport<Body>, _ tx: inout Transaction) throws -> Coordinator?
+    {
+        let (task, statement) = (report.task, report.body.statement)
+        if case .remark = statement { return nil }
+        _ = try Self.reporter(report.agent, tx)
+        var coordinator = try coordinator(of: task, tx)
+        coordinator.isStrict = try !statement.isFinal && find(task, tx)?.terms.strict == true
+        if case .peer = tx.call.client { return coordinator }
+        guard statement.isFinal else { return coordinator }
+        flush(task, &tx)
+        if case .complete(let completion) = statement, completion.result == nil {
+            coordinator.attachment = try joinedOutput(of: task, tx)
+        }
+        if let session = tx.call.session, deliveries[task]?.session == session { deliveries[task]?.isReported = true }
+        return coordinator
+    }
+
+    private mutating func respond<Body>(to report: TaskReport<Body>, _ tx: inout Transaction) throws -> Response<
+        Receipt
+    > {
+        let stamp = try accept(report, &tx)
+        switch report.body.statement {
+        case .heartbeat, .checkpoint: return try receipt(for: report, stamp: stamp, tx) ?? .proposed(stamp: stamp)
+        case .complete, .fail, .remark: return .ok(Receipt(id: report.task, status: "\(Body.done)"), stamp: stamp)
+        }
+    }
+
+    /// The response to a report that may have renewed a lease; nil until a majority has stored a strict renewal.
+    private mutating func receipt<Body>(
+        for report: TaskReport<Body>, stamp: HybridTimestamp? = nil, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<Receipt>? {
+        let claim = try Self.claim(of: tx.agent(or: report.agent), report.body.token, in: state(of: report.task, tx))
+        guard !claim.isProposal else { return nil }
+        return .ok(Receipt(id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs), stamp: stamp)
+    }
+
+    /// The current claim, if it is an agent's.
+    private static func claim(of agent: Name, _ token: FencingToken?, in state: TaskState) throws(NodeError)
+        -> TaskClaim
+    {
+        guard let claim = state.claimed, claim.isGranted, claim.covers(agent, token ?? claim.token) else {
+            throw .conflict(
+                "\(agent.shown) does not hold task \(state.id.shown) under this token, as far as this node has read; the task "
+                    + "is \(state.status.rawValue)")
+        }
+        return claim
+    }
+
+    /// Returns the stamp of the write to the task, if there is one.
+    private mutating func accept<Body>(_ report: TaskReport<Body>, _ tx: inout Transaction) throws -> HybridTimestamp? {
+        let (task, agent) = (report.task, try Self.reporter(report.agent, tx))
+        try check([.write, .read], task, tx)
+        guard let state = try find(task, tx) else {
+            throw NodeError.conflict("\(agent.shown) was not given \(task.shown), as far as this node has read")
+        }
+        var token: FencingToken {
+            get throws(NodeError) {
+                guard let token = report.body.token else {
+                    throw .invalid(field: "token", "required, the token that came with the task")
+                }
+                return token
+            }
+        }
+        if state.offer == nil, report.body.statement.isFinal { try tx.agents.check(agent) }
+        switch report.body.statement {
+        case .complete(let completion):
+            let value = completion.result ?? tx.call.attachment as? JSONValue ?? .null
+            let output = TaskOutput(value: value, parts: completion.parts, metadata: completion.metadata)
+            let input = TaskDecider.Input.complete(agent, try token, output, usage: completion.usage)
+            return try end(state, by: agent, token, input, usage: completion.usage, &tx)
+        case .fail(let failure):
+            return try end(state, by: agent, token, .fail(agent, try token, failure), usage: failure.usage, &tx)
+        case .heartbeat: return try decide(.heartbeat(agent, try token), state, &tx)
+        case .checkpoint(let value):
+            let claim = try Self.claim(of: agent, report.body.token, in: state)
+            var decider = Self.decider(of: state, decides: true, &tx)
+            if claim.hasHeartbeats || state.terms.settings.heartbeatMs != nil, !state.status.isFinal {
+                try apply(.heartbeat(agent, claim.token), to: &decider, &tx)
+            }
+            try note(question: nil, of: state, &tx)
+            return try put(TaskField.note.set(value), in: state, &tx)
+        case .remark(let remark):
+            try publish(remark, of: state, by: agent, report.body.token, &tx)
+            return nil
+        }
+    }
+
+    /// Ends an attempt, and counts its model calls unless the request is repeated or a gateway has counted them.
+    private mutating func end(
+        _ state: TaskState, by agent: Name, _ token: FencingToken, _ input: TaskDecider.Input, usage: [Usage],
+        _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp? {
+        guard let stamp = try decide(input, state, &tx) else { return nil }
+        if !usage.isEmpty, let attempt = state.record.attempt(of: agent, token),
+            !state.record.hasGatewayUsage(for: attempt.token)
+        {
+            try Spending.count(usage, by: agent, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
+        }
+        return stamp
+    }
+
+    private mutating func publish(
+        _ remark: Remark, of state: TaskState, by agent: Name, _ token: FencingToken?, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let output = OutputBuffer(agent: agent, subject: state.subject, due: tx.now)
+        switch remark {
+        case .output(let piece):
+            _ = try Self.claim(of: agent, token, in: state)
+            try add(piece, to: state.id, like: output, &tx)
+            try note(question: nil, of: state, &tx)
+        case .question(let question):
+            _ = try Self.claim(of: agent, token, in: state)
+            try note(question: question, of: state, &tx)
+            flush(state.id, &tx)
+            try publish("question", state.id, [("question", question)], like: output, &tx)
+        case .log(let line):
+            // A line may come from an earlier attempt, or after the result.
+            let record = state.record
+            guard
+                token.map({ record.attempt(of: agent, $0) != nil })
+                    ?? record.attempts.contains(where: { $0.agent == agent })
+            else {
+                throw .conflict(
+                    "\(agent.shown) was not given \(state.id.shown) under this token, as far as this node has read")
+            }
+            try line.publish(
+                execution: state.offer.map { ($0.address.key, $0.workflow) },
+                postedTask: state.offer == nil ? state.id : nil,
+                by: agent, &tx)
+        }
+    }
+}

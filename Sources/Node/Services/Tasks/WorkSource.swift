@@ -1,0 +1,105 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// A service that offers tasks in its own documents, as `Workflows` offers the steps of executions.
+///
+/// The source derives a task's terms from its document, and says whether the task is still wanted. `Tasks` does the rest:
+/// it finds a worker, decides about claims, leases and retries, accepts reports, and serves `/api/tasks/{id}`. It writes
+/// its decisions into the source's document, under `TaskAddress.prefix`, and the source reads them as a `TaskRecord`. So
+/// a task and the document that it belongs to have one coordinator, and are replicated and deleted together.
+///
+/// The id of an offered task contains a colon, which the id of a posted task never does. No method may use the `Tasks`
+/// service, which is the caller.
+package protocol WorkSource: Sendable {
+    /// The document that a task would belong to, and the name that grants know its tasks by; nil if there is none.
+    func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (document: String, subject: Name)?
+
+    /// The current state of a task; nil if it has not been offered.
+    func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState?
+
+    /// Computes a task's input. An error fails the task.
+    func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput
+
+    /// Accounts for values that an agent is about to add to the document, or refuses them with 413 or 507.
+    func reserve(_ changes: [DocumentMap.Change], for task: Name, _ tx: borrowing Transaction) throws(NodeError)
+
+    /// Called at the coordinator, together with the write of the decision. For `Offer.isDispatched`, the source sends the
+    /// work to its agent when the task is claimed. An error then fails the task.
+    func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError)
+
+    /// The agent's response to a task that the source has dispatched; nil if there is none yet.
+    func response(to task: Name, attempt: Int, _ tx: borrowing Transaction) -> DispatchResponse?
+
+    /// The tasks whose state may have changed since the last call.
+    func takeChanges() -> SourceChanges
+}
+
+package enum DispatchResponse: Sendable {
+    case result(JSONValue)
+    case failure(String)
+}
+
+package struct SourceChanges: Sendable {
+    package var tasks: [Name] = []
+    /// The keys of documents in which any unfinished task may have changed.
+    package var documents: [Name] = []
+
+    package init() {}
+}
+
+/// The place where the decisions about a task are stored.
+package struct TaskAddress: Equatable, Sendable {
+    let kind: DocumentKind
+    let key: Name
+    /// The beginning of the names of its fields; empty for a posted task, which has a document of its own.
+    let prefix: String
+
+    package init(_ kind: DocumentKind, _ key: Name, prefix: String) {
+        (self.kind, self.key, self.prefix) = (kind, key, prefix)
+    }
+
+    var document: String { kind.name(key) }
+}
+
+/// The conditions under which a `WorkSource` offers a task, besides its `TaskTerms`.
+package struct Offer: Equatable, Sendable {
+    package enum Demand: Equatable, Sendable {
+        case wanted
+        /// No new attempt begins.
+        case paused
+        /// Like `paused`, and a claim is not sent to its agent. The source does not announce the end of this state.
+        case blocked
+        /// The running attempt may finish, and is the last one. If it fails, that is not counted.
+        case draining
+        /// The agent is told to stop. Its claim lasts until this time at most, in case it has a result.
+        case cancelled(untilMs: UInt64)
+        /// The agent is told to stop, and nothing more is decided.
+        case withdrawn
+    }
+
+    package let address: TaskAddress
+    /// The workflow, which is also the name that grants know the task by, and the step's id.
+    package let workflow: Name, step: String
+    /// The position in a `for_each`, which orders tasks of the same priority and age.
+    package var index = 0
+    package var demand = Demand.wanted
+    /// Why the task must fail without another attempt; for example, its author has lost a grant.
+    package var refusal: String?
+    /// Each of these must allow `write agent` for the worker.
+    package var restrictions: [Grants] = []
+    /// Whether the source itself sends the work to the agent, so that no worker is needed.
+    package var isDispatched = false
+    package var acceptsResult = true
+    /// Whether a result is recorded even after the task has failed, because its effect has to be undone.
+    package var acceptsLateResult = false
+    /// The highest token that was issued under this id for work that a merge has made void.
+    package var lastVoidToken: FencingToken?
+    /// Whether no model call has been counted for the document yet.
+    package var isWithoutUsage = false
+
+    package init(_ address: TaskAddress, workflow: Name, step: String) {
+        (self.address, self.workflow, self.step) = (address, workflow, step)
+    }
+}

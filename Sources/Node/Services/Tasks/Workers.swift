@@ -1,0 +1,255 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// The connections over which agents take work, their load, and the tasks that wait for them.
+///
+/// Every node derives the connections from presence and the load from the claims, so a coordinator can assign a task to an
+/// agent at any node. Only a task's coordinator queues it.
+package struct Workers: Sendable {
+    /// The presence group that sessions join to take work. No queue group can have this name.
+    static let group = "\u{27e8}work\u{27e9}"
+
+    /// A connection of an agent. A restarted node may give the same connection id to another agent.
+    struct Worker: Hashable, Sendable {
+        let connection: ConsumerID
+        let agent: Name
+    }
+
+    /// The agents that can do a task.
+    package struct Need: Hashable, Sendable {
+        /// One of these; any if there are none.
+        var agents: [Name] = []
+        var skills: [Name] = []
+        /// Whether the agent must have a manifest.
+        var isRegistered = false
+        /// The highest price that the agent may ask; 0 for any.
+        var maximumPrice = 0
+        /// Each of these must allow `write agent` for it.
+        var restrictions: [Grants] = []
+        /// Whether the only agent is a `Prompt`. A gateway does its work unless a process takes work under its name.
+        var isPrompt = false
+
+        static let gateway = Need(skills: [AgentDirectory.gatewaySkill])
+
+        func fits(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+            guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
+                maximumPrice == 0 || tx.agents.price(of: agent) <= Double(maximumPrice)
+            else { return false }
+            for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
+            return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
+        }
+
+        fileprivate var text: String {
+            let names = agents.map { "\"\($0.shown)\"" }.joined(separator: " or ")
+            let abilities = skills.map { "\"\($0.shown)\"" }.joined(separator: " and ")
+            return "agent" + (names.isEmpty ? "" : " \(names)") + (abilities.isEmpty ? "" : " that can \(abilities)")
+        }
+
+        /// The keys of `Workers.needsByAgent`.
+        fileprivate var keys: [Name?] { agents + (agents.isEmpty || isPrompt ? [nil] : []) }
+    }
+
+    /// A task's place in its queue: by priority, and then the oldest first.
+    struct Ticket: Comparable, Sendable {
+        let priority: Int, createdMs: UInt64, index: Int, task: Name
+
+        static func < (a: Self, b: Self) -> Bool {
+            (b.priority, a.createdMs, a.index, a.task) < (a.priority, b.createdMs, b.index, b.task)
+        }
+    }
+
+    /// The number of tasks that each connection of each agent takes at a time.
+    private var limits: [Name: [ConsumerID: Int]] = [:]
+    package private(set) var count = 0
+    private var holders: [Name: Worker] = [:]
+    private var load: [Worker: Int] = [:]
+    private var tasksByAgent: [Name: Set<Name>] = [:]
+
+    private var waiting: [Name: (need: Need, ticket: Ticket)] = [:]
+    /// The heaps may also have tickets that have left `waiting`, but never at the top.
+    private var queues: [Need: (count: Int, tickets: Heap<Ticket>)] = [:]
+    /// The keys of `queues` that name each agent, and under nil those that agents without a name in them may fit.
+    private var needsByAgent: [Name?: Set<Need>] = [:]
+    /// The keys of `queues` for which an agent may have capacity.
+    private var promising: Set<Need> = []
+
+    /// Whether presence may have changed since `refresh`, and when that may read it again.
+    private var isStale = true
+    private var nextRefresh = Instant(microseconds: 0)
+
+    var wake: Instant? { !promising.isEmpty ? Instant(microseconds: 0) : isStale ? nextRefresh : nil }
+    var waitingCount: Int { waiting.count }
+    var heldTasks: some Collection<Name> { holders.keys }
+    package var agents: some Collection<Name> { limits.keys }
+
+    package func isBusy(_ agent: Name) -> Bool { tasksByAgent[agent] != nil && limits[agent] != nil }
+    package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
+    func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker.connection] != nil }
+    /// Whether the WebSocket over which an agent received a claim has closed.
+    package func hasDisconnected(_ claim: TaskClaim) -> Bool {
+        claim.seat.map { !$0.session.isPoll && limits[claim.agent]?[$0] == nil } ?? false
+    }
+
+    func connection(of agent: Name) -> ConsumerID? { limits[agent]?.keys.min() }
+
+    // MARK: - Connections
+
+    mutating func notePresenceChanged() { isStale = true }
+
+    /// Reads presence if it has changed. Returns the tasks whose agents have lost or gained a connection.
+    mutating func refresh(_ tx: borrowing Transaction) -> [Name] {
+        let now = tx.now
+        guard isStale, now >= nextRefresh else { return [] }
+        isStale = false
+        let sessions = tx.clients.presence.sessions(now: now)
+        // Each worker takes a microsecond. The pause keeps that to a tenth of the time, and with many sessions to once in a
+        // turn.
+        let pause = count >= 64 ? count * 10 : sessions.count >= 64 ? 1 : 0
+        nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
+        let before = exchange(&limits, with: [:])
+        count = 0
+        for (connection, session, isGone) in sessions where !isGone {
+            guard let limit = session.groups[Self.group], let agent = session.agent else { continue }
+            limits[agent, default: [:]][connection] = limit
+            count += 1
+        }
+        var concerned: [Name] = []
+        for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
+            noteCapacity(of: agent)
+            for task in tasksByAgent[agent] ?? [] {
+                guard let connection = holders[task]?.connection, !connection.session.isPoll,
+                    before[agent]?[connection] == nil || limits[agent]?[connection] == nil
+                else { continue }
+                concerned.append(task)
+            }
+        }
+        return concerned
+    }
+
+    /// Records the worker that holds a task; nil for none.
+    mutating func note(_ task: Name, heldBy worker: Worker?) {
+        let old = holders[task]
+        guard old != worker else { return }
+        holders[task] = worker
+        if let old {
+            load[old] = load[old].flatMap { $0 > 1 ? $0 - 1 : nil }
+            tasksByAgent[old.agent]?.remove(task)
+            if tasksByAgent[old.agent]?.isEmpty == true { tasksByAgent[old.agent] = nil }
+            noteCapacity(of: old.agent)
+        }
+        guard let worker else { return }
+        load[worker, default: 0] += 1
+        tasksByAgent[worker.agent, default: []].insert(task)
+    }
+
+    /// Notes that an agent may be able to take more tasks, or other ones.
+    mutating func noteCapacity(of agent: Name) {
+        promising.formUnion(needsByAgent[agent] ?? [])
+        if limits[agent] != nil { promising.formUnion(needsByAgent[nil] ?? []) }
+    }
+
+    private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
+        let need = need.isPrompt && limits[need.agents[0]] == nil ? .gateway : need
+        let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
+        tx.meter.charge(steps: 4 * agents.count)
+        return agents.filter { limits[$0] != nil && need.fits($0, tx) }
+    }
+
+    /// The agents that fit and have capacity, each with its least loaded connection, preferably one to this node.
+    func free(_ need: Need, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
+        let me = tx.cluster.me
+        return connectedAgents(for: need, tx).compactMap { agent in
+            let ranked = (limits[agent] ?? [:]).map { connection, limit in
+                let worker = Worker(connection: connection, agent: agent)
+                return (
+                    worker: worker, rank: (load[worker, default: 0] - limit, connection.node == me ? 0 : 1, connection)
+                )
+            }
+            guard let best = ranked.min(by: { $0.rank < $1.rank }), best.rank.0 < 0 else { return nil }
+            return (best.worker, tasksByAgent[agent]?.count ?? 0)
+        }
+    }
+
+    /// A model gateway with capacity, preferably one that is connected to this node.
+    package func gateway(_ tx: borrowing Transaction) -> Name? {
+        let (all, me) = (free(.gateway, tx).map(\.worker), tx.cluster.me)
+        return (all.first { $0.connection.node == me } ?? all.first)?.agent
+    }
+
+    /// The reason for which an open task has no agent, for people.
+    package func shortage(of need: Need, _ tx: borrowing Transaction) -> String {
+        let nodes = tx.cluster.presentNodes.count
+        if !connectedAgents(for: need, tx).isEmpty { return "no \(need.text) has room" }
+        if need.isPrompt {
+            return "its agent is a model and a prompt, and waits for a gateway: start one with hypha llm"
+        }
+        return "no \(need.text) takes work at any of \(nodes) node\(nodes == 1 ? "" : "s")"
+    }
+
+    // MARK: - Queues
+
+    /// Queues a task. Returns whether no other task waits for the same agents.
+    mutating func enqueue(_ ticket: Ticket, for need: Need) -> Bool {
+        defer { promising.insert(need) }
+        if let known = waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
+        dequeue(ticket.task)
+        let isFirst = queues[need] == nil
+        if isFirst { for key in need.keys { needsByAgent[key, default: []].insert(need) } }
+        waiting[ticket.task] = (need, ticket)
+        queues[need, default: (0, Heap())].count += 1
+        queues[need]?.tickets.insert(ticket)
+        return isFirst
+    }
+
+    mutating func dequeue(_ task: Name) {
+        guard let (need, _) = waiting.removeValue(forKey: task), var queue = queues.removeValue(forKey: need) else {
+            return
+        }
+        queue.count -= 1
+        guard queue.count > 0 else {
+            promising.remove(need)
+            for key in need.keys {
+                needsByAgent[key]?.remove(need)
+                if needsByAgent[key]?.isEmpty == true { needsByAgent[key] = nil }
+            }
+            return
+        }
+        func isGone(_ ticket: Ticket) -> Bool {
+            waiting[ticket.task].map { $0.ticket != ticket || $0.need != need } ?? true
+        }
+        if queue.tickets.count > 2 * queue.count + 64 { queue.tickets.removeAll(where: isGone) }
+        while let top = queue.tickets.min, isGone(top) { queue.tickets.removeMin() }
+        queues[need] = queue
+    }
+
+    /// Removes and returns the first task of all those for which an agent has capacity.
+    mutating func next(_ tx: borrowing Transaction) -> Name? {
+        tx.meter.charge(steps: 4 * promising.count)
+        let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }
+        for (need, ticket) in heads.sorted(by: { $0.ticket < $1.ticket }) {
+            guard free(need, tx).isEmpty else {
+                dequeue(ticket.task)
+                return ticket.task
+            }
+            promising.remove(need)
+        }
+        promising.removeAll()
+        return nil
+    }
+
+    /// Stops `next` from returning anything until tasks are queued again or capacity appears.
+    mutating func suspend() { promising.removeAll() }
+    var hasAssignments: Bool { !promising.isEmpty }
+}
+
+extension Workers.Need {
+    /// The need of a step, which names one agent or none.
+    package init(step agent: Name?, skills: [Name], _ tx: borrowing Transaction) {
+        self.init(
+            agents: agent.map { [$0] } ?? [], skills: skills,
+            isPrompt: agent.map { tx.documents.exists(DocumentKind.prompt.name($0)) } ?? false)
+    }
+}

@@ -1,0 +1,46 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Tasks
+
+extension Execution {
+    /// The results and timeouts since a time that a merge has overruled, for the report after a partition.
+    func conflicts(in parts: Set<String>, sinceMs: UInt64) -> [Conflict] {
+        var found: [Conflict] = []
+        func describe(_ agent: Name, _ token: FencingToken) -> String {
+            "done\(agent.isEmpty ? "" : " by \(agent)"), token \(token.rawValue)"
+        }
+        for part in parts.sorted() {
+            let (kept, failure, task) = (result(part), failure(part), task(part))
+            func note(_ kind: Conflict.Kind, kept text: String? = nil, lost: String) {
+                let progress =
+                    isRunning(part) ? "running" : decision(part) == nil && task == nil ? "not done" : "waiting"
+                let state = text ?? kept.map { describe($0.agent, $0.token) } ?? failure?.reason ?? progress
+                found.append(Conflict(kind: kind, subject: id.text, detail: part, kept: state, lost: lost))
+            }
+            let repeated: Conflict.Kind = kept == nil ? .voidResult : .doubleExecution
+            for other in ((results[part] ?? []) + (voidResults[part] ?? [])).sorted(by: { $0.stamp < $1.stamp })
+            where other.stamp != kept?.stamp && other.atMs >= sinceMs {
+                if !other.agent.isEmpty { note(repeated, lost: describe(other.agent, other.token)) }
+                if other.isTimeout, kept?.isTimeout == false { note(.overruledTimeout, lost: "timeout") }
+            }
+            for other in tasks[part]?.records.values.flatMap(\.results).sorted(by: { $0.token < $1.token }) ?? []
+            where other != task?.result && !other.isLate && other.writtenMs >= sinceMs {
+                note(repeated, lost: describe(other.agent, other.token))
+            }
+            if let kept, kept.atMs >= sinceMs, parse(part)?.isUndo == true, cause == nil, !isCancelled {
+                note(.voidResult, kept: "not needed", lost: describe(kept.agent, kept.token))
+            }
+            guard failure == nil else { continue }
+            for other in decisions[part] ?? []
+            where other.isProvisional && other.state == .failed && other.atMs >= sinceMs {
+                note(.overruledTimeout, lost: other.reason ?? "timeout")
+            }
+            for other in task?.claims ?? [] where other.state == .failed && !other.isReported && other.atMs >= sinceMs {
+                note(.overruledTimeout, lost: other.reason ?? "timeout")
+            }
+        }
+        return found
+    }
+}

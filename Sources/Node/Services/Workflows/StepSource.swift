@@ -1,0 +1,182 @@
+import Access
+import CRDT
+import Engine
+import JSON
+import Kit
+import Tasks
+
+/// Offers the parts that agents do as tasks, under the id `<execution>:<part>`.
+struct StepSource: WorkSource {
+    /// How long an agent may still report a result after a cancellation, before the undo begins.
+    private static let cancelMs: UInt64 = 10_000
+    /// Agents that are asked by events expect a tenant. The nil UUID stands for none.
+    private static let defaultTenant = "00000000-0000-0000-0000-000000000000"
+
+    let workflows: ServiceDirectory.Entry<Workflows>
+
+    /// The execution that a task's id names, and the rest of the id.
+    private func execution(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (Execution, part: String)? {
+        guard let (id, part) = task.executionAndPart, !tx.cluster.isQuarantined(.execution, id) else { return nil }
+        do throws(NodeError) { return (try workflows.service.execution(id, for: .node, tx), part) } catch {
+            guard error.status == 404 else { throw error }
+            return nil
+        }
+    }
+
+    /// The part that a task is; nil unless an agent does it and the execution has reached it.
+    private func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (Execution, Execution.Part)? {
+        guard let (execution, name) = try execution(of: task, tx) else { return nil }
+        if let part = execution.openParts[name] { return execution.work(part).isTask ? (execution, part) : nil }
+        guard let part = execution.part(name), execution.work(part).isTask,
+            execution.task(name) != nil
+                || !part.isUndo && execution.steps[part.step].hasBegun && execution.result(name) == nil
+        else { return nil }
+        return (execution, execution.named(part, Budget()))
+    }
+
+    func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (document: String, subject: Name)? {
+        try execution(of: task, tx).map { execution, _ in
+            (DocumentKind.execution.name(execution.id), execution.terms.workflow)
+        }
+    }
+
+    func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+        guard let (execution, part) = try find(task, tx) else { return nil }
+        return TaskState(
+            terms(task, part, execution, tx), created: execution.created, atMs: execution.createdMs,
+            execution.task(part.name) ?? TaskRecord(), offer: offer(part, execution, tx))
+    }
+
+    /// A step's timeout and retries are its own, or else those of the agent that it names.
+    private func terms(_ task: Name, _ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction)
+        -> TaskTerms
+    {
+        let (step, prompt) = (execution.workflow.steps[part.step], part.target.flatMap { Prompt(of: $0, tx) })
+        var (settings, retry) = (step.settings, step.retry ?? Step.Retry())
+        if step.retry == nil, let retries = prompt?.retries { retry.attempts = min(retries, 999) + 1 }
+        let agentTimeoutMs = prompt?.timeoutMs.map { UInt64(min(max($0, 1), AttemptSettings.longestMs)) }
+        settings.timeoutMs = settings.timeoutMs ?? agentTimeoutMs ?? Step.defaultTimeoutMs
+        var terms = TaskTerms(
+            id: task, createdBy: execution.terms.by.isEmpty ? execution.terms.author.name : execution.terms.by,
+            description: (part.isUndo ? nil : step.description) ?? part.name, settings, attempts: retry.attempts,
+            pausesMs: retry.delaysMs)
+        terms.reservedFor = part.target.map { [$0] } ?? []
+        if case .capability(let skill) = execution.work(part) { terms.skills = [skill] }
+        return terms
+    }
+
+    private func offer(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Offer {
+        let (step, basis) = (execution.workflow.steps[part.step], execution.steps[part.step].basis)
+        var offer = Offer(
+            TaskAddress(.execution, execution.id, prefix: ExecutionField.taskPrefix(part.name, basis)),
+            workflow: execution.terms.workflow, step: step.id)
+        offer.index = part.index.map { part.isUndo ? (execution.steps[part.step].items?.count ?? 0) - 1 - $0 : $0 } ?? 0
+        offer.demand = demand(for: part, execution, tx)
+        if case .request = execution.work(part) { offer.isDispatched = true }
+        // A late result of a step with an undo reopens a failed execution, in order to undo it.
+        offer.acceptsLateResult = !part.isUndo && step.undo != nil
+        offer.acceptsResult =
+            execution.end.map { offer.acceptsLateResult && $0.status != .completed && $0.basis != nil } ?? true
+        offer.lastVoidToken = execution.tasks[part.name]?.records.filter { $0.key != basis }.flatMap(\.value.claims)
+            .map(\.token).max()
+        offer.isWithoutUsage = !execution.hasUsage
+        guard execution.openParts[part.name] != nil else { return offer }
+        guard let mandate = try? workflows.service.mandate(of: execution.terms, tx) else {
+            // The coordinator is about to fail the execution.
+            offer.demand = .blocked
+            return offer
+        }
+        (offer.restrictions, offer.refusal) = (mandate.restrictions, mandate.refusal(of: part, execution, tx))
+        return offer
+    }
+
+    private func demand(for part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Offer.Demand {
+        guard execution.openParts[part.name] != nil else { return execution.isPending(part) ? .paused : .withdrawn }
+        if part.isDraining { return execution.cancelledMs.map { .cancelled(untilMs: $0 + Self.cancelMs) } ?? .draining }
+        // The cancellation of an ancestor takes effect here before the coordinators have passed it down.
+        var current = execution
+        for _ in 0..<Workflows.maximumDepth where !current.isOrphan {
+            guard let link = current.parent, let parent = try? workflows.service.execution(link.id, for: .node, tx)
+            else { break }
+            guard parent.needsChild(for: link.part, basis: link.basis) else { return .blocked }
+            current = parent
+        }
+        return execution.status == .paused ? .paused : .wanted
+    }
+
+    func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {
+        guard let (execution, part) = try find(task, tx) else { return TaskInput() }
+        var input = TaskInput()
+        if !part.isUndo, let context = execution.workflow.steps[part.step].context {
+            input = try TaskInput(json: execution.render(context, for: part, tx.meter))
+        }
+        input.value = try execution.input(part, tx.meter)
+        return input
+    }
+
+    func reserve(_ changes: [DocumentMap.Change], for task: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        guard let (execution, _) = try execution(of: task, tx) else { return }
+        for case .set(let field, let value) in changes {
+            try workflows.service.reserve(value, field, of: execution, tx)
+        }
+    }
+
+    func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError) {
+        guard let (execution, part) = try find(task, tx) else { return }
+        switch event.kind {
+        case .claimed:
+            guard case .request(let type, _) = execution.work(part) else { return }
+            let author = try workflows.service.mandate(of: execution.terms, tx).starter
+            try request(part, type, event.attempt ?? 1, execution, as: author, &tx)
+        case .completed, .failed:
+            Workflows.announce(part.name, by: event.agent ?? "", error: event.reason, execution, &tx)
+        case .reopened, .expired, .cancelled, .rated, .revoked: break
+        }
+    }
+
+    func response(to task: Name, attempt: Int, _ tx: borrowing Transaction) -> DispatchResponse? {
+        guard let (execution, part) = try? find(task, tx),
+            let mandate = try? workflows.service.mandate(of: execution.terms, tx)
+        else { return nil }
+        var events = EventFinder(since: execution.created, mandate)
+        let asked = execution.correlation(part, attempt: attempt)
+        guard let data = events.first(on: Workflows.answerTopic, correlation: asked, from: part.target, tx)?["data"]
+        else { return nil }
+        let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
+        return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)
+    }
+
+    func takeChanges() -> SourceChanges { exchange(&workflows.service.taskChanges, with: SourceChanges()) }
+
+    /// Asks an agent by an event. Only an operator's events have the workflow's name as their source.
+    private func request(
+        _ part: Execution.Part, _ type: String, _ attempt: Int, _ execution: Execution, as author: Caller,
+        _ tx: inout Transaction
+    ) throws(NodeError) {
+        let input = try execution.input(part, tx.meter)
+        var data: [(key: String, value: JSONValue)] = [("input", input)]
+        if case .object(let members) = input { data = members }
+        let asked = execution.correlation(part, attempt: attempt)
+        var more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]
+        if let agent = part.target { more.append(("assigned_to", .name(agent))) }
+        data = more.filter { member in !data.contains { $0.key == member.key } } + data
+        let source = author.isOperator ? execution.terms.workflow : author.agent ?? Name(author.rights.subject)
+        let event: JSONValue = [
+            "topic": .name(Workflows.requestTopic), "type": .string(type), "source": .name(source),
+            "correlation_id": .name(asked), "response_event": .string("\(type).done"),
+            "response_topic": .name(Workflows.answerTopic), "tenant_id": .string(Self.defaultTenant),
+            "user_id": .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by),
+            "data": .object(data),
+        ]
+        let text = event.encoded()
+        try tx.acting(as: author) { _ = try $0.posting.post(text.span.bytes) }
+    }
+}
+
+extension Name {
+    /// Splits the id of a task, `<execution>:<part>`.
+    var executionAndPart: (execution: Name, part: String)? {
+        guard let colon = text.utf8.firstIndex(of: UInt8(ascii: ":")) else { return nil }
+        return (Name(bytes: text.utf8[..<colon]), String(decoding: text.utf8[colon...].dropFirst(), as: UTF8.self))
+    }
+}
