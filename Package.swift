@@ -117,7 +117,7 @@ let package = Package(
         .executableTarget(
             name: "Server",
             dependencies: kit + [
-                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access",
+                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "HyphaClient",
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(

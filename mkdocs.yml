@@ -121,6 +121,7 @@ nav:
           - reference/access.md
           - reference/storage.md
           - reference/retention.md
+          - reference/tasks.md
           - reference/workflows.md
           - reference/conflicts.md
           - reference/metrics.md

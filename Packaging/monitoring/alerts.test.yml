@@ -12,6 +12,7 @@ tests:
       - {series: 'hypha_peers_alive{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_peers_linked{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_joined{job="hypha", instance="a"}', values: '1x30'}
+      - {series: 'hypha_steps_waiting_since_seconds{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_journal_has_room{job="hypha", instance="a"}', values: '1x30'}
       - {series: 'hypha_disk_busy_seconds{job="hypha", instance="a"}', values: '0.01x30'}
       - {series: 'hypha_peer_unread_entries{job="hypha", instance="a", peer="b"}', values: '0 500 20 300x27'}
@@ -49,6 +50,8 @@ tests:
       - {series: 'hypha_subscriber_dropped_total{job="hypha", instance="a"}', values: '0+1x30'}
       - {series: 'hypha_resume_gaps_total{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_group_dead_letters_total{job="hypha", instance="a"}', values: '0+1x30'}
+      - {series: 'hypha_executions_failed_total{job="hypha", instance="a"}', values: '0+1x30'}
+      - {series: 'hypha_steps_waiting_since_seconds{job="hypha", instance="a"}', values: '60x30'}
       - {series: 'hypha_state_mismatches_total{job="hypha", instance="a"}', values: '0x20 1x10'}
       - {series: 'hypha_log_forks_total{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_bad_frames_total{job="hypha", instance="a"}', values: '0x30'}
@@ -68,4 +71,6 @@ tests:
           - {labels: '{alertname="HyphaClockWrong"}', value: 1}
           - {labels: '{alertname="HyphaReadersLose"}', value: 1}
           - {labels: '{alertname="HyphaDeadLetters"}', value: 1}
+          - {labels: '{alertname="HyphaExecutionsFail"}', value: 1}
+          - {labels: '{alertname="HyphaExecutionsStuck"}', value: 1}
           - {labels: '{alertname="HyphaReportThis"}', value: 1}

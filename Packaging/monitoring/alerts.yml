@@ -83,6 +83,18 @@ groups:
         annotations:
           summary: "Consumers failed too often with {{ $value }} events"
           description: "The events and the reasons are on the topics `hypha.dead_letters.>`."
+      - alert: HyphaExecutionsFail
+        expr: increase(hypha_executions_failed_total[10m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} executions have failed"
+          description: "`GET /api/executions?status=failed` gives the reasons."
+      - alert: HyphaExecutionsStuck
+        expr: time() - (hypha_steps_waiting_since_seconds > 0) > 900 or time() - (hypha_executions_idle_since_seconds > 0) > 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "A step has had no agent for 15 minutes, or an execution has not changed for a day"
+          description: "In `GET /api/executions/ID`, `waiting` gives the reason."
       - alert: HyphaReportThis
         expr: increase(hypha_state_mismatches_total[1h]) + increase(hypha_log_forks_total[1h]) + increase(hypha_bad_frames_total[1h]) > 0
         labels: {severity: ticket}

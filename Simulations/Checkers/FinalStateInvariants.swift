@@ -243,7 +243,7 @@ extension Cluster {
             if next == before { break }
             before = next
         } while before != nil && finalState.pages.count < 1_000
-        for (place, topic) in ClientPool.allTopics.enumerated() {
+        for (place, topic) in clientPool.usedTopics.enumerated() {
             let (status, body) = try ask(node, .get("/api/events/topic/\(topic)?limit=100000"))
             if let other, other.topics[place].body == body {
                 finalState.topics.append(other.topics[place])

@@ -104,7 +104,7 @@ final class WorkflowWorkload: Workload {
     }
 
     func settle() throws(Violation) {
-        let running = Request.get("/api/executions?status=running&limit=1")
+        let running = Request.get("/api/executions?status=running&workflow=w&limit=1")
         try cluster.eventually("each execution ends", withinMs: 100_000 + cluster.clockSpreadMs) {
             (cluster) throws(Violation) in
             let list = try cluster.response(running, at: 0).1

@@ -120,6 +120,9 @@ struct ClientPool {
     static let addresses = scopes + allTopics
     /// The name prefix of the workflows in `IdleSide` scenarios, whose child executions get generated ids.
     static let idleWorkflow = "idle"
+    /// The topics of executions with other ids than `executions`, as far as a client has seen an event on them.
+    var executionTopics: Set<String> = []
+    var usedTopics: [String] { Self.allTopics + executionTopics.sorted() }
     /// The types of SEMP events (which drive signals), then the types of bus events, and last a pseudo-type for all
     /// events that nodes publish themselves.
     static let types = ["proposal", "ready", "test", "reward", "penalty", "started", "done", "announced"]

@@ -146,7 +146,7 @@ extension Cluster {
                 "request \(call + 1) at node \(node.index), which needs commit \(clientPool.calls[call].commit) of "
                     + "\(node.commitsRequested), \(node.commitsSynced) are synced")
         case .notify, .close, .setChannel, .closeChannel, .resolveSeeds, .hangUp, .wake, .keys, .tenants, .removed,
-            .log, .disk, .archive,
+            .log, .spans, .disk, .archive,
             .leaving,
             .left:
             return nil
@@ -214,7 +214,7 @@ extension Cluster {
         let clock = node.clock(at: now)
         var recovered: [(place: Int, observed: ObservedEvent)] = []
         var before: String?
-        var topics = ClientPool.allTopics[...]
+        var topics = clientPool.usedTopics[...]
         while true {
             let page = Request.get("/api/events?limit=500", query: ["before": before])
             let topic = topics.popFirst()

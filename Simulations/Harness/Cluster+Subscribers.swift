@@ -131,11 +131,13 @@ extension Cluster {
         guard let event, let topic = event["topic"]?.text,
             ClientPool.announcements.contains(topic) || topic.hasPrefix("hypha.executions.\(ClientPool.idleWorkflow)")
                 || topic.hasPrefix(ClientPool.computedExecutions)
+                || topic.hasPrefix("hypha.executions.\(RandomWorkflow.name)")
         else { return nil }
         let source = event["source"]?.text ?? ""
         let agent = source.hasPrefix("agent-") ? Int(source.dropFirst("agent-".count)) : nil
         let traits = Traits(topic, "announced", agent ?? .max)
         statistics.add(.announcements)
+        if !ClientPool.announcements.contains(topic) { clientPool.executionTopics.insert(topic) }
         // A dead-lettered job counts as finished.
         if topic.hasPrefix("hypha.dead_letters."),
             let failed = event["correlation_id"]?.text.flatMap(EventKey.init(text:))

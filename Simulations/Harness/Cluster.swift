@@ -327,7 +327,7 @@ final class Cluster {
         // Simulated seeds are addresses, so there are no host names to resolve.
         case .leaving, .resolveSeeds: break
         // Tenants are not simulated. Each would be a separate cluster like this one.
-        case .tenants, .removed: break
+        case .tenants, .removed, .spans: break
         case .left:
             // A leaving node waits only a limited time for unreachable peers, so its last entries may be lost if a
             // partition or a pause is active.

@@ -94,6 +94,7 @@ extension Effect {
         case .keys(let secrets): 39 ^ UInt64(secrets.sealing.rawValue) << 8
         case .resolveSeeds: 38
         case .removed: 47
+        case .spans(let spans): 49 ^ UInt64(spans.count) << 8
         case .tenants(let names): 40 ^ UInt64(names.count) << 8
         case .disk: 34
         case .archive(let job): 49 ^ job.ticket << 32
@@ -110,7 +111,7 @@ extension Effect {
             .datagram(_, let range),
             .write(_, let range):
             range
-        case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
+        case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .spans, .resolveSeeds, .hangUp, .wake, .keys,
             .tenants, .removed,
             .log,
             .leaving,
@@ -151,6 +152,7 @@ extension Effect {
         case .left: "left"
         case .keys(let secrets): "use the key \(secrets.sealing)"
         case .removed(let node): "remove the tenants' cores at \(node.address)"
+        case .spans(let spans): "\(spans.count) bytes of spans"
         case .tenants(let tenants): "tenants: \(tenants.map { $0.id }.joined(separator: ", "))"
         case .leaving: "begins to leave"
         case .stream(let id): "request \(id.rawValue) becomes a stream"

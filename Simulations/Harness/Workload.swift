@@ -24,7 +24,7 @@ extension Workload {
 
 /// The workloads that a plan can enable. The raw value is the name in the plan's text.
 enum WorkloadKind: String, CaseIterable, Sendable {
-    case tokens, budgets, votes, strict, workflows, progress
+    case tokens, budgets, votes, strict, workflows, progress, sagas
 
     fileprivate func make(_ cluster: Cluster) -> any Workload {
         let random = SeededRandom(seed: (cluster.seed, XXH64.hash(Array(rawValue.utf8).span.bytes), 0, 0))
@@ -35,6 +35,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .strict: StrictWorkload(cluster, random)
         case .workflows: WorkflowWorkload(cluster, random)
         case .progress: ProgressWorkload(cluster, random)
+        case .sagas: SagaWorkload(cluster, random)
         }
     }
 }

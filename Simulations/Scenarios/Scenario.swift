@@ -92,6 +92,7 @@ enum Scenarios {
         WithheldDatagrams.self,
         RevokedOnOneSide.self,
         ExecutionsUnderFaults.self,
+        RandomWorkflows.self,
         IdleSideEnding.self,
         StepAfterConflict.self,
         StrandedStep.self,

@@ -50,7 +50,7 @@ PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROO
                if ".build" not in path.parts)
 # The guides to tasks, workflows, the runner, the gateway and the adapters are being rewritten with their features.
 UNCHECKED = {f"docs/guides/{name}.md" for name in
-             ["tasks", "market", "workflows", "run", "models", "clients", "mcp", "a2a", "nats", "soorma", "aethermind"]}
+             ["market", "run", "models", "clients", "mcp", "a2a", "nats", "soorma", "aethermind"]}
 UNCHECKED |= {page for page in PAGES if page.startswith("docs/reference/soorma-")}
 
 

@@ -302,3 +302,45 @@ def test_executions_are_found_by_label_and_time(one):
     assert found(f"label={key}") == [second, first] and found(f"label={key}=a") == [first] and found(f"label={key}=c") == []
     assert found(f"label={key}&start_at={runs[1]['started_at']}") == [second]
     assert found(f"label={key}&end_at={runs[0]['started_at']}") == [first]
+
+
+def test_executions_outlive_the_deletion_of_their_workflow(make_cluster):
+    node = make_cluster(1, durable=True).start()[0]
+    call(node, "PUT", "/api/workflows/gone", {"steps": [{"id": "a", "agent_id": "ada"}]})
+    call(node, "POST", "/api/workflows/gone/execute?wait_ms=0", {"id": "x"})
+    assert node.session.delete(f"{node.url}/api/workflows/gone").status_code == 204
+    node.kill()
+    node.start()
+    poll(node.alive, 20, "the node is back")
+    assert node.get("/api/workflows/gone").status_code == node.post("/api/workflows/gone/execute", {}).status_code == 404
+    assert call(node, "GET", "/api/workflows") == []
+    [task] = call(node, "POST", "/api/tasks/claim", {"agent_id": "ada", "wait_ms": 20_000})
+    call(node, "POST", "/api/tasks/x:a/complete", {"agent_id": "ada", "token": task["token"], "result": 1})
+    assert call(node, "GET", "/api/executions/x?wait_ms=20000")["output"] == 1
+    assert node.post("/api/workflows", {"name": "gone", "steps": [{"id": "a", "agent_id": "ada"}]}).status_code == 201
+
+
+def test_a_missing_value_does_not_become_a_part_of_a_topic(one):
+    run = Run(one, [{"id": "w", "wait": {"topic": "orders.{{input?.customer}}"}}], {})
+    assert "inside a name or id, found null" in run.ended()["error"]["message"]
+
+
+def test_large_integers_are_compared_exactly(one):
+    steps = [{"id": id, "when": when, "wait": {"for_ms": 1}} for id, when in (("same", "input.a == input.b"), ("less", "input.a < input.b"))]
+    ended = Run(one, steps, {"a": 2**60, "b": 2**60 + 1}).ended()
+    assert [step["status"] for step in ended["steps"]] == ["skipped", "completed"]
+
+
+def test_a_step_has_the_timeout_and_the_retries_of_its_agent_unless_it_sets_its_own(one):
+    agent = f"p{uuid.uuid4().hex}"
+    call(one, "POST", "/compat/aethermind/api/agents", {"name": agent, "model": "m", "timeout": 7_000, "maxRetries": 1})
+    run = Run(one, [{"id": "a", "agent_id": agent}, {"id": "b", "agent_id": agent, "timeout_ms": 9_000, **ONCE}])
+    tasks = [call(one, "GET", f"/api/tasks/{run.id}:{step}") for step in "ab"]
+    assert [(task["timeout_ms"], task["max_attempts"]) for task in tasks] == [(7_000, 2), (9_000, 1)]
+
+
+def test_a_later_step_receives_the_files_of_an_earlier_one(one):
+    file = {"base64": "aGk=", "filename": "hi.txt"}
+    run = Run(one, [{"id": "draw", "agent_id": "@a"}, {"id": "print", "agent_id": "@b", "parts": "{{draw.result_parts}}"}])
+    run.do("a", parts=[file])
+    assert run.claim("b")[0]["parts"] == [file]

@@ -66,6 +66,8 @@ package enum Effect: Sendable {
     indirect case removed(RemovedNode)
     /// One line for the log.
     case log(LogLevel, String)
+    /// Export one trace: `ResourceSpans` in the JSON encoding of OTLP, separated by commas.
+    case spans([UInt8])
     /// Run a job on the data directory. Durable nodes only.
     indirect case disk(DiskJob)
     /// Run a job on the archive, and pass its result to the core. Durable nodes only.

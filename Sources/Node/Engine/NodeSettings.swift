@@ -26,6 +26,8 @@ package struct NodeSettings: Sendable {
     package var epoch: UInt64
     /// Returns the TZif file of a time zone by its IANA name; nil if there is none. It must return the same for the whole run.
     package var timeZoneFile: @Sendable (String) -> [UInt8]? = { _ in nil }
+    /// Whether the server has a collector for `Effect.spans`.
+    package var exportsTraces = false
     /// Whether the log is on disk. Set by `Engine.open`.
     package var isDurable = false
     /// The approximate size of a log segment on disk, and the amount written between snapshots, in bytes. Nil means an

@@ -15,6 +15,7 @@ struct ServeCommand: Command, Equatable {
     var advertise: HostPort?
     /// The address advertised to clients, such as that of a proxy; empty for the first of `http`.
     var publicURL = ""
+    var otlpEndpoint = ""
     var host: [String] = []
     var origin: [String] = []
     var isInsecure = false
@@ -100,6 +101,7 @@ struct ServeCommand: Command, Equatable {
             .value(
                 "public-url", "URL", \.publicURL, "URL advertised to clients", default: "that of --http",
                 Read.url),
+            .value("otlp-endpoint", "URL", \.otlpEndpoint, "OpenTelemetry collector for traces, over HTTP", Read.url),
             .list("host", "NAME,…", \.host, "Additional host names that clients may use", Read.hostName),
             .list("origin", "URL,…", \.origin, "Web origins that may use this node", Read.url),
             .toggle("insecure", \.isInsecure, "Accept other machines without authentication or TLS"),

@@ -114,6 +114,7 @@ extension Shell {
                 useLinkKeys()
                 stopIfDone()
             // The node's own core handles these on behalf of all tenants.
+            case .spans(let spans): traces?.add(spans)
             case .resolveSeeds, .tenants, .removed, .leaving: break
             case .reply(let id, _, _):
                 tenants[id.rawValue] = nil

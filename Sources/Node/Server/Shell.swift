@@ -65,6 +65,7 @@ final class Shell {
     var onHangUp: (() -> Void)?
     private let hasTerminal = isatty(STDIN_FILENO) == 1 || isatty(STDERR_FILENO) == 1
     let log: Log
+    private(set) var traces: TraceExporter?
     private let seeds: SeedResolver
     private let manager: ServiceManager?
     let loop: EventLoop
@@ -148,6 +149,8 @@ final class Shell {
             clockWaitMs: options.clockWaitMs)
         settings.pubSubAddress = pubSubAddress
         settings.timeZoneFile = TimeZoneFiles.contents
+        traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint, log: log)
+        settings.exportsTraces = traces != nil
         settings.joins = !options.join.isEmpty
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
@@ -544,7 +547,7 @@ final class Shell {
         let metrics = ServerMetrics(
             clients: clients.metrics, links: links.counters, traffic: links.traffic, datagrams: datagrams.counters,
             turns: turns, longestTurnMicroseconds: loop.longestTurn(), processorMicroseconds: ProcessorClock.now(),
-            disk: instance.store?.health)
+            disk: instance.store?.health, traces: traces?.counts ?? TraceExporter.Counts())
         let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
         return metrics.status(tenantProblem: [.diskFull, .diskStuck].first(where: problems.contains))
     }
@@ -631,6 +634,7 @@ final class Shell {
             case .tenants(let identities): use(tenants: identities)
             case .removed(let node): for tenant in tenants.instances.values { feed(.removed(node), to: tenant) }
             case .log(let level, let text): log(level, text)
+            case .spans(let spans): traces?.add(spans)
             case .disk(let job): own.store?.add(job)
             case .archive(let job): own.store?.archive?.add(job)
             case .left:

@@ -258,7 +258,7 @@ def task_sizes(t):
 
 @probe("lease", "attempts")
 def task_ranges(t):
-    for field, low, high in (("lease_ms", 100, DAY * 1_000), ("max_attempts", 1, 100)):
+    for field, low, high in (("lease_ms", 100, DAY * 1_000), ("max_attempts", 1, 1_000)):
         for limit, beyond in ((low, -1), (high, 1)):
             t.boundary(limit, lambda value: task(f"{field}{value}", **{field: value}), 400, beyond)
 

@@ -97,8 +97,8 @@ private struct NewAgent: JSONRecord {
         .ifSet("temperature", \.settings.temperature, .number(0...2)),
         .ifSet("maxTokens", \.settings.maximumTokens, .integer(1...1 << 31)),
         .ifSet(
-            "timeout", \.settings.timeoutMs, .integer(1...86_400_000), "Milliseconds for each attempt of `execute`."),
-        .ifSet("maxRetries", \.settings.retries, .integer(0...100), "Further attempts of `execute`."),
+            "timeout", \.settings.timeoutMs, .integer(1...86_400_000), "The default time for an attempt, in milliseconds."),
+        .ifSet("maxRetries", \.settings.retries, .integer(0...100), "The default number of further attempts."),
     ]
 
     mutating func validate() { if let provider { settings.model = "\(provider)/\(settings.model)" } }

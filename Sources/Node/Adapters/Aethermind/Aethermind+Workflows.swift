@@ -1,7 +1,7 @@
 import Engine
 import JSON
 import Kit
-import Tasks
+
 import Workflows
 
 extension Aethermind {

@@ -119,7 +119,7 @@ extension Reaction {
         case .write(let link, let range): effects.append(.write(link, moved(range)))
         case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
             .tenants, .removed,
-            .log, .disk, .archive, .leaving, .left:
+            .log, .spans, .disk, .archive, .leaving, .left:
             effects.append(effect)
         }
     }
@@ -134,7 +134,7 @@ extension Effect {
         // must wait, because it tells the client that its write was made.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)
         case .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel, .write, .hangUp, .keys,
-            .tenants, .removed, .archive, .leaving, .left:
+            .tenants, .removed, .spans, .archive, .leaving, .left:
             false
         }
     }

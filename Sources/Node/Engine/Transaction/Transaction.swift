@@ -39,6 +39,9 @@ package struct Transaction: ~Copyable {
 
     package mutating func log(_ level: LogLevel, _ text: String) { reaction.log(level, text) }
 
+    /// See `Effect.spans`.
+    package mutating func export(spans: [UInt8]) { reaction.effects.append(.spans(spans)) }
+
     /// Logs an error that no client receives, and counts it if it is about an unreadable stored value.
     package func report(_ error: NodeError, while activity: @autoclosure () -> String) {
         if error.code == .unreadableValue { engine.counters.unreadableValues += 1 }

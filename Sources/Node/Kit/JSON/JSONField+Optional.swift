@@ -11,3 +11,13 @@ extension JSONField {
         field(name, path, .nullable(type), about).omittingNull
     }
 }
+
+extension Either where Second == [First] {
+    /// The elements of a field that takes one value or a list.
+    package var all: [First] {
+        switch self {
+        case .first(let one): [one]
+        case .second(let list): list
+        }
+    }
+}

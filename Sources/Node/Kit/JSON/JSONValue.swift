@@ -151,7 +151,9 @@ public enum JSONValue: Equatable, Sendable {
     /// Semantic equality: field order and the spelling of numbers are ignored, and strings are compared byte by byte.
     package func means(_ other: JSONValue) -> Bool {
         switch (self, other) {
-        case (.number(let a), .number(let b)): Double(a) == Double(b)
+        // A double cannot tell large ids apart.
+        case (.number(let a), .number(let b)):
+            Int128(a).flatMap { a in Int128(b).map { a == $0 } } ?? (Double(a) == Double(b))
         case (.string(let a), .string(let b)): a.utf8.elementsEqual(b.utf8)
         case (.array(let a), .array(let b)): a.count == b.count && zip(a, b).allSatisfy { $0.means($1) }
         case (.object(let a), .object(let b)):

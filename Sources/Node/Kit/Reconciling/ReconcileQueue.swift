@@ -52,6 +52,9 @@ package struct ReconcileQueue: Sendable {
     var wake: Instant? { resumeAt ?? retryAt ?? .earliest(timers.wake, releaseAt) }
     var backlog: Int? { resumeAt == nil ? nil : round }
 
+    /// Whether every change has been reconciled.
+    package var isIdle: Bool { queue.isEmpty && stale.isEmpty }
+
     /// How many documents have a timer here.
     package var timedCount: Int { timers.count }
 

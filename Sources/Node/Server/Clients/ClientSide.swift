@@ -447,7 +447,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             server.broadcast(BroadcastChannel(channel.rawValue), bytes.extracting(range), mark: mark)
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
         case .leaving: drain()
-        case .datagram, .dial, .resolveSeeds, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk, .archive,
+        case .datagram, .dial, .resolveSeeds, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .spans, .disk,
+            .archive,
             .left:
             preconditionFailure("\(effect) is not an effect for a client")
         }

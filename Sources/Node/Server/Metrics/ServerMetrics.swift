@@ -19,6 +19,7 @@ struct ServerMetrics: Sendable {
     var processorMicroseconds: UInt64 = 0
     /// Nil for an in-memory node.
     var disk: DiskHealth?
+    var traces = TraceExporter.Counts()
 
     /// The status that the server attaches to requests for `/health` and `/metrics`.
     func status(tenantProblem: HealthProblem? = nil) -> ServerStatus {
@@ -29,6 +30,10 @@ struct ServerMetrics: Sendable {
 
     private func write(_ cluster: borrowing Cluster, into out: inout MetricsWriter) {
         clients.writeMetrics(into: &out)
+        out.counter("traces_exported_total", "Traces that the collector has accepted.", traces.exported)
+        out.counter(
+            "traces_dropped_total", "Traces that the collector has refused, or that did not fit into the queue.",
+            traces.dropped)
         out.gauge("links", "Open connections between this node and others.", links.open)
         out.counter("link_received_frames_total", "Frames received over links.", links.framesIn)
         out.counter("link_sent_frames_total", "Frames written to links.", links.framesOut)

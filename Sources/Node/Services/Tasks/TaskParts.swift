@@ -43,6 +43,8 @@ package struct TaskInput: Equatable, JSONRecord {
     package var parts: [TaskPart] = []
     package var conversation: Name?
     package var metadata: JSONValue?
+    /// The span of a step.
+    package var trace: TraceContext?
 
     package static let fields: [JSONField<Self>] = [
         .field("input", \.value, .optional(.json), "The input for the agent; `description` by default.").omittingNull,

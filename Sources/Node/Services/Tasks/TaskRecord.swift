@@ -16,6 +16,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// By price, then by age.
     private(set) var bids: [Bid] = []
     private(set) var paid: TaskPayment?
+    private(set) var trace: TraceContext?
     private(set) var checkpoint = JSONValue.null
     private(set) var question: TaskQuestion?
     /// By node: the token of a claim that did not reach its agent.
@@ -62,6 +63,7 @@ package struct TaskRecord: Equatable, Sendable {
             paid = try value(TaskPayment.jsonType)
         } else {
             switch name {
+            case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.question.name: question = try value(TaskQuestion.jsonType)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)

@@ -72,16 +72,6 @@ extension JSONField {
     }
 }
 
-extension Either where Second == [First] {
-    /// The elements of a field that takes one value or a list.
-    package var all: [First] {
-        switch self {
-        case .first(let one): [one]
-        case .second(let list): list
-        }
-    }
-}
-
 struct CompletionReport: ReportBody {
     static let verb: StaticString = "complete", done: StaticString = "completed"
     var token: FencingToken?

@@ -64,6 +64,9 @@ package struct TaskTerms: Equatable, JSONRecord {
     /// Empty for a step, whose source computes it when it is needed.
     var input = TaskInput()
 
+    /// Only in a request. It is stored apart from the terms, because a repeated request has another one.
+    private(set) var trace: TraceContext?
+
     var strict: Bool { settings.isStrict }
 
     /// The rule that picks one of the waiting agents.
@@ -115,7 +118,7 @@ package struct TaskTerms: Equatable, JSONRecord {
             "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
             "With `choose: bids`, how long agents may bid; 5,000 by default."
         ).omittingNull,
-        .inline(\.input),
+        .inline(\.input), .traceparent(\.trace),
     ]
 
     package init() {}

@@ -138,7 +138,9 @@ extension Tasks {
             priority: state.terms.settings.priority, createdMs: state.createdMs, index: state.offer?.index ?? 0,
             task: state.id)
         // An error must not wait for an agent that may never come. The later elements of a list are checked in their turn.
-        if workers.enqueue(ticket, for: state.need(tx)) || ticket.index == 0 { _ = try hasValidInput(&decider, &tx) }
+        if workers.enqueue(ticket, for: state.need(tx), nowMs: tx.nowMs) || ticket.index == 0 {
+            _ = try hasValidInput(&decider, &tx)
+        }
     }
 
     /// The agent that gets a task, of those that fit and have capacity. The agent that held it last is the last choice.

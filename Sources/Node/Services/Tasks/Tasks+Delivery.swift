@@ -27,6 +27,10 @@ struct Assignment: JSONView {
         .computed("parts", \.input.parts, TaskPart.list).omitting(json: "[]"),
         .computed("conversation_id", \.input.conversation, .optional(.anyName)).omittingNull,
         .computed("metadata", \.input.metadata, .optional(.object)).omittingNull,
+        .computed(
+            "traceparent", { $0.input.trace ?? $0.state.record.trace }, .optional(.record),
+            "The parent for the agent's spans."
+        ).omittingNull,
         .computed("checkpoint", \.state.record.checkpoint, .json, "The checkpoint of an earlier attempt."),
         .computed(
             "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,

@@ -15,7 +15,8 @@ package struct Tasks: Service {
         reportedFields: [
             .task: .except([
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
-                TaskField.question.name, TaskField.attempts.prefix, TaskField.usage.prefix, TaskField.reward + "/",
+                TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
+                TaskField.reward + "/",
                 TaskField.payments.prefix,
             ])
         ],
@@ -96,6 +97,7 @@ package struct Tasks: Service {
         }
         let name = DocumentKind.task.name(terms.id)
         var changes = [.create, TaskField.terms.set(terms)]
+        if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
         if terms.reward > 0 {
             guard try Accounts.take(terms.reward, from: terms.createdBy, .init(.reserved, task: terms.id), &tx) else {
                 return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
@@ -536,6 +538,10 @@ package struct Tasks: Service {
         out.gauge(
             "tasks_waiting", "Tasks and steps for which this node waits for an agent with capacity.",
             workers.waitingCount)
+        out.gauge(
+            "steps_waiting_since_seconds",
+            "The Unix time since which the oldest step has waited for an agent; 0 if none waits.",
+            Int((workers.stepWaitingSinceMs ?? 0) / 1_000))
         out.counter("tasks_assigned_total", "Tasks and steps that this node has assigned to agents.", counters.given)
         out.counter("tasks_lost_total", "Tasks and steps taken from agents that had disconnected.", counters.lost)
         out.counter("tasks_posted_total", "Tasks accepted from clients.", published["TaskPosted"] ?? 0)

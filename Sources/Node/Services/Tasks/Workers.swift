@@ -68,7 +68,7 @@ package struct Workers: Sendable {
     private var load: [Worker: Int] = [:]
     private var tasksByAgent: [Name: Set<Name>] = [:]
 
-    private var waiting: [Name: (need: Need, ticket: Ticket)] = [:]
+    private var waiting: [Name: (need: Need, ticket: Ticket, sinceMs: UInt64)] = [:]
     /// The heaps may also have tickets that have left `waiting`, but never at the top.
     private var queues: [Need: (count: Int, tickets: Heap<Ticket>)] = [:]
     /// The keys of `queues` that name each agent, and under nil those that agents without a name in them may fit.
@@ -82,6 +82,8 @@ package struct Workers: Sendable {
 
     var wake: Instant? { !promising.isEmpty ? Instant(microseconds: 0) : isStale ? nextRefresh : nil }
     var waitingCount: Int { waiting.count }
+    /// When the step was queued that has waited longest. Posted tasks do not count, because agents may claim them by their ids.
+    var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask }.map(\.value.sinceMs).min() }
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
 
@@ -192,20 +194,20 @@ package struct Workers: Sendable {
     // MARK: - Queues
 
     /// Queues a task. Returns whether no other task waits for the same agents.
-    mutating func enqueue(_ ticket: Ticket, for need: Need) -> Bool {
+    mutating func enqueue(_ ticket: Ticket, for need: Need, nowMs: UInt64) -> Bool {
         defer { promising.insert(need) }
         if let known = waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
         dequeue(ticket.task)
         let isFirst = queues[need] == nil
         if isFirst { for key in need.keys { needsByAgent[key, default: []].insert(need) } }
-        waiting[ticket.task] = (need, ticket)
+        waiting[ticket.task] = (need, ticket, nowMs)
         queues[need, default: (0, Heap())].count += 1
         queues[need]?.tickets.insert(ticket)
         return isFirst
     }
 
     mutating func dequeue(_ task: Name) {
-        guard let (need, _) = waiting.removeValue(forKey: task), var queue = queues.removeValue(forKey: need) else {
+        guard let (need, _, _) = waiting.removeValue(forKey: task), var queue = queues.removeValue(forKey: need) else {
             return
         }
         queue.count -= 1

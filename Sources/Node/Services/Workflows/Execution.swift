@@ -107,6 +107,8 @@ struct Execution: Sendable {
     private var orphan = (isSet: false, stamp: HybridTimestamp.none, atMs: UInt64(0))
     private(set) var ends: [ReplicaID: ExecutionEnd] = [:]
     private(set) var hasUsage = false
+    /// The time of the last write, or the latest deadline of any wait if that is later.
+    private(set) var activeUntilMs: UInt64 = 0
     /// The size of each field by the hash of its name, and their sums. The weight is in steps of the `Meter`.
     private var sizes: [UInt64: (bytes: Int32, weight: Int32)] = [:]
     private(set) var byteCount = 0, weight = 0
@@ -165,6 +167,7 @@ struct Execution: Sendable {
         byteCount += name.count + field.value.count - Int(old?.bytes ?? 0)
         weight += steps - Int(old?.weight ?? 0)
         meter.charge(steps: steps)
+        activeUntilMs = max(activeUntilMs, field.wallMs)
         if let (part, basis, name) = ExecutionField.splitTask(field.name) {
             try tasks[part, default: PartTasks()].records[basis, default: TaskRecord()].read(field, named: name)
             tasks[part]?.basis = nil
@@ -176,6 +179,7 @@ struct Execution: Sendable {
         case .claim:
             var decision = try value(PartDecision.jsonType)
             decision.node = writer
+            activeUntilMs = max(activeUntilMs, decision.untilMs)
             let others = (decisions[part] ?? []) + (voidDecisions.removeValue(forKey: part) ?? [])
             decisions[part] = others.filter { $0.node != writer } + [decision]
             return part
@@ -401,6 +405,7 @@ struct Execution: Sendable {
         func text(_ template: Template?) throws(NodeError) -> Name? {
             guard let template else { return nil }
             if let constant = template.constant { return Name(constant) }
+            try template.checkIsName(in: scope(part, budget))
             let value = try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes)
             guard value.string?.isEmpty == false || value.double != nil else {
                 throw .evaluation("expected a non-empty string or a number as a name or id, found \(value.phrase)")

@@ -88,6 +88,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The time within which it must end.
     var timeoutMs: UInt64?
     var labels: [String: String] = [:]
+    /// The span of the caller, or of the parent's step.
+    var trace: TraceContext?
     /// The execution whose results it began with.
     var forkOf: Name?
     /// The schedule that began it, and the time for which it did, in milliseconds since the Unix epoch.
@@ -124,7 +126,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .field("descendants", \.descendants, .count).omitting(json: "\(Workflows.maximumDescendants)"),
         .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
-        .ifSet("fork_of", \.forkOf, .anyName), .ifSet("timeout_ms", \.timeoutMs, .count),
+        .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
+        .ifSet("timeout_ms", \.timeoutMs, .count),
         .field("labels", \.labels, .labels).omitting(json: "{}"),
     ]
 }

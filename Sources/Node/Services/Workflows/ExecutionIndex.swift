@@ -32,6 +32,8 @@ struct ExecutionIndex: Sendable {
         let parent: ParentLink?
         /// See `Execution.ending`.
         let ending: Basis?
+        /// For a running execution: its last change, or the end of a wait that it is known to have.
+        let idleSinceMs: UInt64?
 
         init(_ execution: Execution) {
             (created, status) = (execution.created, execution.status)
@@ -42,6 +44,7 @@ struct ExecutionIndex: Sendable {
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
             (parent, ending) = (execution.parent, execution.ending)
+            idleSinceMs = execution.status == .running ? execution.activeUntilMs : nil
         }
     }
 
@@ -58,11 +61,14 @@ struct ExecutionIndex: Sendable {
     /// For each child whose parent was read: whether that no longer leads to it.
     var isUnneeded: [Name: Bool] = [:]
 
+    /// See `Entry.idleSinceMs`.
+    private(set) var idleSinceMs: [Name: UInt64] = [:]
+
     private var reserved: [Name: (bytes: Int, account: Name?)] = [:]
 
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) }
-    /// The versions of workflows that executions under way began with.
-    var versions: Set<String> { Set(byVersion.keys) }
+    /// The versions of workflows that executions use.
+    var versions: [String: Int].Keys { byVersion.keys }
 
     /// Those that have ended, the oldest first, until they take so many bytes.
     func oldestEnded(_ bytes: Int) -> [Name] {
@@ -98,15 +104,11 @@ struct ExecutionIndex: Sendable {
             }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
-        if let before, !before.status.isFinal {
-            add(-before.bytes, executions: -1, to: before.account)
-            byVersion[before.version, default: 0] -= 1
-            if byVersion[before.version] == 0 { byVersion[before.version] = nil }
-        }
-        if let entry, !entry.status.isFinal {
-            add(entry.bytes, executions: 1, to: entry.account)
-            byVersion[entry.version, default: 0] += 1
-        }
+        if let before { byVersion[before.version] = byVersion[before.version].flatMap { $0 > 1 ? $0 - 1 : nil } }
+        if let entry { byVersion[entry.version, default: 0] += 1 }
+        if let before, !before.status.isFinal { add(-before.bytes, executions: -1, to: before.account) }
+        if let entry, !entry.status.isFinal { add(entry.bytes, executions: 1, to: entry.account) }
+        idleSinceMs[key] = entry?.idleSinceMs
     }
 
     private mutating func add(_ bytes: Int, executions: Int, to account: Name?) {

@@ -167,6 +167,7 @@ struct Expression: Equatable, Sendable {
     /// Nil if the types cannot be compared.
     private static func compare(_ comparison: Comparison, _ left: JSONValue, _ right: JSONValue) -> Bool? {
         func isLess(_ a: JSONValue, _ b: JSONValue) -> Bool? {
+            if case (.number(let a), .number(let b)) = (a, b), let a = Int128(a), let b = Int128(b) { return a < b }
             if let a = a.double, let b = b.double { return a < b }
             guard let a = a.string, let b = b.string else { return nil }
             return Name(a) < Name(b)

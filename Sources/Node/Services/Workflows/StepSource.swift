@@ -111,6 +111,7 @@ struct StepSource: WorkSource {
             input = try TaskInput(json: execution.render(context, for: part, tx.meter))
         }
         input.value = try execution.input(part, tx.meter)
+        input.trace = execution.trace(of: part)
         return input
     }
 

@@ -49,6 +49,16 @@ indirect enum Template: Sendable {
         return .text(pieces)
     }
 
+    /// Refuses a text in which an expression is not a string or a number. That would make a name such as `orders.null`.
+    func checkIsName(in scope: Scope) throws(NodeError) {
+        guard case .text(let pieces) = self else { return }
+        for case .value(let expression) in pieces {
+            let value = try expression.value(in: scope)
+            guard value.string == nil, value.double == nil else { continue }
+            throw .evaluation("expected a string or a number inside a name or id, found \(value.phrase)")
+        }
+    }
+
     /// The text outside the expressions.
     var literalText: String {
         guard case .text(let pieces) = self else { return constant ?? "" }

@@ -1,6 +1,7 @@
 import CRDT
 import JSON
 import Spending
+import Tasks
 
 /// One event of a trace, or a part of an execution.
 struct TracedEvent: Sendable {
@@ -44,6 +45,8 @@ package struct TraceTree: JSONView {
 
     private let id: String
     private let execution: Name?
+    /// The span to which the root belongs.
+    private let context: TraceContext?
     /// In the order of their stamps, so that parents come first.
     private let events: [TracedEvent]
     /// The index of each event's parent; nil for those that nothing led to.
@@ -51,8 +54,8 @@ package struct TraceTree: JSONView {
     /// When the last event below each was accepted.
     private let endsMs: [UInt64]
 
-    init(_ id: String, _ events: [TracedEvent], execution: Name? = nil) {
-        (self.id, self.events, self.execution) = (id, events, execution)
+    init(_ id: String, _ events: [TracedEvent], execution: Name? = nil, context: TraceContext? = nil) {
+        (self.id, self.events, self.execution, self.context) = (id, events, execution, context)
         var (known, parents, depths): ([String: Int], [Int?], [Int]) = ([:], [], [])
         for (index, event) in events.enumerated() {
             // Clients choose the parents, so only earlier events can be some: no event is below itself.
@@ -132,7 +135,7 @@ package struct TraceTree: JSONView {
         return agents.map { agent in
             let spans = events.indices.filter { events[$0].agent == agent }.map(span)
             return [
-                "resource": ["attributes": [attribute("service.name", agent)]],
+                "resource": ["attributes": [attribute("service.name", agent.isEmpty ? "hypha" : agent)]],
                 "scopeSpans": [["scope": ["name": "hypha"], "spans": .array(spans)]],
             ]
         }
@@ -141,10 +144,11 @@ package struct TraceTree: JSONView {
     private func span(_ index: Int) -> JSONValue {
         let event = events[index]
         return [
-            "traceId": .string(Self.digits(id, 32)), "spanId": .string(Self.digits(event.id, 16)),
-            "parentSpanId": .string(parents[index].map { Self.digits(events[$0].id, 16) } ?? ""),
+            "traceId": .string(context?.trace ?? Self.digits(id, 32)), "spanId": .string(Self.digits(event.id, 16)),
+            "parentSpanId": .string(parents[index].map { Self.digits(events[$0].id, 16) } ?? context?.span ?? ""),
             "name": .string(event.type), "kind": .number(1), "startTimeUnixNano": .string("\(event.atMs * 1_000_000)"),
             "endTimeUnixNano": .string("\(endsMs[index] * 1_000_000)"), "attributes": .array(attributes(of: event)),
+            "status": event.error.map { ["code": .number(2), "message": .string($0)] } ?? [:],
         ]
     }
 
@@ -152,7 +156,7 @@ package struct TraceTree: JSONView {
     private func attributes(of event: TracedEvent) -> [JSONValue] {
         var found = [
             attribute("hypha.event.id", event.id), attribute("hypha.address", event.address),
-            attribute("hypha.payload", event.payload.plain),
+            attribute("hypha.payload", String(decoding: event.payload.plain.utf8.prefix(4 << 10), as: UTF8.self)),
         ]
         if event.kind == "agent" {
             found += [attribute("gen_ai.operation.name", "invoke_agent"), attribute("gen_ai.agent.name", event.agent)]
@@ -172,7 +176,7 @@ package struct TraceTree: JSONView {
     }
 
     /// An id of so many hexadecimal digits: the text's own if it has as many, as W3C trace ids and UUIDs do, else a hash.
-    private static func digits(_ text: String, _ count: Int) -> String {
+    static func digits(_ text: String, _ count: Int) -> String {
         let own = text.lowercased().utf8.filter { $0 != UInt8(ascii: "-") }
         if own.count >= count, own.allSatisfy({ JSONScanner.digit($0) != nil }) {
             return String(decoding: own.prefix(count), as: UTF8.self)

@@ -62,6 +62,7 @@ extension Workflows {
         var timeoutMs: UInt64?
         var labels: [String: String] = [:]
         var waitMs = 60_000
+        var trace: TraceContext?
 
         package static let fields: [JSONField<Self>] = [
             .field("input", \.input, .json, "The input of the steps."),
@@ -70,6 +71,7 @@ extension Workflows {
                 "timeout_ms", \.timeoutMs, .integer(1...366 * 86_400_000),
                 "The execution is undone and fails unless it has ended after this time."),
             .field("labels", \.labels, .labels, "Your own fields, by which lists can be filtered."),
+            .traceparent(\.trace),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
 

@@ -126,7 +126,9 @@ extension Workflows {
             agendas[parent.id]?.add([parent.part])
             documents.recheck(parent.id)
         }
-        if execution.end != nil { tx.wake(Self.end(of: key)) }
+        guard let end = execution.end else { return }
+        tx.wake(Self.end(of: key))
+        if before?.status.isFinal == false, end.stamp.replica == tx.cluster.myLog { export(execution, &tx) }
     }
 
     /// Finds the outcomes of children and events, and refuses the parts that the authors may not do. It stops early if that takes

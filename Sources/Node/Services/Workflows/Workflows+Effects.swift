@@ -65,6 +65,7 @@ extension Workflows {
 
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }
+            if type == "ended", fields.first?.value == "failed" { counters.failed += 1 }
             Self.publish(type, execution.id, execution.terms, fields, &tx)
         }
         return true
@@ -130,7 +131,8 @@ extension Workflows {
             author: parent.author,
             definers: parent.definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer],
             timeoutMs: part.isUndo ? nil : execution.workflow.steps[part.step].settings.timeoutMs,
-            parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1, basis: execution.basis(part),
+            trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1,
+            basis: execution.basis(part),
             descendants: share - 1)
         try begin(id, terms, &tx)
     }

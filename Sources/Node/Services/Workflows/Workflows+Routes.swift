@@ -45,12 +45,11 @@ extension Workflows {
             (service: inout Self, request: ByName, tx) in .ok(try service.definition(of: request.name, tx))
         },
         Route(
-            .delete, "/api/workflows/{name}", "Delete a workflow", about: "Running executions cannot continue.",
+            .delete, "/api/workflows/{name}", "Delete a workflow", about: "Its executions continue and stay readable.",
             tag: tag,
             needs: [.write(.task, "{name}")], traits: .end, statuses: [404: unknown]
         ) { (service: inout Self, request: ByName, tx) -> Response<NoContent> in
-            _ = try service.workflow(request.name, tx)
-            return .noContent(stamp: try tx.put(DocumentKind.workflow.name(request.name), [.remove]))
+            .noContent(stamp: try service.delete(request.name, &tx))
         },
     ]
 

@@ -37,8 +37,10 @@ extension Workflows {
         -> TraceTree
     {
         if tx.documents.exists(DocumentKind.execution.name(id)) {
-            let parts = try events(of: try execution(id, for: reader, tx), below: [], for: reader, tx)
-            return TraceTree(id.text, parts, execution: id)
+            let execution = try execution(id, for: reader, tx)
+            return TraceTree(
+                id.text, try events(of: execution, below: [], for: reader, tx), execution: id,
+                context: execution.terms.trace)
         }
         let found = try tx.search(.trace(id.canonical), before: nil, most: TraceTree.maximumEvents) { view, _ in
             !view.kind.isPrivate
@@ -56,9 +58,21 @@ extension Workflows {
         return TraceTree(id.text, events)
     }
 
-    /// An execution, its parts, and what models were asked for them; also those of executions within it.
+    /// Hands the spans of an execution that has just ended to the server. Each child exports its own.
+    mutating func export(_ execution: Execution, _ tx: inout Transaction) {
+        guard tx.settings.exportsTraces, execution.terms.trace?.isSampled != false else { return }
+        do throws(NodeError) {
+            let events = try events(of: execution, below: [], for: nil, tx)
+            let spans = TraceTree(execution.id.text, events, context: execution.terms.trace).resourceSpans
+            tx.export(spans: Array(spans.map { $0.encoded() }.joined(separator: ",".utf8)))
+        } catch {
+            tx.log(.warning, "execution \(execution.id.shown): its trace is not exported: \(error.message)")
+        }
+    }
+
+    /// An execution, its parts and their model calls. With a reader, also the children that it may read.
     private mutating func events(
-        of execution: Execution, below parents: [String], for reader: Caller, _ tx: borrowing Transaction
+        of execution: Execution, below parents: [String], for reader: Caller?, _ tx: borrowing Transaction
     ) throws(NodeError) -> [TracedEvent] {
         let (terms, end) = (execution.terms, execution.end)
         var events = [
@@ -90,11 +104,21 @@ extension Workflows {
                         atMs: fromMs, endMs: result?.atMs, parents: [id], usage: usage))
             }
             let child = Self.child(for: part, execution)
-            if kind == "workflow", let inner = try? self.execution(child, for: reader, tx) {
+            if kind == "workflow", let reader, let inner = try? self.execution(child, for: reader, tx) {
                 events += try self.events(of: inner, below: [id], for: reader, tx)
             }
         }
         return events
+    }
+}
+
+extension Execution {
+    /// The span of a part, which is the parent for the spans of its agent or child.
+    func trace(of part: Part) -> TraceContext {
+        TraceContext(
+            trace: terms.trace?.trace ?? TraceTree.digits(id.text, 32),
+            span: TraceTree.digits("\(id):\(part.name)", 16),
+            isSampled: terms.trace?.isSampled ?? true)
     }
 }
 

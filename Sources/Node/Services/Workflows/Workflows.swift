@@ -13,6 +13,7 @@ import Tasks
 /// waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks` (`StepSource`).
 package struct Workflows: Service {
     package static let reconcilers = [
+        Reconciler<Self>(\.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
         Reconciler<Self>(\.schedules) { try $0.checkSchedule($1, $2, &$3) },
         Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) },
     ]
@@ -41,11 +42,14 @@ package struct Workflows: Service {
 
     static let current = Stored(.workflow, "current", .text)
     private static let definer = Stored(.workflow, "author", Author.jsonType)
+    /// When it was last deleted, in milliseconds since the Unix epoch.
+    private static let deleted = Stored(.workflow, "deleted", JSONType<UInt64>.integer(0...1 << 48))
     private static let versions = Table(.workflow, "v", .json)
     private static let terms = Stored(.execution, ExecutionField.terms, ExecutionTerms.jsonType)
 
     var documents = ReconcileQueue(.execution)
     var schedules = ReconcileQueue(.schedule)
+    private var definitions = ReconcileQueue(.workflow)
     var index = ExecutionIndex()
 
     var authors = Authors()
@@ -60,7 +64,7 @@ package struct Workflows: Service {
     var requesters: Set<Name> = []
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
-    var counters = (started: 0, ended: 0, refused: 0, dropped: 0)
+    var counters = (started: 0, ended: 0, failed: 0, refused: 0, dropped: 0)
 
     package init() {}
 
@@ -128,12 +132,13 @@ package struct Workflows: Service {
         try Mandate(callers: [tx.caller]).check(workflow, tx)
         let (document, version) = (DocumentKind.workflow.name(name), workflow.version)
         let known = tx.documents.fields(of: document, prefix: Self.versions.prefix)
-        guard !known.isEmpty || tx.keys(of: .workflow).count < Self.maximumWorkflows else {
+        let current = try? Self.current.value(of: name, tx)
+        guard current != nil || Self.hasCapacityForWorkflow(tx) else {
             throw NodeError(
                 .limitReached, "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
         }
-        let isNew = !known.contains { $0.name == "v/\(version)" }
-        let isCurrent = (try? Self.current.value(of: name, tx)) == version
+        let isNew = current == nil || !known.contains { $0.name == "v/\(version)" }
+        let isCurrent = current == version
         var changes = [Self.current.set(version)]
         if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
             changes.append(Self.definer.set(Author(tx.caller, tx)))
@@ -141,7 +146,9 @@ package struct Workflows: Service {
         if isNew { changes.append(Self.versions[Name(version)].set(workflow.definition.json)) }
         // Executions stay with the version that they began with.
         let used = index.versions
-        let unused = known.filter { !used.contains($0.name.dropping(bytes: 2)) }.sorted { $0.stamp < $1.stamp }
+        let unused = known.filter { $0.name != "v/\(version)" && !used.contains($0.name.dropping(bytes: 2)) }.sorted {
+            $0.stamp < $1.stamp
+        }
         changes += unused.prefix(max(0, known.count + 1 - Self.maximumVersions)).map { .unset(field: $0.name) }
         let stamp = try tx.putOrCreate(document, changes)
         return .with(
@@ -149,6 +156,39 @@ package struct Workflows: Service {
             Defined(
                 name: name, version: version,
                 message: "Workflow \(isNew ? "created" : isCurrent ? "unchanged" : "reverted")"))
+    }
+
+    private static func hasCapacityForWorkflow(_ tx: borrowing Transaction) -> Bool {
+        let names = tx.keys(of: .workflow)
+        return names.count < maximumWorkflows
+            || names.count { (try? current.value(of: $0, tx)) != nil } < maximumWorkflows
+    }
+
+    /// Deletes a workflow's name. Its versions stay for the executions that use them, also those that this node has not read yet.
+    mutating func delete(_ name: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
+        _ = try workflow(name, tx)
+        let changes = [Self.current.unset, Self.deleted.set(tx.nowMs)]
+        return try tx.put(DocumentKind.workflow.name(name), changes)
+    }
+
+    /// Removes the versions of a deleted workflow, once all members know of the deletion and no execution uses them.
+    private mutating func collect(_ name: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        guard try Self.current.value(of: name, tx) == nil, let deletedMs = try Self.deleted.value(of: name, tx) else {
+            return .onChange
+        }
+        let (document, pauseMs) = (DocumentKind.workflow.name(name), UInt64(3_600_000))
+        if let untilMs = definitions.keptUntilMs(name, dueMs: deletedMs + pauseMs, keptMs: pauseMs, tx) {
+            return NextCheck(atMs: untilMs, isLive: false)
+        }
+        let used = index.versions
+        let isUsed = tx.documents.fields(of: document, prefix: Self.versions.prefix).contains {
+            used.contains($0.name.dropping(bytes: 2))
+        }
+        // After a restart, the index is incomplete until the executions have been read.
+        if !isUsed, documents.isIdle, Self.coordinates(document, tx), tx.cluster.canDecide {
+            _ = try? tx.cluster.forgetFinished(document)
+        }
+        return NextCheck(atMs: tx.nowMs + pauseMs, isLive: false)
     }
 
     /// Whether another agent only repeats the current version, while its definer still has access. The definer answers
@@ -183,7 +223,7 @@ package struct Workflows: Service {
         let terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
             definers: [definition == nil ? try Self.definer(of: name, tx) : author], definition: definition?.json,
-            timeoutMs: request.timeoutMs, labels: request.labels)
+            timeoutMs: request.timeoutMs, labels: request.labels, trace: request.trace)
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
@@ -474,6 +514,11 @@ package struct Workflows: Service {
 
         out.counter("executions_started_total", "Executions accepted here.", counters.started)
         out.counter("executions_ended_total", "Executions whose end this node decided.", counters.ended)
+        out.counter("executions_failed_total", "Executions whose failure this node decided.", counters.failed)
+        out.gauge(
+            "executions_idle_since_seconds",
+            "The Unix time since which the most idle running execution has not changed; 0 if none runs.",
+            Int((index.idleSinceMs.values.min() ?? 0) / 1_000))
         out.counter("executions_refused_total", "Executions refused at the bound.", counters.refused)
         out.counter("executions_dropped_total", "Ended ones forgotten early, as memory was short.", counters.dropped)
 
