@@ -117,7 +117,7 @@ let package = Package(
         .executableTarget(
             name: "Server",
             dependencies: kit + [
-                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "HyphaClient",
+                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access",
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(

@@ -14,8 +14,8 @@ final class SagaWorkload: Workload {
         var started: Acknowledgement?
         /// The round in which it is cancelled, if any.
         var cancelRound: Int?
-        /// The nodes that have shown that no further step may start (`Response.history`).
-        var stopped: Set<[Int]> = []
+        /// The nodes that have acknowledged its cancellation, and those that have acknowledged its failure (`Response.history`).
+        var cancelled: Set<[Int]> = [], failed: Set<[Int]> = []
         var hasEnded = false
         /// The parts and undos whose results were sent (`Work.key`), and the parts whose results were acknowledged.
         var attempted: Set<String> = [], finished: [String: Acknowledgement] = [:]
@@ -83,7 +83,7 @@ final class SagaWorkload: Workload {
             cluster.send(.get("/api/executions/\(run.id)"), to: node) { [self] in respond(to: run, $0) }
             if run.cancelRound == round {
                 cluster.send(.post("/api/executions/\(run.id)/cancel"), "{}", to: node) {
-                    if $0.isSuccess { run.stopped.insert($0.history) }
+                    if $0.isSuccess { run.cancelled.insert($0.history) }
                 }
             }
         }
@@ -93,10 +93,12 @@ final class SagaWorkload: Workload {
         held.removeAll(where: \.isDone)
         for work in held { if let node = cluster.anyNode(&random) { report(work, at: node) } }
         guard !runs.isEmpty, let node = cluster.anyNode(&random) else { return }
-        let stopped = Set(runs.filter { $0.stopped.contains([node.index, node.history]) }.map(\.id))
+        let history = [node.index, node.history]
+        let cancelled = Set(runs.filter { $0.cancelled.contains(history) }.map(\.id))
+        let failed = Set(runs.filter { $0.failed.contains(history) }.map(\.id))
         let body = #"{"agent_id":"\#(RandomWorkflow.agent)","max":50,"wait_ms":100}"#
         cluster.send(.post("/api/tasks/claim"), body, to: node) { [self] (response) throws(Violation) in
-            for task in response.json.array ?? [] { try take(task, stopped: stopped) }
+            for task in response.json.array ?? [] { try take(task, cancelled: cancelled, failed: failed) }
         }
     }
 
@@ -121,8 +123,8 @@ final class SagaWorkload: Workload {
         }
     }
 
-    /// `stopped` has the executions that the node had shown to be stopped before the agent asked.
-    private func take(_ task: JSON, stopped: Set<String>) throws(Violation) {
+    /// The sets have the executions whose end the node had acknowledged before the agent asked.
+    private func take(_ task: JSON, cancelled: Set<String>, failed: Set<String>) throws(Violation) {
         let (input, isUndo) = (task["input"], task["input"]?["undo"] != nil)
         guard let run = runs.first(where: { $0.id == input?["run"]?.text }), let id = task["id"]?.text,
             let token = task["token"]?.number,
@@ -154,7 +156,10 @@ final class SagaWorkload: Workload {
                 try require("later steps are undone first", later.allSatisfy(run.attemptedUndo))
             }
         } else {
-            try require("no step starts at a node that has read the end of its execution", !stopped.contains(run.id))
+            try require("no step starts at a node that has read the cancellation", !cancelled.contains(run.id))
+            // A failed execution waits for a child whose result it would have to undo.
+            let isAwaited = part.contains("/") && workflow.steps[number].hasUndo
+            try require("no step starts after its execution has failed", isAwaited || !failed.contains(run.id))
             try require(
                 "a step receives the outputs of its dependencies",
                 part.contains("/") || input?["from"] == workflow.expectedInput(of: number))
@@ -194,7 +199,7 @@ final class SagaWorkload: Workload {
                 !work.part.contains("/")
                 && run.workflow.step(of: work.part).map { run.workflow.outcomes[$0].blocks } == true
             send("fail", #","retry":false"#) { [isCalm] in
-                if isCalm, endsRun, $0.json["status"]?.text == "failed" { run.stopped.insert($0.history) }
+                if isCalm, endsRun, $0.json["status"]?.text == "failed" { run.failed.insert($0.history) }
             }
         } else {
             run.attempted.insert(work.key)

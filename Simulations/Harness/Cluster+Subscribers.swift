@@ -135,9 +135,11 @@ extension Cluster {
         else { return nil }
         let source = event["source"]?.text ?? ""
         let agent = source.hasPrefix("agent-") ? Int(source.dropFirst("agent-".count)) : nil
-        let traits = Traits(topic, "announced", agent ?? .max)
+        // No filter tells the topics of executions apart.
+        let isListed = ClientPool.announcements.contains(topic)
+        let traits = Traits(isListed ? topic : "hypha.executions.w.run0", "announced", agent ?? .max)
         statistics.add(.announcements)
-        if !ClientPool.announcements.contains(topic) { clientPool.executionTopics.insert(topic) }
+        if !isListed { clientPool.executionTopics.insert(topic) }
         // A dead-lettered job counts as finished.
         if topic.hasPrefix("hypha.dead_letters."),
             let failed = event["correlation_id"]?.text.flatMap(EventKey.init(text:))

@@ -504,13 +504,13 @@ def test_a_task_is_claimed_once_and_done(three, scenario):
         scenario.request("PATCH", f"/api/agents/{eve}", {"available_resources": ["data_analysis"]}, by=eve)
         scenario.refused(409, bob, "until", path=f"{path}/claim", by=eve)
         assert scenario.post(f"{path}/claim", by=bob)["token"] == token, "claimed again, the lease is renewed"
-        # After a failure the task can be claimed again, and the old token is invalid.
+        # After a failure the task can be claimed again, and the old token no longer holds it.
         scenario.post(f"{path}/fail", {"token": token, "reason": "no data"}, by=bob)
         tasks.expect_event("TaskFailed", task_id=task["id"])
         poll(lambda: scenario.get(path)["status"] == "open", 10, "open again")
         second = scenario.post(f"{path}/claim", by=eve)
         assert second["token"] > token
-        scenario.refused(409, "stale", path=f"{path}/complete", body={"token": token, "result": 1}, by=bob)
+        scenario.refused(409, "stale", path=f"{path}/heartbeat", body={"token": token}, by=bob)
         scenario.post(f"{path}/complete", {"token": second["token"], "result": {"rows": 3}}, by=eve)
         tasks.expect_event("TaskCompleted", task_id=task["id"], agent_id=eve)
     done = scenario.get(path)
@@ -545,7 +545,7 @@ def test_a_task_reopens_when_its_lease_expires(three, scenario):
         claim = scenario.post(f"/api/tasks/{task}/claim", {"lease_ms": 1_000}, by=bob)
         tasks.expect_event("TaskReopened", task_id=task)
     poll(lambda: scenario.get(f"/api/tasks/{task}")["status"] == "open", 10, "open again")
-    scenario.refused(409, str(claim["token"]), "ended", path=f"/api/tasks/{task}/complete", body={"token": claim["token"]},
+    scenario.refused(409, str(claim["token"]), "ended", path=f"/api/tasks/{task}/heartbeat", body={"token": claim["token"]},
                   by=bob)
 
 

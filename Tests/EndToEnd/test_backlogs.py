@@ -94,7 +94,8 @@ def test_a_full_archive_keeps_the_backlog_and_refuses_only_its_publishers(make_c
     node, jobs = cluster[0], []
     create_group(node, "builders", "jobs")
     for _ in range(40):
-        jobs += publish(node, "jobs", 10, size=8_000)
+        # Publishers are refused for a moment if they outrun the archive, whose unmeasured part counts against every backlog.
+        jobs += poll(lambda: publish(node, "jobs", 10, size=8_000), PATIENCE_S, "the archive has caught up")
         publish(node, "telemetry", 70, size=8_000)
     poll(lambda: node.metric("hypha_archive_dropped_total") > 500, PATIENCE_S, "the archive drops telemetry")
     more, refusal = publish_until_refused(node, "jobs", most=20_000)

@@ -33,7 +33,9 @@ def assert_serving(cluster):
     """Every node is healthy, and an event that it accepts reaches all others."""
     topic = secret()
     for node in cluster:
-        assert node.alive(), f"{node.name} has ended"
+        assert node.running, f"{node.name} has ended"
+        # A busy node reports that it is behind its peers, until it has caught up.
+        poll(node.alive, 120, f"{node.name} is healthy")
         node.emit(event(topic))
     for node in cluster:
         poll(lambda: len(node.get(f"/api/events/topic/{topic}").json()) == len(cluster), 10, f"{node.name} has all new events")

@@ -158,6 +158,7 @@ def dashboards(walk):
     run = walk("POST", "/api/agents/{agent_id}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
     claim = {"agent_id": name, "token": task["token"]}
+    walk("POST", "/api/tasks/{id}/heartbeat", task["id"], body=claim)
     walk("POST", "/api/tasks/{id}/checkpoint", task["id"], body=claim | {"value": 1})
     walk("POST", "/api/tasks/{id}/log", task["id"], body={"agent_id": name, "message": "half done"})
     walk("POST", "/api/tasks/{id}/output", task["id"], body=claim | {"text": "a "})

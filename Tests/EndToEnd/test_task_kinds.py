@@ -8,6 +8,7 @@ import uuid
 
 import pytest
 
+from callers import paused
 from cluster import poll
 from test_task_delivery import Worker
 from world import call, respond, world  # noqa: F401
@@ -199,3 +200,32 @@ def test_an_agent_keeps_its_task_and_its_token_when_the_coordinator_is_killed(ma
     poll(lambda: desk.report(task, "heartbeat").ok and desk.read(id)["token"] > task["token"], 30, "another node has renewed it")
     done = desk.report(task, "complete", result=1).json()
     assert done["status"] == "completed" and len(done["attempts"]) == 1
+
+
+def test_an_agent_that_takes_no_more_work_keeps_its_tasks(desk):
+    id, first = desk.offer(), Worker(desk.node, desk.skill + "a")
+    task = first.receive()["data"]
+    second = Worker(desk.cluster[2], desk.skill + "a")
+    first.send("work", max=0)
+    assert first.receive()["type"] == "working"
+    later = desk.offer()
+    assert second.receive()["data"]["id"] == later
+    first.send("complete", task=id, token=task["token"], result=1)
+    assert first.receive()["type"] == "completed"
+
+
+def test_the_question_of_a_lost_agent_is_not_shown_for_the_next_one(desk):
+    id, task = desk.offer(), desk.take()
+    assert desk.report(task, "ask", question="Which?").ok and desk.report(task, "fail", lost=True).ok
+    desk.take("b")
+    assert desk.read(id)["question"] is None
+
+
+@pytest.mark.parametrize("kind", ["posted", "step"])
+def test_a_result_is_accepted_while_the_coordinator_does_not_respond(make_cluster, kind):
+    desk = Desk(make_cluster(3, profile="lan", extra=("--ack-timeout", "1s")).start(), kind)
+    id, task = desk.offer(), desk.take()
+    with paused(desk.cluster[0]):
+        assert desk.report(task, "complete", result=1).json()["status"] == "completed"
+    poll(lambda: call(desk.cluster[0], "GET", f"/api/tasks/{id}")["result"] == 1, 30, "the coordinator has the result")
+    assert len(desk.read(id)["attempts"]) == 1

@@ -344,3 +344,14 @@ def test_a_later_step_receives_the_files_of_an_earlier_one(one):
     run = Run(one, [{"id": "draw", "agent_id": "@a"}, {"id": "print", "agent_id": "@b", "parts": "{{draw.result_parts}}"}])
     run.do("a", parts=[file])
     assert run.claim("b")[0]["parts"] == [file]
+
+
+@pytest.mark.parametrize("ending", ["cancel", "timeout"])
+def test_a_late_answer_to_an_event_is_undone(one, ending):
+    limit = {"timeout_ms": 300} if ending == "timeout" else {}
+    run = Run(one, [{"id": "book", "event": "book", "undo": {"agent_id": "@release", "input": "{{book.output}}"}, **ONCE, **limit}])
+    poll(lambda: run.step("book")["attempt"], 20, "the agent was asked")
+    run.ended() if limit else run.post("cancel")
+    answer = {"topic": "action-results", "type": "book.done", "source": "hotel", "correlation_id": f"{run.id}:book"}
+    call(one, "POST", "/api/events", answer | {"data": {"result": "room 1"}})
+    assert run.do("release") == "room 1"

@@ -149,7 +149,7 @@ final class Shell {
             clockWaitMs: options.clockWaitMs)
         settings.pubSubAddress = pubSubAddress
         settings.timeZoneFile = TimeZoneFiles.contents
-        traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint, log: log)
+        traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint) { log(.warning, $0) }
         settings.exportsTraces = traces != nil
         settings.joins = !options.join.isEmpty
         settings.secrets = found.secrets

@@ -224,7 +224,7 @@ def schedule_a_workflow(client: Client, draw: Inputs):
     client.http(Request("PUT", f"/api/schedules/{draw.workflow()}", schedule))
 
 
-@operation("workflows", "checkpoint", "log", "output", "ask", "complete")
+@operation("workflows", "heartbeat", "checkpoint", "log", "output", "ask", "complete")
 def take_a_step_and_send(client: Client, draw: Inputs, verb: str):
     response = client.http(Request("POST", "/api/tasks/claim", {"agent_id": draw.actor(), "wait_ms": 0}))
     for task in json.loads(response.body) if response.status == 200 else ():
@@ -257,6 +257,7 @@ WS_COMMANDS: dict[str, Callable[[Inputs], dict]] = {
     "work": lambda draw: {"max": 2},
     "complete": lambda draw: report(draw, result=draw.text()),
     "fail": lambda draw: report(draw, reason=draw.text()),
+    "heartbeat": report,
     "checkpoint": lambda draw: report(draw, value=draw.text()),
     "log": lambda draw: report(draw, message=draw.text()),
     "output": lambda draw: report(draw, text=draw.text()),

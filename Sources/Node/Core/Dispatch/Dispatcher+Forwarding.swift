@@ -100,6 +100,14 @@ extension Dispatcher {
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
             counters.forwardTimeouts += 1
+            if entry.coordinator.fallsBack, entry.answer == nil, engine.canDecide {
+                resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) in
+                    let decision = dispatcher.decide(entry.job, entry.body, &engine, &reaction)
+                    guard decision.head.status < 300 else { return nil }
+                    dispatcher.withdraw(number, &engine, &reaction)
+                    return decision
+                }
+            }
             let outcome = entry.coordinator.guarantee ?? "the request may still have taken effect"
             giveUp(number, &engine, &reaction) { node, subject in
                 entry.answer != nil && entry.coordinator.isStrict

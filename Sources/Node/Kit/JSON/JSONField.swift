@@ -158,27 +158,16 @@ enum FieldRole: Sendable {
     var isNamed: Bool { self == .field || self == .query || self == .header }
 }
 
-/// The position of a `Part`: the index of its field in a record's `fields`, and its index in that field's `parts`.
-struct PartIndex: Equatable {
+/// A `Part` while a record is read: its indices in the record's `fields` and in that field's `parts`, and its properties.
+struct PartKey {
     let field: Int, part: Int
-
-    init(_ field: Int, _ part: Int) { (self.field, self.part) = (field, part) }
-}
-
-extension Array {
-    func firstPart<Record>(where isWanted: (_ field: Int, _ part: Int) -> Bool) -> PartIndex?
-    where Element == JSONField<Record> {
-        for field in 0..<count {
-            for part in 0..<self[field].parts.count where isWanted(field, part) { return PartIndex(field, part) }
-        }
-        return nil
-    }
+    let name: String
+    let isRead: Bool, isRequired: Bool, isRest: Bool, acceptsNull: Bool
+    var isSeen = false, isSet = false
 }
 
 extension JSONField.Part {
     var isRead: Bool { read != nil && role.isNamed }
-
-    func reads(_ key: String) -> Bool { name.isSame(as: key) && isRead }
 
     var responseProperty: Schema.Property? {
         guard write != nil, role.isNamed else { return nil }

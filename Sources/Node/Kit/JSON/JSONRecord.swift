@@ -113,41 +113,48 @@ extension JSONRecord {
 
     /// Reads the fields of a JSON object into this record. `ignored` names fields that the caller has read itself.
     ///
-    /// This runs for every decoded record, so it indexes `fields` directly. Key paths and `Sequence` algorithms would
-    /// be slower, because they look up generic metadata on each call.
+    /// This runs for every decoded record. Each access to `fields` looks up generic metadata, so it searches a plain copy of
+    /// their keys.
     mutating func read(
         _ json: JSONValue, into fields: [JSONField<Self>], _ strictness: Strictness, ignoring ignored: [String] = []
     ) throws(NodeError) {
         let json = strictness == .stored ? json : try Self.normalized(json)
         guard case .object(let given) = json else { throw .expected("an object", found: json) }
-        var (seen, set) = ([PartIndex](), [PartIndex]())
+        var keys: [PartKey] = []
+        keys.reserveCapacity(fields.count)
+        for field in 0..<fields.count {
+            let parts = fields[field].parts
+            for at in 0..<parts.count {
+                let part = parts[at]
+                keys.append(
+                    PartKey(
+                        field: field, part: at, name: part.name, isRead: part.isRead, isRequired: part.isRequired,
+                        isRest: part.role == .rest, acceptsNull: part.acceptsNull))
+            }
+        }
         var others: [(key: String, value: JSONValue)] = []
         for (key, value) in given {
-            guard let at = fields.firstPart(where: { fields[$0].parts[$1].reads(key) }) else {
+            guard let at = keys.firstIndex(where: { $0.isRead && $0.name.isSame(as: key) }) else {
                 if !ignored.contains(key) { others.append((key, value)) }
                 continue
             }
-            guard !seen.contains(at) else { throw .duplicate(field: key) }
-            seen.append(at)
-            if case .null = value, !fields[at.field].parts[at.part].acceptsNull { continue }
-            set.append(at)
-            do { try fields[at.field].parts[at.part].read?(value, strictness, &self) } catch {
+            guard !exchange(&keys[at].isSeen, with: true) else { throw .duplicate(field: key) }
+            if case .null = value, !keys[at].acceptsNull { continue }
+            keys[at].isSet = true
+            do { try fields[keys[at].field].parts[keys[at].part].read?(value, strictness, &self) } catch {
                 throw error.located(at: key)
             }
         }
-        if let rest = fields.firstPart(where: { fields[$0].parts[$1].role == .rest }) {
+        if let rest = keys.first(where: { $0.isRest }) {
             try fields[rest.field].parts[rest.part].read?(.object(others), strictness, &self)
         } else if strictness == .strict, let unknown = others.first {
             if Self.computedFields.contains(unknown.key) {
                 throw .invalid(field: "\(unknown.key)", "is set by the node; leave it out")
             }
-            throw .unknown(field: unknown.key, known: fields.flatMap(\.parts).filter(\.isRead).map(\.name) + ignored)
+            throw .unknown(field: unknown.key, known: keys.filter(\.isRead).map(\.name) + ignored)
         }
-        let missing = fields.firstPart {
-            fields[$0].parts[$1].isRequired && fields[$0].parts[$1].isRead && !set.contains(PartIndex($0, $1))
-        }
-        if let part = missing.map({ fields[$0.field].parts[$0.part] }) {
-            throw .invalid(field: part.name, "required, \(part.expected)")
+        if let missing = keys.first(where: { $0.isRequired && $0.isRead && !$0.isSet }) {
+            throw .invalid(field: missing.name, "required, \(fields[missing.field].parts[missing.part].expected)")
         }
     }
 

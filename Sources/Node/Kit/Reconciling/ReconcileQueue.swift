@@ -75,7 +75,10 @@ package struct ReconcileQueue: Sendable {
     }
 
     /// Queues a document because state that it depends on has changed.
-    package mutating func recheck(_ key: Name) { stale.note(key) }
+    package mutating func recheck(_ key: Name) {
+        // The pass over all documents would miss a key that has no document of its own.
+        if stale.isEverything { live.insert(key) } else { stale.note(key) }
+    }
 
     /// Queues a document after a pause, because a decision that was made outside its reconciler has failed.
     package mutating func retry(_ key: Name, _ tx: borrowing Transaction) {

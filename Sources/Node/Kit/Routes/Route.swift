@@ -180,6 +180,9 @@ package struct Coordinator: Sendable {
     /// Whether the request goes to a successor if the coordinator fails. If false, the client gets 503, because a
     /// successor cannot know whether the request took effect.
     package var failsOver = true
+    /// Whether the receiving node runs the handler itself if no decision arrives in time, as one side of a partition would. The
+    /// handler's writes must then merge with the coordinator's. If it refuses the request, the client still gets 503.
+    package var fallsBack = false
 
     package init(
         _ node: ReplicaID, of subject: String, isStrict: Bool = false, attachment: JSONValue? = nil,

@@ -1,3 +1,4 @@
+import CLISupport
 import CRDT
 import Engine
 import Gossip

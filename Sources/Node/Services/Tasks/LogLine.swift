@@ -18,10 +18,9 @@ package struct LogLine: JSONRecord {
     package init() {}
 
     package static let topic = "hypha.logs."
-    /// Takes the place of a workflow's name for lines and executions that have none.
+    /// The workflow name for lines and executions that have none.
     package static let unnamed: Name = "agents"
 
-    /// The message without its secrets.
     package var scrubbedMessage: String { LogScrubber.clean(message) }
 
     /// Publishes the line without its secrets.

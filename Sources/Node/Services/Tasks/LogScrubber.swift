@@ -1,7 +1,7 @@
 import JSON
 
-/// Removes secrets from log lines: keys and tokens with known prefixes, values after words like `password`, JSON Web Tokens and
-/// email addresses. In doubt it removes too much.
+/// Removes secrets from log lines: keys and tokens with known prefixes, values after words like `password`, JSON Web
+/// Tokens and email addresses. In doubt it removes too much.
 enum LogScrubber {
     static let mark = "[removed]"
 
@@ -14,7 +14,7 @@ enum LogScrubber {
         "credential", "private_key",
     ]
 
-    /// Whether the value of a field or an assignment with this name is a secret. A count of `tokens` is none.
+    /// Whether the value of a field or an assignment with this name is a secret. A count such as `tokens` is not.
     static func isSecret(name: String) -> Bool {
         names.contains(where: name.lowercased().hasSuffix)
     }
@@ -35,7 +35,7 @@ enum LogScrubber {
     static func clean(_ text: String) -> String {
         var out: [UInt8] = []
         var word: [UInt8] = []
-        // The word before names a secret, and only signs or another such word stood between.
+        // Whether the previous word names a secret, so that the next one is its value.
         var isExpected = false
         func finish() {
             guard !word.isEmpty else { return }

@@ -36,16 +36,17 @@ package struct TaskEvent: Equatable, JSONView {
 /// The state machine of one task, posted or offered. It takes the task's state and an input, and returns the writes and
 /// events that follow.
 ///
-/// Each node writes only its own decision, and the claim with the highest token counts, or its `Ending`. A result outranks all
-/// decisions. After a partition, each node revokes its own losing decisions, and the coordinator revokes those of absent nodes.
+/// Each node writes only its own decision, and the claim with the highest token counts, or its `Ending`. A result
+/// outranks all decisions. After a partition, each node revokes its own losing decisions, and the coordinator revokes
+/// those of absent nodes.
 struct TaskDecider: Sendable {
     enum Input: Sendable {
-        /// The document, the agents or the members of the cluster may have changed. The agent is the one that does the task.
+        /// The document, the agents or the members of the cluster may have changed. The flag is about the task's agent.
         case check(agentHasRetired: Bool)
         /// A time in the document has come (`TaskState.dueMs`), on this node's monotonic clock.
         case due(UInt64)
-        /// An agent with the required skills claims the task, or renews its claim; nil for the lease that the task
-        /// names. An agent that waits for work gets it over this connection.
+        /// An agent with the required skills claims the task or renews its claim. A nil `leaseMs` means the task's
+        /// default. `at` is the connection of an agent that waits for work.
         case claim(Name, leaseMs: UInt64?, at: ConsumerID? = nil)
         /// The task is reserved for a bidder that is not connected.
         case award(Name)
@@ -61,11 +62,11 @@ struct TaskDecider: Sendable {
         /// The task cannot be done, and fails without another attempt.
         case reject(String)
         case cancel(by: Name)
-        /// 1 for well, -1 for badly: the work, or if the agent says so that did it, whoever posted the task.
+        /// 1 for good, -1 for bad. The worker rates the poster; any other caller rates the work.
         case rate(Int, by: Name, note: String? = nil)
     }
 
-    /// What is to be done, in order.
+    /// The caller applies effects in order.
     enum Effect: Equatable, Sendable {
         case set(field: String, [UInt8])
         case count(Merit, Name, by: Name? = nil, note: String? = nil)
@@ -73,8 +74,8 @@ struct TaskDecider: Sendable {
         case forget
     }
 
-    /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers would
-    /// otherwise never end.
+    /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers
+    /// would otherwise never end.
     static let maximumLosses = 10
 
     private(set) var state: TaskState
@@ -130,7 +131,7 @@ struct TaskDecider: Sendable {
         try checkBids(agent)
         guard state.isAvailable else { throw .conflict("the execution of task \(id.shown) is paused or is ending") }
         try checkMajority()
-        // A gateway may stand in for the agent of a step.
+        // A gateway may claim a step on behalf of its agent.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
         let until = lease(forMs: leaseMs ?? settings.leaseMs(hasHeartbeats: false), startedMs: cluster.nowMs)
         var claim = TaskClaim(
@@ -216,7 +217,7 @@ struct TaskDecider: Sendable {
         publish(.claimed, claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)
     }
 
-    /// Refuses claims while agents bid, and then those of agents that did not.
+    /// Refuses all claims during bidding. Afterwards, if there are bids, only bidders may claim.
     private func checkBids(_ agent: Name) throws(NodeError) {
         if let until = state.bidsUntilMs {
             throw .conflict(
@@ -228,7 +229,7 @@ struct TaskDecider: Sendable {
         }
     }
 
-    /// Refuses claims of a strict task where this side of a partition is the smaller one.
+    /// Refuses claims of a strict task on the minority side of a partition.
     private func checkMajority() throws(NodeError) {
         if state.terms.strict { try cluster.majority.check("task \(id.shown)") }
     }
@@ -312,7 +313,7 @@ struct TaskDecider: Sendable {
             throw .conflict(
                 "task \(id.shown) is \(state.status.rawValue); what is rated is the work on a completed task")
         }
-        // Both sides may judge each other.
+        // The poster and the worker may rate each other.
         let isOfPoster = by == result.agent && by != state.terms.createdBy
         if let known = (isOfPoster ? state.record.posterRating : state.record.rating)?.rating {
             if known == rating { return }
@@ -344,7 +345,7 @@ struct TaskDecider: Sendable {
         }
     }
 
-    /// The claim under which an agent does the task. The refusal says what has become of that claim.
+    /// The claim under which an agent does the task. Throws if it has ended or was superseded.
     func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
         guard let claimed = state.claimed, claimed.covers(agent, token) else { throw refusal(of: agent, token) }
         try checkIsCurrent(claimed)
@@ -416,7 +417,7 @@ struct TaskDecider: Sendable {
         }
     }
 
-    /// Whether the agent cannot have acted in time elsewhere. A mark in its reputation cannot be taken back.
+    /// Whether the agent cannot have reported in time at another node. A reputation mark is permanent.
     private var isLapseCertain: Bool { state.terms.strict || !cluster.mayBePartitioned }
 
     /// Reopens a task whose claim never reached the agent. That is not recorded as an attempt.
@@ -474,8 +475,8 @@ struct TaskDecider: Sendable {
         }
     }
 
-    /// Both sides of a partition may have decided. A result counts before any claim, and the higher token before the
-    /// lower. The node that made the other decision revokes it; the coordinator does if that node is gone.
+    /// Both sides of a partition may have decided. A result outranks any claim, and a higher token a lower one. The
+    /// node that made the losing decision revokes it; the coordinator does if that node is gone.
     private mutating func revokeSuperseded(into effects: inout [Effect]) {
         func mayRevoke(_ node: ReplicaID) -> Bool {
             node == cluster.me || cluster.decides && !cluster.present.contains(node)
@@ -498,7 +499,7 @@ struct TaskDecider: Sendable {
     }
 
     private var losingResults: [TaskResult] {
-        state.results.count < 2 ? [] : state.results.filter { !$0.isLate && $0.writer != state.result?.writer }
+        state.record.losingResults
     }
 
     /// The outcome that counts: the result, or else the decision with the highest token.
@@ -507,8 +508,8 @@ struct TaskDecider: Sendable {
         return state.highest.map { ("claimed", $0.agent, $0.grant?.token ?? $0.token) }
     }
 
-    /// Claims that agents hold although another decision counts, which was made without knowing of them. A claim that
-    /// has led to a result is not among them: that result counts, or is superseded itself.
+    /// Running claims that have lost to a concurrent decision. A claim that has led to a result is excluded: that
+    /// result counts, or is superseded itself.
     private var superseded: [TaskClaim] {
         var found = state.claims.superseded(at: cluster.nowMs)
         if state.result != nil, let claim = state.highest, claim.holds(at: cluster.nowMs) { found.append(claim) }
@@ -517,14 +518,14 @@ struct TaskDecider: Sendable {
         }
     }
 
-    /// Whether a decision of one side of a partition does not count any more and is still to be revoked. The node that
-    /// has to do it may be unable to write now, or may be gone before it does.
+    /// Whether a losing claim or result has yet to be revoked. The responsible node may be unable to write now, or may
+    /// fail before it does.
     var awaitsRevocation: Bool {
         !superseded.isEmpty || losingResults.contains { !$0.isSuperseded }
     }
 
-    /// What both sides of a partition have decided. Every node finds the same in the document: what is superseded now,
-    /// and what was revoked for that since a moment.
+    /// The claims and results that have lost to the other side of a partition: those not yet revoked, and those revoked
+    /// since `sinceMs`. Every node derives the same list from the document.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
         guard let kept else { return [] }
         func conflict(_ how: String, _ agent: Name, _ token: FencingToken) -> Conflict {
@@ -579,8 +580,8 @@ struct TaskDecider: Sendable {
         return claim
     }
 
-    /// Writes a decision, and records the attempts that it ends: that of the winning claim, and that of a losing claim whose
-    /// field it overwrites.
+    /// Writes a decision, and records the attempts that it ends: that of the winning claim, and that of a losing claim
+    /// whose field it overwrites.
     private mutating func write(
         _ claim: TaskClaim, isRecorded: Bool = true, usage: [Usage] = [], into effects: inout [Effect]
     ) {

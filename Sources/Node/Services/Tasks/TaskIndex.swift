@@ -9,7 +9,7 @@ struct TaskIndex: Sendable {
     struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: TaskState.Status
-        /// Who does it, or did it last; empty for nobody.
+        /// Its current or last agent; empty for none.
         let agent: Name
         let skills: [Name]
         /// The only agents that may do it; empty for any.
@@ -30,7 +30,7 @@ struct TaskIndex: Sendable {
     var hasCapacity: Bool { all.count < Self.maximum }
     func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 
-    /// Notes what has become of a task; nil if it is gone.
+    /// Updates a task's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
         if let before = all.note(key, entry), before.status == .claimed {
             claims[before.agent]?.remove(key)

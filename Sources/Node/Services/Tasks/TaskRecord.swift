@@ -80,6 +80,12 @@ package struct TaskRecord: Equatable, Sendable {
     package var result: TaskResult? { first { !$0.isLate } }
     package var lateResult: TaskResult? { first { $0.isLate } }
 
+    /// The results of other attempts than the one that counts. Two nodes may also have accepted the same result.
+    package var losingResults: [TaskResult] {
+        guard results.count > 1, let result else { return [] }
+        return results.filter { !$0.isLate && ($0.token != result.token || $0.agent != result.agent) }
+    }
+
     private func first(where isWanted: (TaskResult) -> Bool) -> TaskResult? {
         results.filter(isWanted).min { ($0.atMs, $1.token, $0.writer) < ($1.atMs, $0.token, $1.writer) }
     }
@@ -101,8 +107,8 @@ package struct TaskRecord: Equatable, Sendable {
     package var attempts: [TaskAttempt] {
         var all: [Name: TaskAttempt] = [:]
         func key(_ token: FencingToken, _ agent: Name) -> Name { "\(token.rawValue)/\(agent)" }
-        // Later entries replace earlier ones: a record outranks a losing claim, and a running claim or a result outranks the
-        // record of a timeout on the other side of a partition.
+        // Later entries replace earlier ones: a record outranks a losing claim, and a running claim or a result
+        // outranks the record of a timeout on the other side of a partition.
         func add(_ attempt: TaskAttempt) {
             var attempt = attempt
             attempt.lastToken = max(attempt.lastToken, all[key(attempt.token, attempt.agent)]?.lastToken ?? .lowest)
@@ -149,7 +155,7 @@ package struct TaskRecord: Equatable, Sendable {
             || results.contains { $0.token == attempt.token && $0.agent == attempt.agent }
     }
 
-    /// Notes when the decisions were written that were made since this was read.
+    /// Sets the write time of new claims and results.
     mutating func noteWritten(at ms: UInt64) {
         for at in claims.indices where claims[at].writtenMs == 0 { claims[at].writtenMs = ms }
         for at in results.indices where results[at].writtenMs == 0 { results[at].writtenMs = ms }

@@ -44,8 +44,8 @@ extension JSONType<UInt64> {
 
 /// One node's latest decision about a task.
 ///
-/// An attempt begins with a claim and keeps that claim's token until another node renews it, which takes a higher token. The
-/// agent may report with any token of its attempt.
+/// An attempt begins with a claim and keeps that claim's token until another node renews it, which takes a higher
+/// token. The agent may report with any token of its attempt.
 package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package enum State: String, CaseIterable, Sendable {
         case claimed
@@ -53,7 +53,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         case waiting
         /// Any agent may claim it.
         case open
-        /// It failed as often as it may.
+        /// It has failed and is not retried.
         case failed
         case expired
         case cancelled
@@ -70,10 +70,10 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     /// The agent that does it, or did it last; empty for none.
     package var agent: Name = ""
     package var token = FencingToken.lowest
-    /// Until when the claim or the pause lasts.
+    /// The end of the claim or the pause.
     package var lease = Lease(untilMs: 0)
     package internal(set) var state = State.open
-    /// From 1 on; 0 before the first attempt.
+    /// Starts at 1; 0 before the first attempt.
     package var attempt = 0
     /// How many agents have disappeared while they held the task. Those attempts do not count.
     var losses = 0
@@ -96,7 +96,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package var confirmed: GrantVersion?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
-    /// The field that it was read from: its key, and its stamp.
+    /// The key and the stamp of its field.
     var writer = "", stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
 
     var firstToken: FencingToken {
@@ -196,7 +196,7 @@ package struct TaskResult: Equatable, JSONRecord {
 
 /// The time during which one agent held a task.
 package struct TaskAttempt: Equatable, JSONRecord {
-    /// From 1 on. An attempt whose agent was lost has the same number as the next one.
+    /// Starts at 1. An attempt whose agent was lost has the same number as the next one.
     var number = 1
     package internal(set) var agent: Name = ""
     /// The first and the last token that the agent was given.
@@ -205,7 +205,6 @@ package struct TaskAttempt: Equatable, JSONRecord {
     /// Nil while it runs.
     package internal(set) var endedMs: UInt64?
     var error: String?
-    /// Its model calls.
     package internal(set) var usage: [Usage] = []
 
     package static let fields: [JSONField<Self>] = [
@@ -260,11 +259,13 @@ struct TaskPayment: Equatable, JSONRecord {
     ]
 }
 
-/// The question of the agent of one attempt. Attempt 0 means that it has been answered.
+/// An agent's question.
 struct TaskQuestion: Equatable, JSONRecord {
-    var question = JSONValue.null, attempt = 0
+    var question = JSONValue.null
+    /// The first token of the attempt; nil once the question has been answered.
+    var token: FencingToken?
 
     static let fields: [JSONField<Self>] = [
-        .required("question", \.question, .json), .required("attempt", \.attempt, .integer),
+        .required("question", \.question, .json), .ifSet("token", \.token, .record),
     ]
 }

@@ -41,7 +41,7 @@ package struct TaskState: Equatable, Sendable {
 
     var id: Name { terms.id }
     var address: TaskAddress { offer?.address ?? TaskAddress(.task, id, prefix: "") }
-    /// The name that grants know the task by.
+    /// The name against which grants are checked.
     var subject: Name { offer?.workflow ?? id }
     var demand: Offer.Demand { offer?.demand ?? .wanted }
 
@@ -61,11 +61,11 @@ package struct TaskState: Equatable, Sendable {
 
     /// The question that its agent waits on.
     var question: JSONValue? {
-        guard let active, let asked = record.question, asked.attempt == active.attempt else { return nil }
+        guard let active, let asked = record.question, asked.token == active.firstToken else { return nil }
         return asked.question
     }
 
-    /// Until when agents may bid, in milliseconds since the Unix epoch; nil for a task that takes no bids, or no more.
+    /// The end of bidding, in milliseconds since the Unix epoch; nil unless the task takes bids now.
     var bidsUntilMs: UInt64? { highest == nil && result == nil ? terms.bidMs.map { createdMs + $0 } : nil }
 
     /// The time at which an attempt times out, in milliseconds since the Unix epoch.
@@ -101,7 +101,7 @@ package struct TaskState: Equatable, Sendable {
         }
     }
 
-    /// When the coordinator has something to do, in milliseconds since the Unix epoch.
+    /// The coordinator's next deadline, in milliseconds since the Unix epoch.
     var dueMs: UInt64? {
         if case .cancelled(let untilMs) = demand { return claimed.map { min(untilMs, $0.lease.untilMs) } }
         guard offer == nil || !status.isFinal else { return nil }

@@ -3,13 +3,14 @@ import JSON
 
 /// The settings that posted tasks and the steps of workflows have in common.
 ///
-/// Three times limit an attempt. `timeoutMs` is its total length. Its *lease* is the time for which the agent may be silent: at
-/// first `leaseMs`, and `heartbeatMs` once the agent has sent a heartbeat. Without either, the lease lasts until the timeout.
+/// Three durations limit an attempt. `timeoutMs` is its total length. Its *lease* is the time for which the agent may
+/// be silent: at first `leaseMs`, and `heartbeatMs` once the agent has sent a heartbeat. Without either, the lease
+/// lasts until the timeout.
 package struct AttemptSettings: Equatable, JSONRecord {
     package static let longestMs = 366 * 86_400_000
     static let leases = 100...86_400_000
-    /// The default lease after a heartbeat. It outlasts the takeover from a dead coordinator, and still replaces a dead agent
-    /// within 15 seconds.
+    /// The default lease after a heartbeat. It outlasts the takeover from a dead coordinator, and still replaces a dead
+    /// agent within 15 seconds.
     private static let defaultHeartbeatMs: UInt64 = 12_000
 
     package var timeoutMs: UInt64?
@@ -71,11 +72,11 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     /// The rule that picks one of the waiting agents.
     package enum Choice: String, CaseIterable, Sendable {
-        /// The one with the best reputation; of those that tie, the one with the least to do, then the cheapest.
+        /// The best reputation; ties go to the lowest load, then the lowest price.
         case best
-        /// One by chance, the likelier the better it did such tasks lately (`Tasks.strength`).
+        /// A random choice, weighted by recent success at such tasks (`Tasks.strength`).
         case signals
-        /// The one that asks for the least.
+        /// The lowest bid.
         case bids
     }
 

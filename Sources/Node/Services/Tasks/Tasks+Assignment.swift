@@ -78,31 +78,18 @@ extension Tasks {
     /// Makes the coordinator's decisions that depend on workers or on the task's source, and queues an open task.
     ///
     /// - Parameter timerMs: The deadline whose timer has fired, if any.
-    /// - Returns: When to look again, in milliseconds since the Unix epoch.
+    /// - Returns: The time of the next check, in milliseconds since the Unix epoch.
     mutating func supervise(
         _ decider: inout TaskDecider, timerMs: UInt64?, _ tx: inout Transaction
     ) throws(NodeError) -> UInt64? {
         let (state, absentUntilMs) = (decider.state, absent.removeValue(forKey: decider.id))
+        if state.offer?.isDispatched == true, try acceptResponse(&decider, &tx) { return nil }
         guard !state.status.isFinal else { return nil }
         if let reason = state.offer?.refusal, !state.isDraining {
             try apply(.reject(reason), to: &decider, &tx)
         } else if state.isAvailable, !decider.lacksMajority {
             try place(&decider, &tx)
-        } else if let claim = state.claimed, !claim.isProposal, state.offer?.isDispatched == true {
-            var failure = FailureReport()
-            switch source?.response(to: state.id, attempt: claim.attempt, tx) {
-            case .result(let value):
-                do throws(NodeError) {
-                    try apply(.complete(claim.agent, claim.token, TaskOutput(value: value)), to: &decider, &tx)
-                } catch {
-                    guard error.status != 503 else { throw error }
-                    try apply(.reject(error.message), to: &decider, &tx)
-                }
-            case .failure(let reason):
-                failure.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
-                try apply(.fail(claim.agent, claim.token, failure), to: &decider, &tx)
-            case nil: break
-            }
+
         } else if let worker = state.worker, state.claimed?.isProposal == false,
             !worker.connection.session.isPoll
         {
@@ -111,7 +98,8 @@ extension Tasks {
                 return nil
             }
             let other = workers.connection(of: worker.agent)
-            // An agent that seems gone may still work on a strict task, which therefore stays with it until the lease ends.
+            // An agent that seems gone may still work on a strict task, which therefore stays with it until the lease
+            // ends.
             if state.terms.strict, other == nil || !tx.cluster.isPresent(worker.connection.node) { return nil }
             if let other {
                 try apply(.claim(worker.agent, leaseMs: nil, at: other), to: &decider, &tx)
@@ -123,6 +111,30 @@ extension Tasks {
             }
         }
         return absent[state.id]
+    }
+
+    /// Passes on the response to the latest attempt at a dispatched task. Returns whether that has changed the task.
+    private mutating func acceptResponse(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError)
+        -> Bool
+    {
+        let state = decider.state
+        guard state.results.isEmpty, let attempt = state.record.attempts.last else { return false }
+        let isRunning = state.claimed?.firstToken == attempt.token
+        switch source?.response(to: state.id, attempt: attempt.number, tx) {
+        case .result(let value):
+            do throws(NodeError) {
+                return try apply(.complete(attempt.agent, attempt.token, TaskOutput(value: value)), to: &decider, &tx)
+                    != nil
+            } catch {
+                guard error.status != 503 else { throw error }
+                guard isRunning else { return false }
+                return try apply(.reject(error.message), to: &decider, &tx) != nil
+            }
+        case .failure(let reason) where isRunning:
+            let failure = FailureReport(reason: String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self))
+            return try apply(.fail(attempt.agent, attempt.token, failure), to: &decider, &tx) != nil
+        case .failure, nil: return false
+        }
     }
 
     /// Dispatches an open task, reserves it for a bidder that is not connected, or queues it.
@@ -137,13 +149,14 @@ extension Tasks {
         let ticket = Workers.Ticket(
             priority: state.terms.settings.priority, createdMs: state.createdMs, index: state.offer?.index ?? 0,
             task: state.id)
-        // An error must not wait for an agent that may never come. The later elements of a list are checked in their turn.
+        // An error must not wait for an agent that may never come. The later elements of a list are checked in their
+        // turn.
         if workers.enqueue(ticket, for: state.need(tx), nowMs: tx.nowMs) || ticket.index == 0 {
             _ = try hasValidInput(&decider, &tx)
         }
     }
 
-    /// The agent that gets a task, of those that fit and have capacity. The agent that held it last is the last choice.
+    /// Chooses one of the agents that fit a task and have capacity. The agent that held it last is the last choice.
     private func choose(for state: TaskState, _ tx: borrowing Transaction) -> (connection: ConsumerID?, agent: Name)? {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
         let all = workers.free(need, tx)

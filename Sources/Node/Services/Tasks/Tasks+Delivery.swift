@@ -55,8 +55,8 @@ struct Delivery: Sendable {
     var isReported = false
 }
 
-/// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each run of
-/// the node, and a counter. So a claim for a poll that has ended is never sent to a later one.
+/// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
+/// run of the node, and a counter. So a claim for a poll that has ended is never sent to a later one.
 extension SessionID {
     var isPoll: Bool { rawValue >> 63 == 1 }
     fileprivate var run: UInt64 { rawValue >> 40 }
@@ -113,11 +113,8 @@ extension Tasks {
     private mutating func work(atMost most: Int, _ tx: inout Transaction) throws -> Response<NoContent> {
         let (session, agent) = try Self.worker(tx)
         if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
-        if most == 0 {
-            tx.clients.presence.leave(session, Workers.group)
-        } else {
-            tx.clients.presence.join(session, Workers.group, limit: most)
-        }
+        // With 0, the session stays in the group, so that it keeps the tasks that it has.
+        tx.clients.presence.join(session, Workers.group, limit: most)
         workers.notePresenceChanged()
         return .noContent()
     }
@@ -155,19 +152,26 @@ extension Tasks {
         }
     }
 
-    /// Returns the tasks that the request was given.
-    @discardableResult
-    mutating func closePoll(_ session: SessionID, _ tx: inout Transaction) -> [Assignment] {
+    /// Returns the tasks that were assigned to the poll.
+    private mutating func closePoll(_ session: SessionID, _ tx: inout Transaction) -> [Assignment] {
         guard let poll = polls.removeValue(forKey: session) else { return [] }
         tx.clients.presence.close(session)
         workers.notePresenceChanged()
         return poll.tasks
     }
 
+    /// Closes a poll that gets no response. Its tasks are returned to their coordinators.
+    mutating func dropPoll(_ session: SessionID, _ tx: inout Transaction) {
+        for assignment in closePoll(session, &tx) where deliveries[assignment.state.id]?.session == session {
+            deliveries[assignment.state.id] = nil
+            documents.recheck(assignment.state.id)
+        }
+    }
+
     // MARK: - Sending
 
-    /// Sends a task to its agent if that is connected to this node, and tells an earlier agent to stop. `state` is nil for a
-    /// task that no longer exists.
+    /// Sends a task to its agent if that is connected to this node, and tells an earlier agent to stop. `state` is nil
+    /// for a task that no longer exists.
     mutating func deliver(_ task: Name, _ state: TaskState?, _ tx: inout Transaction) {
         let claim = state?.active.flatMap { $0.seat?.node == tx.cluster.me ? $0 : nil }
         if let sent = deliveries[task] {

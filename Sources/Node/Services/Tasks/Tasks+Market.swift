@@ -9,7 +9,7 @@ import Kit
 extension Tasks {
     // MARK: - Rewards
 
-    /// When a node looks again at a reward that it cannot pay or return yet, and at one that other nodes hold. Milliseconds.
+    /// The delays before checking again a reward that this node cannot settle yet, and one that other nodes hold.
     private static let paysLaterMs: UInt64 = 1_000
     private static let othersPayMs: UInt64 = 10_000
 
@@ -19,9 +19,9 @@ extension Tasks {
         return try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(state.terms.id), tx)?.value ?? 0 > 0
     }
 
-    /// Pays for a task that is over with what this node holds of its reward, or returns that to whoever posted it. Each node
-    /// spends only its own part, so nothing is paid twice. Returns when to look again, in milliseconds since the Unix epoch,
-    /// if something of the reward is left.
+    /// Pays this node's share of a finished task's reward to the worker, or refunds it to the poster. Each node spends
+    /// only its own share, so nothing is paid twice. Returns the time of the next check, in milliseconds since the Unix
+    /// epoch; nil once the whole reward is settled.
     func settle(_ state: TaskState, _ tx: inout Transaction) throws(NodeError) -> UInt64? {
         let (name, nowMs) = (DocumentKind.task.name(state.terms.id), tx.nowMs)
         guard state.terms.reward > 0, var reward = try BoundedCounter(TaskField.reward, of: name, tx), reward.value > 0
@@ -29,11 +29,11 @@ extension Tasks {
         let (me, share) = (tx.cluster.me, reward.share(of: tx.cluster.me))
         guard share > 0 else { return nowMs + Self.othersPayMs }
         guard tx.cluster.canDecide else { return nowMs + Self.paysLaterMs }
-        // Both sides of a partition may have posted it. Then one part pays, and the other one returns.
+        // Both sides of a partition may have posted it. Then one share pays, and the other is refunded.
         let payer = reward.slots.filter { $0.value.added > 0 }.keys.min() ?? me
         let pays = payer == me || reward[me].inherited[payer] != nil
         let worker = pays && state.record.paid == nil ? state.result?.agent : nil
-        // Whoever is away may have a result, or may have renewed a claim that has failed here.
+        // An unreachable node may have a result, or may have renewed a claim that has failed here.
         guard worker != nil || !tx.cluster.mayBePartitioned else { return nowMs + Self.paysLaterMs }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
@@ -53,6 +53,7 @@ extension Tasks {
             }
         } catch {
             tx.log(.error, "the reward of task \(task.shown): \(error.message)")
+            return nowMs + Self.othersPayMs
         }
         return reward.value == 0 ? nil : nowMs + Self.othersPayMs
     }
@@ -87,15 +88,15 @@ extension Tasks {
 
     // MARK: - Paths
 
-    /// How strong the path to an agent is of which nothing is known.
+    /// The strength of the path to an agent without a history.
     private static let unknownStrength = Signal.initialStrength
-    /// How much a task done well strengthens a path, and to which part of its strength a failure weakens it.
+    /// A success adds `reward` to a path's strength, and a failure multiplies it by `punishment`.
     private static let reward = 0.12
     private static let punishment = 0.25
-    /// A path does not vanish at once, or it would count as unknown.
+    /// The minimum strength after a failure. A path that vanished would count as unknown.
     private static let weakest = 0.02
 
-    /// Where the paths from a capability to agents are: a signal for each agent.
+    /// The scope of a capability's paths, with one signal for each agent.
     private static func scope(_ skill: Name) -> Name { "paths.\(skill)" }
 
     private static func path(from skill: Name, to agent: Name, _ tx: borrowing Transaction) -> Double? {
@@ -104,12 +105,12 @@ extension Tasks {
             scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: tx.cluster.stampMs)?.strength
     }
 
-    /// How well an agent did tasks lately that require these capabilities, from 0 to 1.
+    /// An agent's recent success with the task's skills, from 0 to 1.
     static func strength(of agent: Name, for terms: TaskTerms, _ tx: borrowing Transaction) -> Double {
         terms.skills.map { path(from: $0, to: agent, tx) ?? unknownStrength }.min() ?? 1
     }
 
-    /// Strengthens the paths to an agent that has done a task, or weakens them, where paths decide.
+    /// Strengthens or weakens the paths to an agent after an attempt, for tasks with `choose: signals`.
     static func mark(_ merit: Merit, of agent: Name, _ terms: TaskTerms, _ tx: inout Transaction) throws(NodeError) {
         guard terms.choice == .signals else { return }
         for skill in terms.skills {

@@ -18,7 +18,7 @@ struct OutputBuffer: Sendable {
     var pieces: [JSONValue] = []
     var bytes = 0
 
-    /// An empty output that collects the pieces of the next pause.
+    /// An empty buffer that collects the pieces of the next pause.
     func next(after now: Instant) -> OutputBuffer {
         OutputBuffer(agent: agent, subject: subject, due: now.advanced(milliseconds: Self.pauseMs))
     }

@@ -7,8 +7,8 @@ import Spending
 
 /// The reports of agents about their tasks, over HTTP and on `/ws`.
 ///
-/// Results, failures, heartbeats and checkpoints go to the task's coordinator. Output, questions and log lines are events, which
-/// the receiving node publishes.
+/// Results, failures, heartbeats and checkpoints go to the task's coordinator. Output, questions and log lines are
+/// events, which the receiving node publishes.
 extension Tasks {
     private struct Receipt: JSONView {
         let id: Name
@@ -95,7 +95,10 @@ extension Tasks {
         if case .remark = statement { return nil }
         _ = try Self.reporter(report.agent, tx)
         var coordinator = try coordinator(of: task, tx)
-        coordinator.isStrict = try !statement.isFinal && find(task, tx)?.terms.strict == true
+        let terms = try find(task, tx)?.terms
+        coordinator.isStrict = !statement.isFinal && terms?.strict == true
+        // The end of an attempt must not be lost with an unreachable coordinator. But that may return a reward meanwhile.
+        coordinator.fallsBack = statement.isFinal && terms?.strict == false && terms?.reward == 0
         if case .peer = tx.call.client { return coordinator }
         guard statement.isFinal else { return coordinator }
         flush(task, &tx)
@@ -125,7 +128,7 @@ extension Tasks {
         return .ok(Receipt(id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs), stamp: stamp)
     }
 
-    /// The current claim, if it is an agent's.
+    /// The current claim. Throws 409 unless this agent holds it.
     private static func claim(of agent: Name, _ token: FencingToken?, in state: TaskState) throws(NodeError)
         -> TaskClaim
     {

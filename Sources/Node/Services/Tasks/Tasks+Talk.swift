@@ -23,10 +23,10 @@ extension Tasks {
 
     // MARK: - Questions
 
-    /// Stores the question of a task's agent, or with nil that it no longer waits for an answer.
+    /// Stores the question of a task's agent, or clears it with nil.
     func note(question: JSONValue?, of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
         guard question != nil || state.question != nil else { return }
-        let asked = TaskQuestion(question: question ?? .null, attempt: question == nil ? 0 : state.attempts)
+        let asked = TaskQuestion(question: question ?? .null, token: question == nil ? nil : state.highest?.firstToken)
         try put(TaskField.question.set(asked), in: state, &tx)
     }
 
@@ -104,8 +104,8 @@ extension Tasks {
         return caller.granted(patterns.map { Grant(.read, .topic, $0) })
     }
 
-    /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have the
-    /// same correlation id, and anybody may publish those.
+    /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have
+    /// the same correlation id, and any client may publish those.
     private func read<Result>(
         _ position: Int, about task: Name, for reader: Caller, _ tx: borrowing Transaction,
         _ body: (RawSpan) -> Result?
@@ -147,7 +147,8 @@ extension Tasks {
         return (events.sorted { $0.stamp < $1.stamp }.map(\.json), next)
     }
 
-    /// The output of a task's agent since it was given the task, as one text; nil if there is none, or if it is not all text.
+    /// The output of a task's agent since it was given the task, as one text; nil if there is none, or if it is not all
+    /// text.
     ///
     /// - Throws: 422 if there is too much of it.
     func joinedOutput(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue? {

@@ -7,9 +7,9 @@ import Kit
 
 /// Units of work that one agent does at a time (docs/guides/tasks.md).
 ///
-/// Clients post tasks, each as a document, and a `WorkSource` offers more inside its own documents. This service treats both
-/// alike. The document's coordinator matches a task with a worker (`Workers`) and decides about its claims (`TaskDecider`). The
-/// node to which the agent is connected sees the claim in the log, and sends the task.
+/// Clients post tasks, each as a document, and a `WorkSource` offers more inside its own documents. This service treats
+/// both alike. The document's coordinator matches a task with a worker (`Workers`) and decides about its claims
+/// (`TaskDecider`). The node to which the agent is connected sees the claim in the log, and sends the task.
 package struct Tasks: Service {
     package static let declarations = Declarations(
         reportedFields: [
@@ -51,7 +51,7 @@ package struct Tasks: Service {
     var outputs: [Name: OutputBuffer] = [:]
     /// The positions of input events that were not sent to their agents yet.
     var inputs: [Int] = []
-    /// Until when a request may be waiting for the events of a task.
+    /// The latest deadline of the requests that wait for task events.
     var followedUntil: Instant?
     /// How many events of each type this node has published.
     private var published: [String: Int] = [:]
@@ -128,7 +128,7 @@ package struct Tasks: Service {
         return state
     }
 
-    /// The same, with nil for an unknown task.
+    /// Nil for an unknown task.
     mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         guard !task.isOfferedTask else { return try source?.state(of: task, tx) }
         let name = DocumentKind.task.name(task)
@@ -287,8 +287,8 @@ package struct Tasks: Service {
     /// The work of writing a decision and publishing its event, in steps of the `Meter`.
     private static let stepsPerDecision = 500
 
-    /// Passes an input to a task's state machine, and writes and publishes its effects together. After an error, `decider` is
-    /// unchanged. Returns the stamp of the write, if there is one.
+    /// Passes an input to a task's state machine, and writes and publishes its effects together. After an error,
+    /// `decider` is unchanged. Returns the stamp of the write, if there is one.
     @discardableResult
     mutating func apply(
         _ input: TaskDecider.Input, to decider: inout TaskDecider, _ tx: inout Transaction
@@ -309,7 +309,7 @@ package struct Tasks: Service {
         _ effects: [TaskDecider.Effect], _ state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> (stamp: HybridTimestamp?, refusal: NodeError?) {
         guard !effects.contains(.forget) else {
-            // A node that is away may still have to pay somebody.
+            // An unreachable node may still hold a share of the reward.
             return (try hasPendingFrames(state, tx) ? nil : tx.cluster.forgetFinished(state.address.document), nil)
         }
         var fields = FieldChanges()
@@ -320,7 +320,7 @@ package struct Tasks: Service {
         if state.offer == nil {
             var written = state
             written.record.noteWritten(at: tx.wallMs(of: stamp))
-            cache(written, bytes: 0, tx)
+            cache(written, bytes: tx.documents.fields(of: state.address.document).byteCount, tx)
         }
         for effect in effects {
             switch effect {
@@ -411,8 +411,8 @@ package struct Tasks: Service {
             workers.notePresenceChanged()
             unaffirmed = tx.cluster.mayBePartitioned ? Set(workers.heldTasks) : []
         case .stored(_, let key): for task in proposals where owners[task] == key { documents.recheck(task) }
-        case .abandoned(let id): for (session, poll) in polls where poll.request == id { closePoll(session, &tx) }
-        case .stopping: for session in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { closePoll(session, &tx) }
+        case .abandoned(let id): for (session, poll) in polls where poll.request == id { dropPoll(session, &tx) }
+        case .stopping: for session in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { dropPoll(session, &tx) }
         default: break
         }
     }
@@ -434,7 +434,7 @@ package struct Tasks: Service {
         inputs.isEmpty ? .earliest(workers.wake, outputs.values.map(\.due).min()) : Instant(microseconds: 0)
     }
 
-    /// Follows the agents that have connected or disconnected. It has to precede every decision.
+    /// Rechecks the tasks of agents that have connected or disconnected. Call it before every decision.
     private mutating func refreshWorkers(_ tx: borrowing Transaction) {
         for task in workers.refresh(tx) { documents.recheck(task) }
     }

@@ -5,15 +5,16 @@ import Kit
 
 /// A service that offers tasks in its own documents, as `Workflows` offers the steps of executions.
 ///
-/// The source derives a task's terms from its document, and says whether the task is still wanted. `Tasks` does the rest:
-/// it finds a worker, decides about claims, leases and retries, accepts reports, and serves `/api/tasks/{id}`. It writes
-/// its decisions into the source's document, under `TaskAddress.prefix`, and the source reads them as a `TaskRecord`. So
-/// a task and the document that it belongs to have one coordinator, and are replicated and deleted together.
+/// The source derives a task's terms from its document, and says whether the task is still wanted. `Tasks` does the
+/// rest: it finds a worker, decides about claims, leases and retries, accepts reports, and serves `/api/tasks/{id}`. It
+/// writes its decisions into the source's document, under `TaskAddress.prefix`, and the source reads them as a
+/// `TaskRecord`. So a task and the document that it belongs to have one coordinator, and are replicated and deleted
+/// together.
 ///
 /// The id of an offered task contains a colon, which the id of a posted task never does. No method may use the `Tasks`
 /// service, which is the caller.
 package protocol WorkSource: Sendable {
-    /// The document that a task would belong to, and the name that grants know its tasks by; nil if there is none.
+    /// The document that a task would belong to, and the name against which grants are checked; nil if there is none.
     func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (document: String, subject: Name)?
 
     /// The current state of a task; nil if it has not been offered.
@@ -25,8 +26,8 @@ package protocol WorkSource: Sendable {
     /// Accounts for values that an agent is about to add to the document, or refuses them with 413 or 507.
     func reserve(_ changes: [DocumentMap.Change], for task: Name, _ tx: borrowing Transaction) throws(NodeError)
 
-    /// Called at the coordinator, together with the write of the decision. For `Offer.isDispatched`, the source sends the
-    /// work to its agent when the task is claimed. An error then fails the task.
+    /// Called at the coordinator, together with the write of the decision. For `Offer.isDispatched`, the source sends
+    /// the work to its agent when the task is claimed. An error then fails the task.
     func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError)
 
     /// The agent's response to a task that the source has dispatched; nil if there is none yet.
@@ -53,7 +54,7 @@ package struct SourceChanges: Sendable {
 package struct TaskAddress: Equatable, Sendable {
     let kind: DocumentKind
     let key: Name
-    /// The beginning of the names of its fields; empty for a posted task, which has a document of its own.
+    /// The prefix of its field names; empty for a posted task, which has a document of its own.
     let prefix: String
 
     package init(_ kind: DocumentKind, _ key: Name, prefix: String) {
@@ -80,7 +81,7 @@ package struct Offer: Equatable, Sendable {
     }
 
     package let address: TaskAddress
-    /// The workflow, which is also the name that grants know the task by, and the step's id.
+    /// The workflow, against which grants are checked, and the step's id.
     package let workflow: Name, step: String
     /// The position in a `for_each`, which orders tasks of the same priority and age.
     package var index = 0

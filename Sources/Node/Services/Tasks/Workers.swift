@@ -6,8 +6,8 @@ import Kit
 
 /// The connections over which agents take work, their load, and the tasks that wait for them.
 ///
-/// Every node derives the connections from presence and the load from the claims, so a coordinator can assign a task to an
-/// agent at any node. Only a task's coordinator queues it.
+/// Every node derives the connections from presence and the load from the claims, so a coordinator can assign a task to
+/// an agent at any node. Only a task's coordinator queues it.
 package struct Workers: Sendable {
     /// The presence group that sessions join to take work. No queue group can have this name.
     static let group = "\u{27e8}work\u{27e9}"
@@ -71,7 +71,7 @@ package struct Workers: Sendable {
     private var waiting: [Name: (need: Need, ticket: Ticket, sinceMs: UInt64)] = [:]
     /// The heaps may also have tickets that have left `waiting`, but never at the top.
     private var queues: [Need: (count: Int, tickets: Heap<Ticket>)] = [:]
-    /// The keys of `queues` that name each agent, and under nil those that agents without a name in them may fit.
+    /// The keys of `queues` by each agent that they name. Those that other agents may fit are under nil.
     private var needsByAgent: [Name?: Set<Need>] = [:]
     /// The keys of `queues` for which an agent may have capacity.
     private var promising: Set<Need> = []
@@ -82,7 +82,7 @@ package struct Workers: Sendable {
 
     var wake: Instant? { !promising.isEmpty ? Instant(microseconds: 0) : isStale ? nextRefresh : nil }
     var waitingCount: Int { waiting.count }
-    /// When the step was queued that has waited longest. Posted tasks do not count, because agents may claim them by their ids.
+    /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask }.map(\.value.sinceMs).min() }
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
@@ -95,7 +95,7 @@ package struct Workers: Sendable {
         claim.seat.map { !$0.session.isPoll && limits[claim.agent]?[$0] == nil } ?? false
     }
 
-    func connection(of agent: Name) -> ConsumerID? { limits[agent]?.keys.min() }
+    func connection(of agent: Name) -> ConsumerID? { limits[agent]?.filter { $0.value > 0 }.keys.min() }
 
     // MARK: - Connections
 
@@ -107,8 +107,8 @@ package struct Workers: Sendable {
         guard isStale, now >= nextRefresh else { return [] }
         isStale = false
         let sessions = tx.clients.presence.sessions(now: now)
-        // Each worker takes a microsecond. The pause keeps that to a tenth of the time, and with many sessions to once in a
-        // turn.
+        // A refresh takes about a microsecond per worker. The pause limits that to a tenth of the time, and with many
+        // sessions to once per turn.
         let pause = count >= 64 ? count * 10 : sessions.count >= 64 ? 1 : 0
         nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
         let before = exchange(&limits, with: [:])
@@ -116,7 +116,7 @@ package struct Workers: Sendable {
         for (connection, session, isGone) in sessions where !isGone {
             guard let limit = session.groups[Self.group], let agent = session.agent else { continue }
             limits[agent, default: [:]][connection] = limit
-            count += 1
+            if limit > 0 { count += 1 }
         }
         var concerned: [Name] = []
         for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
@@ -154,7 +154,7 @@ package struct Workers: Sendable {
     }
 
     private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
-        let need = need.isPrompt && limits[need.agents[0]] == nil ? .gateway : need
+        let need = need.isPrompt && connection(of: need.agents[0]) == nil ? .gateway : need
         let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
         tx.meter.charge(steps: 4 * agents.count)
         return agents.filter { limits[$0] != nil && need.fits($0, tx) }
@@ -181,7 +181,7 @@ package struct Workers: Sendable {
         return (all.first { $0.connection.node == me } ?? all.first)?.agent
     }
 
-    /// The reason for which an open task has no agent, for people.
+    /// A human-readable reason why an open task has no agent.
     package func shortage(of need: Need, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count
         if !connectedAgents(for: need, tx).isEmpty { return "no \(need.text) has room" }
@@ -227,7 +227,7 @@ package struct Workers: Sendable {
         queues[need] = queue
     }
 
-    /// Removes and returns the first task of all those for which an agent has capacity.
+    /// Removes and returns the first task for which an agent has capacity.
     mutating func next(_ tx: borrowing Transaction) -> Name? {
         tx.meter.charge(steps: 4 * promising.count)
         let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }

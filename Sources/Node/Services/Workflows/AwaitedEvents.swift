@@ -5,7 +5,7 @@ import Kit
 
 /// An event that an execution waits for, or may wait for in a later step.
 struct AwaitedEvent: Hashable, Sendable {
-    /// A topic or correlation id. Only its beginning is known while it depends on a step that has not ended.
+    /// A topic or correlation id. Only its prefix is known while it depends on a step that has not ended.
     enum Text: Hashable, Sendable {
         case exactly(Name)
         case prefixed(String)
@@ -49,8 +49,8 @@ struct AwaitedEvent: Hashable, Sendable {
 /// Every node computes them from the replicated executions, so a node that takes an execution over has its events.
 /// Executions are read only when retention asks, and only if they have changed.
 struct AwaitedEvents: Sendable {
-    /// The events that are pinned for a definite wait, besides one for each wait of its execution. The execution may not be
-    /// allowed to read all of them.
+    /// How many events are pinned for a definite wait, plus one for each wait of its execution. The execution may not
+    /// be allowed to read all of them.
     private static let eventsPerWait = 16
 
     private struct Waiter: Sendable {

@@ -1,7 +1,7 @@
 import CRDT
 import JSON
 
-/// A hash of the outcomes from which something in an execution follows.
+/// A hash of the step outcomes on which a write to an execution depends.
 ///
 /// Both sides of a partition continue an execution, and the merge may change the outcome of a step. So every claim,
 /// result, child and ending is written with its basis, and is void while the merged outcomes give another one. Nothing

@@ -1,12 +1,12 @@
 import JSON
 
-/// The times that a line of crontab(5) names: minute, hour, day of the month, month and weekday. If both days are restricted, either
-/// may match.
+/// The times that a line of crontab(5) names: minute, hour, day of the month, month and weekday. If both days are
+/// restricted, either may match.
 ///
-/// Daylight saving follows cron(8). A *fixed* time, whose minute and hour do not start with `*`, runs once: at the end of the gap if
-/// the clocks skip it, and at its first occurrence if they repeat it. Other expressions follow the clock.
+/// Daylight saving follows cron(8). A *fixed* time, whose minute and hour do not start with `*`, runs once: at the end
+/// of the gap if the clocks skip it, and at its first occurrence if they repeat it. Other expressions follow the clock.
 struct CronTimes: Sendable {
-    /// For each field a bit for each number that fits.
+    /// For each field, a bit set of the matching numbers.
     private var fields: [UInt64] = []
     /// Whether the day of the month or the weekday is `*`.
     private let isOneDayFree: Bool
@@ -78,7 +78,7 @@ struct CronTimes: Sendable {
 
     private func fits(_ field: Int, _ number: Int) -> Bool { fields[field] >> UInt64(number) & 1 == 1 }
 
-    /// The first time after another one, in milliseconds since the Unix epoch.
+    /// The first matching time after `ms`, in milliseconds since the Unix epoch.
     func next(after ms: UInt64, in zone: TimeZone) -> UInt64? {
         var time = Int(ms / 1_000) + 1
         while case let (offset, end) = zone.period(at: time),

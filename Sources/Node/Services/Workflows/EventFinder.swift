@@ -4,9 +4,10 @@ import Gossip
 import JSON
 import Kit
 
-/// Finds the events that the parts of one execution wait for, as far as its authors may see them.
+/// Finds the events that the parts of one execution wait for, among those that its authors may read.
 struct EventFinder {
-    /// Without a correlation id, an event of another node counts if it is older than the execution by no more than this, as clocks differ.
+    /// The allowance for clock skew: without a correlation id, another node's event may predate the execution by this
+    /// much.
     static let earlyMs: UInt64 = 2_000
     /// The most events that are considered for one correlation id or topic.
     private static let maximumCandidates = 10_000
@@ -34,8 +35,8 @@ struct EventFinder {
         return event
     }
 
-    /// The first unconsumed event on a topic or pattern with a correlation id, or without one the first since the execution began.
-    /// Events after `untilMs` do not count, and with `agent` only those from that source do.
+    /// The first unconsumed event on a topic or pattern with a correlation id, or without one the first since the
+    /// execution began. Events after `untilMs` do not count, and with `agent` only those from that source do.
     mutating func first(
         on topic: Name, correlation: Name?, from agent: Name? = nil, untilMs: UInt64 = .max,
         _ tx: borrowing Transaction

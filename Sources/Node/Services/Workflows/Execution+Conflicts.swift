@@ -25,8 +25,12 @@ extension Execution {
                 if !other.agent.isEmpty { note(repeated, lost: describe(other.agent, other.token)) }
                 if other.isTimeout, kept?.isTimeout == false { note(.overruledTimeout, lost: "timeout") }
             }
-            for other in tasks[part]?.records.values.flatMap(\.results).sorted(by: { $0.token < $1.token }) ?? []
-            where other != task?.result && !other.isLate && other.writtenMs >= sinceMs {
+            let lost =
+                tasks[part]?.records.flatMap {
+                    $0.key == tasks[part]?.basis ? $0.value.losingResults : $0.value.results
+                } ?? []
+            for other in lost.sorted(by: { ($0.token, $0.agent) < ($1.token, $1.agent) })
+            where !other.isLate && other.writtenMs >= sinceMs {
                 note(repeated, lost: describe(other.agent, other.token))
             }
             if let kept, kept.atMs >= sinceMs, parse(part)?.isUndo == true, cause == nil, !isCancelled {

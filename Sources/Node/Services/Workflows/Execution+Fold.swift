@@ -107,15 +107,15 @@ extension Execution {
         return opened
     }
 
-    /// Outputs do not count, or a step that one side has done would run again whenever both sides had done the step
-    /// before it. The list of a `for_each` counts, because another list is other work.
+    /// Outputs do not count, or a step would run again whenever both sides of a partition had done its predecessor. The
+    /// list of a `for_each` counts, because a different list is different work.
     private func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
         let step = workflow.steps[at]
         let basis = step.dependsOn.sorted().reduce(Basis.start) { $0.adding(steps[$1].course) }
         guard !step.dependsOn.isEmpty, step.dependsOn.allSatisfy({ steps[$0].isOver }),
             let list = try? step.forEach?.value(in: scope(ofStep: at, budget)).encoded()
         else { return basis }
-        // If this exhausts the budget, `view` fails the step.
+        // If this exhausts the budget, `begin` fails the step.
         try? budget.spend(bytes: list.count)
         return basis.adding(Basis(digesting: list))
     }
@@ -230,7 +230,7 @@ extension Execution {
         return StepState(hasBegun: true, items: items)
     }
 
-    /// The reason for which a part counts as failed. That includes an approval that was not given.
+    /// Why a part counts as failed. That includes an approval that was not given.
     private func error(of part: Part) -> String? {
         guard let result = result(part.name) else { return failure(part.name)?.reason }
         guard workflow.steps[part.step].isApproval, result.value["approved"] != .bool(true) else { return nil }
@@ -238,8 +238,8 @@ extension Execution {
             ?? "nobody approved in time"
     }
 
-    /// Ends a step that has begun, or opens its parts. The first failure ends it, unless its `on_fail` lets the other elements
-    /// finish.
+    /// Ends a step that has begun, or opens its parts. The first failure ends it, unless its `on_fail` lets the other
+    /// elements finish.
     private mutating func sortParts(ofStep at: Int, _ budget: Budget) {
         let (step, parts) = (workflow.steps[at], parts(ofStep: at))
         var (state, errors, unfinished) = (steps[at], [Int: String](), [Part]())
@@ -260,7 +260,8 @@ extension Execution {
         } else {
             return open(unfinished, ofStep: at, budget)
         }
-        // The steps that handle a failure can read the other elements' results, and who has rejected an approval.
+        // The steps that handle a failure can read the other elements' results, and the response to a rejected
+        // approval.
         if state.status == .completed || step.isApproval || state.errors != nil {
             let values = parts.map { result($0.name)?.value ?? .null }
             state.output = step.forEach == nil ? values[0] : .array(values)
@@ -268,7 +269,7 @@ extension Execution {
         steps[at] = state
     }
 
-    /// How far a step is, for clients.
+    /// The status that clients see.
     func status(ofStep at: Int) -> StepStatus {
         guard steps[at].hasBegun, !steps[at].isOver else { return steps[at].status }
         let names = parts(ofStep: at).map(\.name)

@@ -1,9 +1,10 @@
 import JSON
+import Tasks
 
 /// Compensation after a failure, a cancellation or a deadline (Garcia-Molina and Salem, "Sagas", SIGMOD 1987).
 ///
-/// The execution first waits for the running attempts of steps with an undo, and then undoes every finished part. A result that
-/// arrives even later makes the ending void until it is undone too.
+/// The execution first waits for the running attempts of steps with an undo, and then undoes every finished part. A
+/// result that arrives even later makes the ending void until it is undone too.
 extension Execution {
 
     /// The running attempts of steps with an undo.
@@ -15,6 +16,15 @@ extension Execution {
             var part = named(part, budget)
             part.isDraining = true
             return part
+        }
+    }
+
+    /// Whether an agent that was asked by an event may still answer, with work that would have to be undone.
+    var awaitsLateAnswers: Bool {
+        guard isCancelled || cause != nil else { return false }
+        return steps.indices.contains { at in
+            guard case .request = workflow.steps[at].work, workflow.steps[at].undo != nil else { return false }
+            return parts(ofStep: at).contains { task($0.name)?.results.isEmpty == true }
         }
     }
 
@@ -38,7 +48,7 @@ extension Execution {
         return nil
     }
 
-    /// The state of a step's undo, and the first reason for which it has failed; nil if nothing is to be undone.
+    /// The state of a step's undo, and its first error; nil if nothing is to be undone.
     func undo(ofStep at: Int) -> (status: StepStatus, error: String?)? {
         guard isCancelled || cause != nil, end?.status != .completed, case let all = undoParts(ofStep: at), !all.isEmpty
         else { return nil }

@@ -2,8 +2,8 @@ import JSON
 import Tasks
 
 extension Execution {
-    /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this includes
-    /// the steps that have not begun.
+    /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this
+    /// includes the steps that have not begun.
     var awaitedEvents: Set<AwaitedEvent> {
         guard end == nil else { return [] }
         let budget = Budget()
@@ -45,7 +45,7 @@ extension Execution {
         return all
     }
 
-    /// The correlation id under which an agent is asked by an event: the task's id, and the number of any attempt after the first.
+    /// The correlation id of a request event: the task's id, and the number of any attempt after the first.
     func correlation(_ part: Part, attempt: Int) -> Name { "\(id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")" }
 
     /// The ids of the events that have ended a wait. Each ends only one.

@@ -7,8 +7,9 @@ import Tasks
 
 /// The state of an execution: which steps are over, their inputs and outputs, and the parts that are to be done now.
 ///
-/// It is a function of the document's fields (`ExecutionField`). So every node finds the same state, and a new coordinator needs
-/// no handover. `update` applies the fields that have changed; for an element of a `for_each`, that takes constant time.
+/// It is a function of the document's fields (`ExecutionField`). So every node finds the same state, and a new
+/// coordinator needs no handover. `update` applies the fields that have changed; for an element of a `for_each`, that
+/// takes constant time.
 struct Execution: Sendable {
     enum Status: String, CaseIterable, Sendable {
         case running, paused, completed, failed, cancelled
@@ -20,7 +21,7 @@ struct Execution: Sendable {
     }
 
     struct StepState: Sendable {
-        /// `pending` until the step is over. `status(ofStep:)` tells how far it is.
+        /// `pending` until the step is over. `status(ofStep:)` has the finer status.
         var status = StepStatus.pending
         /// Whether its dependencies are over and its condition holds.
         var hasBegun = false
@@ -34,7 +35,7 @@ struct Execution: Sendable {
         var handled: Set<Int> = []
         /// The list of a `for_each`.
         var items: [JSONValue]?
-        /// How the steps before it have ended, and its list.
+        /// A hash of its dependencies' outcomes and of its list.
         var basis = Basis.start
         /// A hash of its results.
         var digest = Basis.start
@@ -63,13 +64,13 @@ struct Execution: Sendable {
         static func < (a: Self, b: Self) -> Bool { (a.step, a.index ?? 0) < (b.step, b.index ?? 0) }
     }
 
-    /// The way in which a part has failed for good.
+    /// The final failure of a part.
     struct Failure {
         let reason: String
         let atMs: UInt64
         /// It follows from a timer or a child's ending, which a merge may overrule.
         let isProvisional: Bool
-        /// Tells it from an earlier failure of the same part that was overruled.
+        /// Distinguishes it from an earlier failure of the same part that was overruled.
         let version: Int
     }
 
@@ -121,7 +122,7 @@ struct Execution: Sendable {
     var windows: [Int: Window] = [:]
     /// The earliest ending that follows from the merged results.
     var end: ExecutionEnd?
-    /// The ending that the coordinator has to write; nil while something is to be done.
+    /// The ending that the coordinator has to write; nil while parts are open.
     var outcome: ExecutionEnd?
     /// The output of its last step, or of each if there are several. Null unless all steps have succeeded.
     var finalOutput = JSONValue.null
@@ -203,12 +204,13 @@ struct Execution: Sendable {
 
     // MARK: - The whole execution
 
-    /// The latest request to pause or resume, unless there is a cancellation. The state `failed` means that the deadline has passed.
+    /// The latest request to pause or resume, unless there is a cancellation. The state `failed` means that the
+    /// deadline has passed.
     var wish: (state: Status, by: Name, stamp: HybridTimestamp, atMs: UInt64)? {
         wishes.values.max { ($0.state.isFinal ? 1 : 0, $0.stamp) < ($1.state.isFinal ? 1 : 0, $1.stamp) }
     }
 
-    var status: Status { end?.status ?? (wish?.state == .paused ? .paused : .running) }
+    var status: Status { end?.status ?? (wish?.state == .paused && !isOrphan ? .paused : .running) }
 
     var cancellation: (by: Name, stamp: HybridTimestamp)? {
         wish.flatMap { $0.state.isFinal ? ($0.by, $0.stamp) : nil }
@@ -247,8 +249,8 @@ struct Execution: Sendable {
     /// The record of a part's task; nil if nothing was written about it on the basis that holds.
     func task(_ part: String) -> TaskRecord? { tasks[part].flatMap { all in all.basis.flatMap { all.records[$0] } } }
 
-    /// The decision about a part that counts. A provisional one is ignored if there is a higher revision. Of the others, a
-    /// failure is final, and otherwise the highest token counts.
+    /// The decision about a part that counts. A provisional one is ignored if there is a higher revision. Of the
+    /// others, a failure is final, and otherwise the highest token counts.
     func decision(_ part: String) -> PartDecision? {
         guard let all = decisions[part], all.count > 1 else { return decisions[part]?.first }
         let revision = revision(part)
@@ -359,7 +361,8 @@ struct Execution: Sendable {
 
     func scope(ofStep at: Int, _ budget: Budget) -> Scope { scope(Part(name: "", step: at), budget) }
 
-    /// The names that the expressions of a part can use. In the undo of an element, the step's output is that of the element.
+    /// The names that the expressions of a part can use. In the undo of an element, the step's output is that of the
+    /// element.
     func scope(_ part: Part, _ budget: Budget) -> Scope {
         let undone = part.isUndo ? resultToUndo(part.name.dropping(bytes: "undo.".utf8.count)) : nil
         return Scope(budget: budget) { [self] name in

@@ -4,15 +4,15 @@ import JSON
 import Kit
 import Tasks
 
-/// The coordinator's decisions about one execution: its children, approvals and waits, its deadline and its end. It takes the
-/// execution and facts from outside its document, and returns the writes that follow.
+/// The coordinator's decisions about one execution: its children, approvals and waits, its deadline and its end. It
+/// takes the execution and facts from outside its document, and returns the writes that follow.
 ///
 /// The parts that agents do are tasks, about which `Tasks` decides (`StepSource`).
 struct ExecutionDecider: Sendable {
     enum PartOutcome: Sendable {
         case value(JSONValue)
         case failure(String)
-        /// The value that the part has when its time is over.
+        /// The part's value after a timeout.
         case timeout(JSONValue)
         case child(ExecutionEnd, output: JSONValue, ending: Basis)
 
@@ -57,8 +57,8 @@ struct ExecutionDecider: Sendable {
 
     private mutating func wake(at ms: UInt64) { if ms > 0 { dueMs = min(dueMs ?? ms, ms) } }
 
-    /// Decides about the execution and some of its open parts. A part's outcome is set if its child has ended, its event has
-    /// come, or its authors may not do it.
+    /// Decides about the execution and some of its open parts. A part's outcome is set if its child has ended, its
+    /// event has arrived, or its authors may not do it.
     mutating func check(_ parts: [(part: Execution.Part, outcome: PartOutcome?)]) -> [Effect] {
         guard execution.end == nil else { return [] }
         if let outcome = execution.outcome { return [.end(outcome)] }
@@ -80,14 +80,14 @@ struct ExecutionDecider: Sendable {
         reopened.revision += 1
         guard let outcome else { return [.decision(part.name, reopened)] }
         let settled = settlement(of: part, outcome, revision: reopened.revision)
-        // One put sets a field once, so a failure takes the place of the new decision.
+        // One put sets a field once, so a failure replaces the new decision.
         if case .decision = settled { return [settled] }
         return [.decision(part.name, reopened), settled]
     }
 
     func fail(_ part: String, _ reason: String) -> PartDecision {
         var decision = new(part, .failed)
-        // It takes the place of an outcome that was copied from a child.
+        // It replaces an outcome that was copied from a child.
         if execution.copiedEnding(part) != nil { decision.revision += 1 }
         decision.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
         return decision
@@ -116,8 +116,8 @@ struct ExecutionDecider: Sendable {
         return effects + [.decision(part.name, waiting)]
     }
 
-    /// Waits for a child whose result would have to be undone. If it fails or takes too long, the part is left waiting, in case a
-    /// merge overrules the failure of the execution.
+    /// Waits for a child whose result would have to be undone. If it fails or takes too long, the part is left waiting,
+    /// in case a merge overrules the failure of the execution.
     private mutating func drain(_ part: Execution.Part, _ outcome: PartOutcome?) -> [Effect] {
         guard let decision = execution.decision(part.name) else { return [] }
         if let outcome, outcome.isSuccess { return [settlement(of: part, outcome)] }
@@ -131,7 +131,7 @@ struct ExecutionDecider: Sendable {
         return [.decision(part.name, abandoned)]
     }
 
-    /// Ends a wait whose time is over.
+    /// Ends a wait that has timed out.
     private mutating func follow(_ part: Execution.Part, _ decision: PartDecision) -> [Effect] {
         guard decision.untilMs > 0, decision.untilMs <= nowMs else {
             wake(at: decision.untilMs)

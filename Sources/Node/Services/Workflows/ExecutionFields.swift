@@ -9,7 +9,7 @@ import Tasks
 extension DocumentKind {
     /// One run of a workflow.
     static let execution = DocumentKind(rawValue: "execution")
-    /// A workflow by name: each version of its definition, and which one is new.
+    /// A workflow by name: all versions of its definition, and the current one.
     static let workflow = DocumentKind(rawValue: "workflow")
 }
 
@@ -18,8 +18,8 @@ extension HybridTimestamp {
     static let none = HybridTimestamp(time: 0, replica: ReplicaID(0))
 }
 
-/// The document `execution/<id>`. Each node writes fields of its own, so the sides of a partition overwrite nothing. Most are
-/// named by the node's log, so that a disk image cannot overwrite the results of the node whose id it shares.
+/// The document `execution/<id>`. Each node writes fields of its own, so the sides of a partition overwrite nothing.
+/// Most are named by the node's log, so that a disk image cannot overwrite the results of the node whose id it shares.
 ///
 /// | field | written by | value |
 /// |---|---|---|
@@ -31,14 +31,14 @@ extension HybridTimestamp {
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>` | a coordinator | `ExecutionEnd` |
 ///
-/// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions, results
-/// and endings count only while their `Basis` holds.
+/// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions,
+/// results and endings count only while their `Basis` holds.
 enum ExecutionField: String {
     case claim, result, wish, orphan, end
 
     static let terms = "terms"
 
-    /// The beginning of the fields of a part's task.
+    /// The prefix of the fields of a part's task.
     static func taskPrefix(_ part: String, _ basis: Basis) -> String { "task/\(part)/\(basis.text)/" }
 
     /// Parses `task/<part>/<basis>/<field>`.
@@ -83,19 +83,19 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var author = Author()
     /// The callers who defined the workflows above it and, last, its own workflow (`Mandate`).
     var definers: [Author] = []
-    /// The workflow itself, for an execution that brings its own.
+    /// The definition, if the request contained one.
     var definition: JSONValue?
     /// The time within which it must end.
     var timeoutMs: UInt64?
     var labels: [String: String] = [:]
     /// The span of the caller, or of the parent's step.
     var trace: TraceContext?
-    /// The execution whose results it began with.
+    /// The execution from which it was forked.
     var forkOf: Name?
-    /// The schedule that began it, and the time for which it did, in milliseconds since the Unix epoch.
+    /// The schedule that started it, and the scheduled time, in milliseconds since the Unix epoch.
     var schedule: Name?
     var scheduledMs: UInt64 = 0
-    /// The part of another execution that waits for this one, `ID/PART`, and how deep it lies.
+    /// The part of another execution that waits for this one, `ID/PART`, and the nesting depth.
     var parent: String?
     var depth = 0
     /// The basis of that part.
@@ -188,7 +188,7 @@ struct PartResult: Equatable, JSONRecord {
     /// For a child's output: its `Execution.ending`, and the `PartDecision.revision`. A higher revision makes it void.
     var childEnding: Basis?
     var revision = 0
-    /// The log in the name of its field, its stamp, and the wall time of that.
+    /// The log that has written its field, and the stamp and wall time of that write.
     var writer = ReplicaID(0), stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
@@ -226,8 +226,8 @@ struct ExecutionWish: JSONRecord {
 struct ExecutionEnd: JSONRecord {
     var status = Execution.Status.failed
     var error: String?
-    /// The course that led to a completion, or the failure of a step. `start` for a cancellation. Nil for an ending that
-    /// the node has imposed, which always holds.
+    /// The basis of a completion, or of a step's failure. `start` for a cancellation or a deadline. Nil for an ending
+    /// that the node has imposed, which always holds.
     var basis: Basis?
     /// It rests on a timeout or a pause, so it yields to an earlier cancellation.
     var isProvisional = false

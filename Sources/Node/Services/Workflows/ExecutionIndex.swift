@@ -50,15 +50,15 @@ struct ExecutionIndex: Sendable {
 
     private(set) var all = DocumentsByAge<Entry>()
     private var byVersion: [String: Int] = [:]
-    /// What all take, and what those take that are under way.
+    /// The size of all executions, and of the unfinished ones.
     private(set) var bytes = 0
     private(set) var runningBytes = 0
-    /// The executions under way of each account.
+    /// The unfinished executions of each account.
     private(set) var running: [Name: (count: Int, bytes: Int)] = [:]
 
     /// The children of each execution, by its id.
     private(set) var children: [Name: [Name: ParentLink]] = [:]
-    /// For each child whose parent was read: whether that no longer leads to it.
+    /// For each child whose parent was read: whether the parent no longer needs it.
     var isUnneeded: [Name: Bool] = [:]
 
     /// See `Entry.idleSinceMs`.
@@ -70,7 +70,7 @@ struct ExecutionIndex: Sendable {
     /// The versions of workflows that executions use.
     var versions: [String: Int].Keys { byVersion.keys }
 
-    /// Those that have ended, the oldest first, until they take so many bytes.
+    /// The oldest finished executions, until their sizes add up to `bytes`.
     func oldestEnded(_ bytes: Int) -> [Name] {
         var left = bytes
         return all.oldest(where: { $0.status.isFinal }) {
@@ -91,7 +91,7 @@ struct ExecutionIndex: Sendable {
         add(-bytes, executions: 0, to: account)
     }
 
-    /// Notes what has become of an execution; nil if it is gone.
+    /// Updates an execution's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
         let before = all.note(key, entry)
         if let link = entry?.parent {

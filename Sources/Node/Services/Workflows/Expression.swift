@@ -2,12 +2,12 @@ import JSON
 
 /// A condition or a value in a workflow: a subset of CEL, the Common Expression Language (cel-spec, "Syntax").
 ///
-/// There are literals, lists, fields and elements, `! && || == != < <= > >= in`, `size()` and `has()`. An unknown field or a wrong
-/// type is an error, so that a misspelt guard cannot pass. That includes `==` and `in` between different types, which CEL's type
-/// checker refuses. Null can be compared with anything.
+/// There are literals, lists, fields and elements, `! && || == != < <= > >= in`, `size()` and `has()`. An unknown field
+/// or a wrong type is an error, so that a misspelt guard cannot pass. That includes `==` and `in` between different
+/// types, which CEL's type checker refuses. Null can be compared with anything.
 ///
-/// `a?.b` and `a[?i]` are null if there is no such field or element, and so is the rest of their path. `truthy()` is not in CEL: it
-/// is false for null, false, 0 and empty values.
+/// `a?.b` and `a[?i]` are null if there is no such field or element, and so is the rest of their path. `truthy()` is
+/// not in CEL: it is false for null, false, 0 and empty values.
 struct Expression: Equatable, Sendable {
     enum Comparison: String, Sendable {
         case equal = "==", unequal = "!=", less = "<", atMost = "<=", more = ">", atLeast = ">=", within = "in"
@@ -156,7 +156,8 @@ struct Expression: Equatable, Sendable {
         return holds
     }
 
-    /// Evaluates from left to right until a node has the wanted value. Unlike in CEL, a later operand cannot hide an error.
+    /// Evaluates from left to right until a node has the wanted value. Unlike in CEL, a later operand cannot hide an
+    /// error.
     private static func contains(_ wanted: Bool, _ nodes: [Node], for symbol: String, _ scope: Scope) throws(NodeError)
         -> Bool
     {
@@ -215,12 +216,12 @@ struct Expression: Equatable, Sendable {
 
         private mutating func skipSpace() { while at < text.count, text[at] <= 0x20 { at += 1 } }
 
-        /// Takes a symbol if it comes next.
+        /// Consumes a symbol if it comes next.
         private mutating func take(_ symbol: String) -> Bool {
             skipSpace()
             let symbol = symbol.utf8
             guard at < text.count, text[at] == symbol.first, text[at...].starts(with: symbol) else { return false }
-            // `in` is a word, and `input` another.
+            // `in` must not match the start of `input`.
             if text[at].isInName, at + symbol.count < text.count, text[at + symbol.count].isInName { return false }
             at += symbol.count
             return true
@@ -389,7 +390,7 @@ extension JSONValue {
         }
     }
 
-    /// A member by the bytes of its name.
+    /// Looks up a field, comparing names by their bytes.
     func member(_ name: String) -> JSONValue? {
         guard case .object(let members) = self else { return nil }
         return members.last { $0.key.isSame(as: name) }?.value

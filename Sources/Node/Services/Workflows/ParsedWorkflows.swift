@@ -8,11 +8,10 @@ struct ParsedWorkflows: Sendable {
     private var known: [String: (source: JSONValue, workflow: Workflow)] = [:]
     private var steps = 0
 
-    /// The workflow that was parsed under a key.
     subscript(key: String) -> Workflow? { known[key]?.workflow }
 
     /// Parses a definition, unless the same one was parsed under this key. Versions are not cryptographic hashes, so a
-    /// key alone must not stand for a definition that any caller can supply.
+    /// key alone must not identify a definition that any caller can supply.
     mutating func parse(_ source: JSONValue, as key: String, _ meter: Meter) throws(NodeError) -> Workflow {
         if let found = known[key], found.source == source { return found.workflow }
         let workflow = try Workflow(source)

@@ -4,21 +4,20 @@ import Engine
 import JSON
 
 extension DocumentKind {
-    /// When a workflow is run by itself: the fields `plan` and `author`, `ran/<node>` with the last time that a
-    /// node has handled, `began/<node>` with the last one that it did not skip, and `stopped` with the reason if its author
-    /// has lost access.
+    /// A schedule, by name. Its fields are `plan`, `author`, `paused`, `ran/<node>` (the last time that a node has
+    /// handled), `began/<node>` (the last one that it did not skip) and `stopped` (the reason for stopping it).
     static let schedule = DocumentKind(rawValue: "schedule")
 }
 
 struct Schedule: JSONRecord {
-    /// What happens if the execution before has not ended.
+    /// The policy for a run that is due before the previous one has ended.
     enum Overlap: String, CaseIterable, Sendable { case skip, allow }
-    /// What happens with times that passed while no node could begin one.
+    /// The policy for runs that were due while no node could start them.
     enum Missed: String, CaseIterable, Sendable { case last, all, none }
 
-    /// Without a node for so long a time was missed, in milliseconds.
+    /// A run counts as missed once it is this late.
     private static let graceMs: UInt64 = 60_000
-    /// Of more missed times, the last ones count.
+    /// Only this many of the latest missed runs are started.
     private static let maximumMissed = 1_000
 
     var workflow: Name = ""
@@ -31,7 +30,8 @@ struct Schedule: JSONRecord {
     var everyMs: UInt64?
     var overlap = Overlap.skip
     var missed = Missed.last
-    /// The last time for which an execution has begun or was skipped; at first, when the schedule was made.
+    /// The last time for which an execution has begun or was skipped; at least the time when the schedule was last set,
+    /// paused or resumed.
     var lastMs: UInt64 = 0
     /// For each node, the last time for which it has begun an execution.
     var begunMs: [UInt64] = []
@@ -84,11 +84,11 @@ struct Schedule: JSONRecord {
         everyMs.map { (ms / $0 + 1) * $0 } ?? zone.flatMap { cron?.times.next(after: ms, in: $0) }
     }
 
-    /// The times for which executions begin now, and the last one that is over.
+    /// The scheduled times to start now, and the latest time that has passed.
     func due(at nowMs: UInt64) -> (start: [UInt64], lastMs: UInt64)? {
         var past: [UInt64] = []
         var lastMs = lastMs
-        // Of a long absence, only the end is of interest.
+        // After a long outage, skip to the latest runs.
         if let every = everyMs, nowMs / every > UInt64(Self.maximumMissed) {
             lastMs = max(lastMs, (nowMs / every - UInt64(Self.maximumMissed)) * every)
         }

@@ -10,8 +10,8 @@ struct Scope {
 /// Limits the work of conditions and templates, in steps of the `Meter`.
 ///
 /// Every node evaluates them and must reach the same result, so a budget depends on the execution alone and not on the
-/// rest of the turn. Values share their memory, which lets a short template denote gigabytes. `measure` therefore walks a
-/// value under the budget before anything compares, joins or encodes it.
+/// rest of the turn. Values share their memory, which lets a short template denote gigabytes. `measure` therefore walks
+/// a value under the budget before anything compares, joins or encodes it.
 final class Budget {
     /// The steps for all conditions, lists and names of one execution together, and for each input.
     static let steps = 600_000
@@ -29,7 +29,7 @@ final class Budget {
             "expressions take more than \(Self.steps) steps of work; let an agent process the data")
     }
 
-    /// Spends the steps for walking a value, and returns about the number of bytes of its JSON.
+    /// Spends the steps for walking a value, and returns the approximate size of its JSON in bytes.
     ///
     /// - Throws: 422 if it has more than `limit` bytes or is nested deeper than a client's JSON may be.
     @discardableResult

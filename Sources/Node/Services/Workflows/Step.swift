@@ -3,13 +3,13 @@ import Tasks
 
 struct Step: Sendable {
     enum Work: Sendable {
-        /// An agent by its name, which may follow from earlier steps.
+        /// An agent by its name, which may depend on earlier steps.
         case agent(Template)
         case capability(Name)
         /// An agent that takes events of this type from the topic `action-requests`: by its name, or any.
         case request(type: String, agent: Template?)
         case workflow(Name)
-        /// Somebody is asked. Only these may answer, if any are named.
+        /// Only the agents in `by` may answer; if it is empty, the workflow's definer or an operator.
         case approval(question: Template, by: [Name], withinMs: UInt64?, otherwise: Bool)
         case pause(ms: UInt64)
         case event(topic: Template, correlation: Template?, withinMs: UInt64?)
@@ -24,7 +24,6 @@ struct Step: Sendable {
 
         var isApproval: Bool { if case .approval = self { true } else { false } }
 
-        /// All its templates.
         var templates: [Template] {
             switch self {
             case .approval(let question, _, _, _): [question]
@@ -43,18 +42,18 @@ struct Step: Sendable {
         }
     }
 
-    /// What follows when all attempts have failed.
+    /// The policy after the last attempt has failed.
     enum OnFailure: Equatable, Sendable {
         case fail
-        /// The steps behind it are done all the same.
+        /// Its dependents still run.
         case goOn
-        /// This step is done, and none of the others that depend on it.
+        /// The named step runs, and the other dependents are skipped.
         case step(String)
     }
 
     struct Retry: Equatable, Sendable {
         var attempts = 4
-        /// The pauses between attempts in milliseconds; the last one counts for all later ones.
+        /// The pauses between attempts in milliseconds; the last one is repeated.
         var delaysMs: [UInt64] = [2_000, 4_000, 8_000]
 
     }
@@ -74,25 +73,25 @@ struct Step: Sendable {
     let retry: Retry?
     let settings: AttemptSettings
     let onFailure: OnFailure
-    /// What makes it undone when the execution fails or is cancelled.
+    /// The compensation that runs if the execution fails or is cancelled.
     let undo: (work: Work, input: Template)?
 
-    /// The names of the steps that have to be over before.
+    /// The step ids in `depends_on`.
     let needs: [String]
 
-    /// The agent that does it, if that is known before.
+    /// Its agent, if the name is a constant.
     var agentName: Name? { if case .event = work { nil } else { work.target?.constant.map { Name($0) } } }
 
     var isApproval: Bool { work.isApproval }
 
-    /// The indices of the steps that have to be over before, and of those whose failure it mends.
+    /// The indices of its dependencies, and of the steps whose failure it handles.
     var dependsOn: Set<Int> = []
     var rescues: Set<Int> = []
 
     init(_ value: JSONValue) throws(NodeError) {
         let given = try StepDefinition(json: value)
         id = given.id
-        // Expressions use it.
+        // The id must be a valid name in expressions.
         guard id.utf8.allSatisfy(\.isInName), id.utf8.first?.isDigit != true else {
             throw .invalid(field: "id", "expected letters, digits and _, as in write_report")
         }

@@ -9,7 +9,7 @@ import Tasks
 struct StepSource: WorkSource {
     /// How long an agent may still report a result after a cancellation, before the undo begins.
     private static let cancelMs: UInt64 = 10_000
-    /// Agents that are asked by events expect a tenant. The nil UUID stands for none.
+    /// Agents expect a tenant in request events. The nil UUID means none.
     private static let defaultTenant = "00000000-0000-0000-0000-000000000000"
 
     let workflows: ServiceDirectory.Entry<Workflows>
@@ -23,7 +23,7 @@ struct StepSource: WorkSource {
         }
     }
 
-    /// The part that a task is; nil unless an agent does it and the execution has reached it.
+    /// The part that a task's id names; nil unless an agent does it and the execution has reached it.
     private func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (Execution, Execution.Part)? {
         guard let (execution, name) = try execution(of: task, tx) else { return nil }
         if let part = execution.openParts[name] { return execution.work(part).isTask ? (execution, part) : nil }
@@ -149,7 +149,7 @@ struct StepSource: WorkSource {
 
     func takeChanges() -> SourceChanges { exchange(&workflows.service.taskChanges, with: SourceChanges()) }
 
-    /// Asks an agent by an event. Only an operator's events have the workflow's name as their source.
+    /// Publishes a request event for an agent. Only an operator's events have the workflow's name as their source.
     private func request(
         _ part: Execution.Part, _ type: String, _ attempt: Int, _ execution: Execution, as author: Caller,
         _ tx: inout Transaction

@@ -1,7 +1,7 @@
 import JSON
 
-/// A JSON value in which `{{expressions}}` may stand. A text that is one expression becomes its value; within a longer text it becomes
-/// text.
+/// A JSON value that may contain `{{expressions}}`. A string that is a single expression becomes its value. Inside a
+/// longer string, the value is converted to text.
 indirect enum Template: Sendable {
     case constant(JSONValue)
     case value(Expression)

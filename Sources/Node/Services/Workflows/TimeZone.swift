@@ -1,8 +1,8 @@
 import CRDT
 import JSON
 
-/// The offsets of a time zone from UTC, read from a TZif file of the tz database (RFC 8536). All times are seconds since the Unix
-/// epoch, and offsets are seconds east of UTC.
+/// The offsets of a time zone from UTC, read from a TZif file of the tz database (RFC 8536). All times are seconds
+/// since the Unix epoch, and offsets are seconds east of UTC.
 struct TimeZone: Sendable {
     static let utc = TimeZone()
 

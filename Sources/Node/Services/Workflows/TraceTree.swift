@@ -40,7 +40,7 @@ extension TracedEvent {
 /// The events of a trace, each below the event that led to it.
 package struct TraceTree: JSONView {
     static let maximumEvents = 1_000
-    /// Deeper ones stand beside their parents: each level takes two of JSON, of which many programs read no more than 128.
+    /// Deeper events become siblings of their parents. Each level takes two JSON levels, and many parsers stop at 128.
     private static let maximumDepth = 60
 
     private let id: String
@@ -49,16 +49,16 @@ package struct TraceTree: JSONView {
     private let context: TraceContext?
     /// In the order of their stamps, so that parents come first.
     private let events: [TracedEvent]
-    /// The index of each event's parent; nil for those that nothing led to.
+    /// The index of each event's parent; nil for a root.
     private let parents: [Int?]
-    /// When the last event below each was accepted.
+    /// For each event: the latest end in its subtree.
     private let endsMs: [UInt64]
 
     init(_ id: String, _ events: [TracedEvent], execution: Name? = nil, context: TraceContext? = nil) {
         (self.id, self.events, self.execution, self.context) = (id, events, execution, context)
         var (known, parents, depths): ([String: Int], [Int?], [Int]) = ([:], [], [])
         for (index, event) in events.enumerated() {
-            // Clients choose the parents, so only earlier events can be some: no event is below itself.
+            // Clients choose the parents, so only earlier events are accepted, which rules out cycles.
             var parent = event.parents.lazy.compactMap { known[$0] }.first
             if let above = parent, depths[above] == Self.maximumDepth { parent = parents[above] }
             parents.append(parent)
@@ -128,7 +128,8 @@ package struct TraceTree: JSONView {
 
     // MARK: - For OpenTelemetry
 
-    /// The content of `TracesData` in OTLP's JSON encoding: ids in hexadecimal digits, times in nanoseconds as text. Each agent is a service.
+    /// The content of `TracesData` in OTLP's JSON encoding: ids in hexadecimal digits, times in nanoseconds as text.
+    /// Each agent is a service.
     var resourceSpans: [JSONValue] {
         var agents: [String] = []
         for event in events where !agents.contains(event.agent) { agents.append(event.agent) }
@@ -175,7 +176,8 @@ package struct TraceTree: JSONView {
         ["key": .string(key), "value": [type: .string(value)]]
     }
 
-    /// An id of so many hexadecimal digits: the text's own if it has as many, as W3C trace ids and UUIDs do, else a hash.
+    /// An id of `count` hexadecimal digits: the text's own if it has enough, as W3C trace ids and UUIDs do, else a
+    /// hash.
     static func digits(_ text: String, _ count: Int) -> String {
         let own = text.lowercased().utf8.filter { $0 != UInt8(ascii: "-") }
         if own.count >= count, own.allSatisfy({ JSONScanner.digit($0) != nil }) {

@@ -1,8 +1,8 @@
 import CRDT
 import JSON
 
-/// What somebody wants done, in steps (docs/guides/workflows.md). It is data: what runs is never code of ours, so agents may change at any
-/// time.
+/// A validated graph of steps (docs/guides/workflows.md). It is data and contains no agent code, so agents may change
+/// at any time.
 struct Workflow: Sendable {
     static let maximumSteps = 1_000
     /// The most bytes of all expressions together. Parsing one byte takes up to ten steps of the `Meter`.
@@ -10,11 +10,11 @@ struct Workflow: Sendable {
 
     /// In the order in which they were written.
     let steps: [Step]
-    /// The indices of the steps, each behind all that it depends on.
+    /// The indices of the steps in topological order.
     let order: [Int]
     /// The index of each step by its id.
     let numbers: [String: Int]
-    /// The definition in the form of section "Steps" of the guide, whichever form it came in.
+    /// The definition, with the short form `agents` expanded to `steps`.
     let definition: WorkflowDefinition
 
     /// The number of steps and of their `undo` that start other workflows.
@@ -28,7 +28,7 @@ struct Workflow: Sendable {
         return UUID(computed: XXH64.hash(bytes.span.bytes), XXH64.hash(bytes.span.bytes, seed: 1)).text
     }
 
-    /// Reads a definition. Throws what is wrong with it, and in which step.
+    /// Parses and validates a definition. An error names the invalid step.
     init(_ value: JSONValue) throws(NodeError) { try self.init(WorkflowDefinition(json: value)) }
 
     init(_ given: WorkflowDefinition) throws(NodeError) {
@@ -64,7 +64,7 @@ struct Workflow: Sendable {
             for id in steps[at].needs {
                 steps[at].dependsOn.insert(try number(id, "steps[\(at)].depends_on"))
             }
-            // What a step talks about has to be over.
+            // A step depends on every step that its expressions use.
             for name in steps[at].names.sorted() where !Step.ownNames.contains(name) {
                 let other = try number(name, "steps[\(at)]: an expression")
                 guard other != at else { throw .invalid(field: "steps[\(at)]", "it uses its own result") }

@@ -1,6 +1,6 @@
 import JSON
 
-/// A workflow as clients write it: as steps, or as a row of agents.
+/// A workflow as clients write it: as steps, or as a list of agents.
 package struct WorkflowDefinition: JSONRecord {
     enum Mode: String, CaseIterable, Sendable { case sequential, parallel, adaptive }
 
@@ -40,7 +40,7 @@ package struct WorkflowDefinition: JSONRecord {
     /// The steps in the form of `StepDefinition`.
     var normalSteps: [JSONValue] { agents.map(row) ?? steps ?? [] }
 
-    /// How many agents an adaptive run may ask, one after the other.
+    /// The most steps of an adaptive run.
     private static let maximumHops = 25
 
     private func row(_ agents: [String]) -> [JSONValue] {

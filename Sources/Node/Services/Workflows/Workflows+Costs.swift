@@ -44,7 +44,8 @@ extension Workflows {
 
     private static let searchedExecutions = 1_000
 
-    /// The calls of an execution's finished attempts, in the order of their parts' names; none if the caller cannot read it.
+    /// The calls of an execution's finished attempts, in the order of their parts' names; none if the caller cannot
+    /// read it.
     fileprivate mutating func calls(of id: Name, _ prices: Prices, _ tx: borrowing Transaction) -> [CallCost] {
         do throws(NodeError) {
             let known = try execution(id, for: tx.caller, tx)

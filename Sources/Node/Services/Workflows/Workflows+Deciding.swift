@@ -8,7 +8,7 @@ import Tasks
 
 /// The reconciler of executions.
 extension Workflows {
-    /// The work of looking at one execution, in steps of the `Meter`, besides reading it.
+    /// The work of checking one execution, in steps of the `Meter`, besides reading it.
     private static let stepsPerCheck = 300
 
     mutating func check(_ key: Name, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
@@ -16,6 +16,7 @@ extension Workflows {
         tx.meter.charge(steps: Self.stepsPerCheck)
         var agenda = agendas.removeValue(forKey: key) ?? Agenda()
         do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
+            if let parent = index.all[key]?.parent { wake(parent) }
             index.note(key, nil)
             expiredWaits.note(key, [])
             listeners.remove(key)
@@ -33,7 +34,8 @@ extension Workflows {
         guard Self.coordinates(name, tx), tx.cluster.canDecide else {
             // An execution that has ended is removed by whichever node is its coordinator by then.
             return NextCheck(
-                atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs }, isLive: execution.end == nil)
+                atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs },
+                isLive: execution.end == nil || isUnneeded(key, execution, tx) != execution.isOrphan)
         }
         if execution.end != nil, keptUntilMs == nil {
             _ = try? tx.cluster.forgetFinished(name)
@@ -49,11 +51,11 @@ extension Workflows {
             changes.parts.filter {
                 execution.openParts[$0].map { !execution.work($0).isTask } ?? (execution.decisions[$0] != nil)
             }.sorted())
-        // A small execution is looked at as a whole.
+        // Without a backlog or an open `for_each`, the agenda is dropped, and the next check covers all parts.
         defer { if !agenda.isEmpty || execution.windows.count > 0 { agendas[key] = agenda } }
         var decider = ExecutionDecider(execution, me: tx.cluster.me, nowMs: max(timerMs ?? 0, tx.nowMs))
         do throws(NodeError) {
-            // A write comes back as a change of the document, and the same parts are then looked at again.
+            // A write comes back as a change of the document, and the same parts are then checked again.
             if try markOrphan(key, execution, &tx) { return .unchanged }
             if try revise(agenda.next, decider, &tx) { return .unchanged }
             if execution.end == nil, try decide(agenda.next, &decider, &tx) { return .unchanged }
@@ -69,8 +71,8 @@ extension Workflows {
 
     /// Decides about an execution and some of its parts. Returns whether it wrote anything.
     ///
-    /// An execution that cannot continue fails at once, without undoing anything: its authors have lost their access, or
-    /// a write was refused that would be refused again.
+    /// An execution that cannot continue fails at once, without undoing anything: its authors have lost their access,
+    /// or a write was refused that would be refused again.
     ///
     /// - Throws: 503 if this node cannot write now.
     private mutating func decide(
@@ -101,6 +103,7 @@ extension Workflows {
             expiredWaits.note(key, execution.expiredWaits)
             listeners.remove(key)
             requesters.remove(key)
+            if execution.awaitsLateAnswers { requesters.insert(key) }
             taskChanges.documents.append(key)
         }
         for name in changes.isWide ? changes.parts.union(execution.openParts.keys) : changes.parts {
@@ -123,16 +126,15 @@ extension Workflows {
             }
         }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
-            agendas[parent.id]?.add([parent.part])
-            documents.recheck(parent.id)
+            wake(parent)
         }
         guard let end = execution.end else { return }
         tx.wake(Self.end(of: key))
         if before?.status.isFinal == false, end.stamp.replica == tx.cluster.myLog { export(execution, &tx) }
     }
 
-    /// Finds the outcomes of children and events, and refuses the parts that the authors may not do. It stops early if that takes
-    /// long, because writing the outcomes leads to another decision.
+    /// Finds the outcomes of children and events, and refuses the parts that the authors may not do. It stops early if
+    /// that takes long, because writing the outcomes leads to another decision.
     private mutating func outcomes(
         of parts: [Execution.Part], _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
     ) -> [(part: Execution.Part, outcome: ExecutionDecider.PartOutcome?)] {
@@ -155,26 +157,35 @@ extension Workflows {
         return found
     }
 
+    private mutating func wake(_ parent: ExecutionIndex.ParentLink) {
+        agendas[parent.id]?.add([parent.part])
+        documents.recheck(parent.id)
+    }
+
     mutating func outcome(
         ofChildFor part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction
     ) -> ExecutionDecider.PartOutcome? {
         let id = Self.child(for: part, execution)
+        guard tx.documents.exists(DocumentKind.execution.name(id)) else {
+            return .failure("its child \(id) was deleted before its outcome was read")
+        }
         guard index.all[id]?.status.isFinal == true,
             let child = try? self.execution(id, for: .node, tx),
             let end = child.end, let ending = child.ending, !child.isOrphan || part.isDraining
         else { return nil }
-        // The id of a child is no cryptographic hash.
+        // A child's id is not a cryptographic hash, so it may collide.
         guard child.terms.parent == "\(execution.id)/\(part.name)", child.terms.author == execution.terms.author else {
             return .failure("another execution has the id \(id) of its child; start it again under a new id")
         }
         return .child(end, output: child.output, ending: ending)
     }
 
-    /// The topics on which agents are asked by events, and on which they answer.
+    /// The topics for request events and for the agents' responses.
     static let requestTopic: Name = "action-requests"
     static let answerTopic: Name = "action-results"
 
-    /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same basis.
+    /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same
+    /// basis.
     static func child(for part: Execution.Part, _ execution: Execution) -> Name {
         let basis = execution.basis(part)
         return id(of: "\(execution.id)/\(part.name)\(basis == .start ? "" : "/\(basis.text)")")

@@ -24,13 +24,13 @@ extension Workflows {
     }
 
     /// The work of writing a change and its event, in steps of the `Meter`.
-    private static let stepsPerEffect = 400
+    private static let stepsPerEffect = 600
     /// The most bytes of a result, and of the other changes in the same put. Together they fit into an entry.
     private static let maximumValueBytes = 1_152 << 10
     private static let maximumOtherBytes = 192 << 10
 
-    /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds the
-    /// others again. A part whose effect is refused fails. Returns whether anything was written.
+    /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds
+    /// the others again. A part whose effect is refused fails. Returns whether anything was written.
     mutating func carryOut(
         _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider,
         _ tx: inout Transaction

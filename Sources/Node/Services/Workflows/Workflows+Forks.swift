@@ -4,7 +4,7 @@ import Engine
 import JSON
 import Kit
 
-/// A new execution that takes over what another one has: to go on after a mistake, or to see what would have been.
+/// A fork is a new execution that reuses the results of another, to resume after an error or to try an alternative.
 extension Workflows {
     struct Fork: JSONRecord {
         var id: Name = ""
@@ -29,7 +29,7 @@ extension Workflows {
         guard let first = steps.firstIndex(where: { $0.id == from }) else {
             throw .invalid(field: "from", "execution \(id.shown) has no step \(from.shown)")
         }
-        // What follows from that step is done anew.
+        // That step and all its dependents run again.
         var isNew = steps.indices.map { $0 == first }
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         let terms = ExecutionTerms(
@@ -76,7 +76,8 @@ extension Workflows {
         return .created(try view(of: new, for: tx.caller, tx), stamp: stamp)
     }
 
-    /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so far.
+    /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so
+    /// far.
     private mutating func asks(
         _ work: Step.Work, _ known: inout [Name: Bool], depth: Int = 0, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {

@@ -7,7 +7,15 @@ import Kit
 /// Follows the changes that a merge makes outside an execution's own document: in its parent, in its children, and in
 /// the events that it has stopped waiting for.
 extension Workflows {
-    /// Whether an execution's parent no longer leads to it. The parent is read once; `reviewChildren` has later changes.
+    /// Whether the parent of an execution has yet to copy its outcome.
+    mutating func isAwaitedByParent(_ key: Name, _ tx: borrowing Transaction) -> Bool {
+        guard let link = index.all[key]?.parent, let parent = try? execution(link.id, for: .node, tx) else {
+            return false
+        }
+        return parent.openParts[link.part].map { parent.basis($0) == link.basis } ?? false
+    }
+
+    /// Whether an execution's parent no longer needs it. The parent is read once; `reviewChildren` tracks changes.
     mutating func isUnneeded(_ key: Name, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         guard let link = execution.parent else { return false }
         if let known = index.isUnneeded[key] { return known }
@@ -59,13 +67,13 @@ extension Workflows {
         return try carryOut(effects, of: decider, &tx)
     }
 
-    /// A part whose child has another ending than the one that was copied from it.
+    /// The part, if its child's ending has changed since it was copied.
     private mutating func partWithChangedChild(
         _ name: String, _ execution: Execution, _ tx: borrowing Transaction
     ) -> Execution.Part? {
         guard let copied = execution.copiedEnding(name), let part = execution.part(name) else { return nil }
         let id = Self.child(for: part, execution)
-        // The index may be behind. A child without any ending was forgotten and started again, which changes nothing.
+        // The index may be stale. A child without any ending was forgotten and started again, which changes nothing.
         guard let entry = index.all[id], entry.parent?.id == execution.id, entry.ending != copied,
             let child = try? self.execution(id, for: .node, tx), child.hasEverEnded, !child.isOrphan,
             child.ending != copied
@@ -104,7 +112,7 @@ struct Listeners: Sendable {
 /// The waits for events that have timed out. An event that was posted in time may still arrive from another node.
 struct ExpiredWaits: Sendable {
     private var listeners = Listeners()
-    /// No deadline is later, so a new event takes one comparison.
+    /// The latest deadline, so that a new event takes one comparison.
     private var latestMs: UInt64 = 0
 
     var isEmpty: Bool { listeners.isEmpty }

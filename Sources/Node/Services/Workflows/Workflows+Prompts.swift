@@ -4,7 +4,7 @@ import JSON
 import Kit
 import Tasks
 
-/// The agents that can be run by name: those that are introduced, those that take work, and prompts.
+/// The agents that can be run by name: registered agents, connected workers and prompts.
 extension Workflows {
     package func agentNames(_ tx: borrowing Transaction) throws(NodeError) -> [Name] {
         let known = tx.keys(of: .agent) + tx.keys(of: .prompt)
@@ -12,7 +12,7 @@ extension Workflows {
         return Set(known + tx.reading(Tasks.self) { Array($0.workers.agents) }).sorted()
     }
 
-    /// A UUID that follows from a name, and is the same at every node.
+    /// A UUID derived from a name, the same at every node.
     package static func id(of name: Name) -> Name {
         let bytes = name.bytes
         return Name(UUID(computed: XXH64.hash(bytes.span.bytes), XXH64.hash(bytes.span.bytes, seed: 1)).text)

@@ -6,9 +6,9 @@ import Kit
 
 /// The rights with which the steps of an execution run.
 ///
-/// A step may do only what each of the execution's authors could do directly: the caller who started it, and the callers
-/// who defined its workflow and the workflows above it. Without the definers, a caller who may change a definition could
-/// use the rights of everybody who runs it.
+/// A step needs the permission of every author of the execution: the caller who started it, and the callers who defined
+/// its workflow and the workflows above it. Without the definers, a caller who may change a definition could use the
+/// rights of every caller who runs it.
 struct Mandate: Sendable {
     /// The starter comes first. Events are published in its name.
     let callers: [Caller]
@@ -54,7 +54,7 @@ struct Mandate: Sendable {
         }
     }
 
-    /// The reason for which an open part must fail; nil if it may be done.
+    /// Why an open part must fail; nil if it may be done.
     func refusal(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> String? {
         if let problem = part.problem { return problem }
         do throws(NodeError) { try check(execution.work(part), target: part.target, tx) } catch { return error.message }
@@ -97,7 +97,7 @@ extension Workflows {
         return Mandate(callers: callers)
     }
 
-    /// The caller that an author is now. Throws 403 if it may no longer run a workflow.
+    /// An author's current rights. Throws 403 if it may no longer run a workflow.
     @discardableResult
     mutating func check(
         _ author: Author, mayRun workflow: Name, _ tx: borrowing Transaction
@@ -107,8 +107,8 @@ extension Workflows {
         return caller
     }
 
-    /// Refuses a caller who may not answer an approval: one who is not named, or, if nobody is named, one who is neither
-    /// the workflow's definer nor an operator.
+    /// Refuses a caller who is not among the `approvers`. If there are none, only the workflow's definer or an operator
+    /// may answer.
     static func check(
         _ caller: Caller, as agent: Name, mayApprove approvers: [Name], _ terms: ExecutionTerms
     ) throws(NodeError) {

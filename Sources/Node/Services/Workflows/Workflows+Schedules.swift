@@ -5,7 +5,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Workflows that run by themselves at certain times.
+/// Scheduled runs of workflows.
 extension Workflows {
     private static let plan = Stored(.schedule, "plan", Schedule.jsonType)
     private static let scheduler = Stored(.schedule, "author", Author.jsonType)
@@ -185,7 +185,7 @@ extension Workflows {
         return schedule
     }
 
-    /// The id follows from the name and the time, so two nodes that both begin one have begun the same.
+    /// A scheduled run has a fixed id, so it starts only once even if two nodes trigger it.
     private static func execution(of schedule: Name, at ms: UInt64) -> Name {
         id(of: "schedule/\(schedule)/\(ms)")
     }
@@ -202,7 +202,7 @@ extension Workflows {
         return (terms, workflow)
     }
 
-    /// Begins what is due, or stops the schedule if its author may no longer run its workflow.
+    /// Starts the due runs. Stops the schedule if its author has lost access or its time zone is unknown.
     mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
     {
         let document = DocumentKind.schedule.name(name)

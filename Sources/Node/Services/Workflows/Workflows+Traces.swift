@@ -6,8 +6,8 @@ import Kit
 import Spending
 import Tasks
 
-/// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
-/// `correlation_id`.
+/// A trace is a tree of the parts of an execution, or of the SEMP events with one `trace_id` and the bus events with
+/// that `correlation_id`.
 extension Workflows {
     static let traceRoutes: [Route<Self>] = [
         Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {

@@ -116,7 +116,7 @@ extension Workflows {
         return ExecutionView(execution: execution, isFull: !isShort, waiting: isShort ? nil : waiting(execution, tx))
     }
 
-    /// The reasons for which an execution is not over, for people.
+    /// Human-readable reasons why an execution is still running.
     private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [ExecutionView.Waiting] {
         let slice = tx.meter.slice()
         return execution.open.prefix(100).map {

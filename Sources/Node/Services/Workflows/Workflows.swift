@@ -9,8 +9,9 @@ import Tasks
 
 /// Workflows and their executions (docs/guides/workflows.md).
 ///
-/// An execution is a document, and its state is a function of the fields (`Execution`). Its coordinator starts children, times
-/// waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks` (`StepSource`).
+/// An execution is a document, and its state is a function of the fields (`Execution`). Its coordinator starts
+/// children, times waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks`
+/// (`StepSource`).
 package struct Workflows: Service {
     package static let reconcilers = [
         Reconciler<Self>(\.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
@@ -27,14 +28,16 @@ package struct Workflows: Service {
 
     package static let executionTopic = "hypha.executions."
     package static let logTopic = LogLine.topic
-    /// The workflow under which executions are listed that have no name of their own.
+    /// The workflow name for executions that have none.
     package static let unnamed = LogLine.unnamed
 
     static let maximumWorkflows = 10_000
     private static let maximumVersions = 100
     static let maximumExecutions = 100_000
-    /// Executions may take this part of the memory for documents. Then those that have ended go, the oldest first.
+    /// Executions may use 1/n of the memory for documents. Beyond that, the oldest finished ones are evicted.
     private static let documentsShare = 4
+    /// The work of reading an execution that is not cached, in steps of the `Meter`, besides parsing its fields.
+    private static let stepsPerRead = 600
     static let maximumDepth = 16
     static let maximumDescendants = 25_000
     /// How long an execution is kept after its end, in milliseconds.
@@ -60,7 +63,7 @@ package struct Workflows: Service {
     /// The changes that `Tasks` has not taken yet.
     var taskChanges = SourceChanges()
     var listeners = Listeners()
-    /// The executions that have asked agents by events.
+    /// The executions with an open step that sends a request event.
     var requesters: Set<Name> = []
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
@@ -74,7 +77,7 @@ package struct Workflows: Service {
 
     // MARK: - Definitions
 
-    /// The newest version of a workflow, and its definition.
+    /// A version of a workflow, by default the current one.
     mutating func workflow(
         _ name: Name, version: String? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> (version: String, Workflow) {
@@ -90,7 +93,7 @@ package struct Workflows: Service {
         return (version, try parsed.parse(value, as: "\(name)/\(version)", tx.meter))
     }
 
-    /// The caller who defined the newest version of a workflow.
+    /// The caller who defined the current version of a workflow.
     static func definer(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Author {
         try definer.value(of: name, tx) ?? Author()
     }
@@ -164,7 +167,8 @@ package struct Workflows: Service {
             || names.count { (try? current.value(of: $0, tx)) != nil } < maximumWorkflows
     }
 
-    /// Deletes a workflow's name. Its versions stay for the executions that use them, also those that this node has not read yet.
+    /// Deletes a workflow's name. Its versions stay for the executions that use them, also those that this node has not
+    /// read yet.
     mutating func delete(_ name: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         _ = try workflow(name, tx)
         let changes = [Self.current.unset, Self.deleted.set(tx.nowMs)]
@@ -211,7 +215,7 @@ package struct Workflows: Service {
 
     // MARK: - Executions
 
-    /// Begins an execution of a workflow that is known by its name, or of one that the request brings, and waits for it.
+    /// Starts an execution of a stored workflow or of the given definition, and waits for it.
     package mutating func start(
         _ name: Name, bringing definition: WorkflowDefinition? = nil, _ request: Start, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ExecutionView> {
@@ -263,7 +267,7 @@ package struct Workflows: Service {
         return stamp
     }
 
-    /// Refuses more data for the executions under way. An author who is no operator may use half of their room.
+    /// Refuses more data for unfinished executions. An account may start new ones only within half of the capacity.
     func checkCapacity(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
         let limit = tx.settings.documentsBytes / Self.documentsShare
         let own = author.account.flatMap { index.running[$0] } ?? (0, 0)
@@ -272,7 +276,7 @@ package struct Workflows: Service {
                 .limitReached,
                 "\(index.runningCount) executions are under way, which is the most; try again later")
         }
-        // Those under way get more, so that they can end.
+        // Running executions have a higher limit, so that they can finish.
         guard index.runningBytes < (isNew ? limit : 2 * limit) else {
             throw NodeError(
                 .limitReached, "executions under way take the memory that there is for them; try again later")
@@ -350,6 +354,7 @@ package struct Workflows: Service {
                 "unknown execution \(id.shown); if it began at another node, send that response's Hypha-Clock")
         }
         try checkReader(terms)
+        tx.meter.charge(steps: Self.stepsPerRead)
         var position = DocumentMap.ReadPosition()
         let fields = tx.documents.fields(of: name, after: &position) ?? []
         let execution = try Execution(id, terms, workflow(of: terms, tx), created: created, fields, tx.meter)
@@ -364,7 +369,7 @@ package struct Workflows: Service {
         try tx.check(.write, .task, known.terms.workflow)
         guard known.end == nil else { throw .conflict("execution \(id.shown) is \(known.status.rawValue)") }
         // This node has one field for its requests, so a later one would replace the cancellation.
-        guard known.cancelledMs == nil || known.isOrphan else {
+        guard known.cancellation == nil else {
             guard state == .cancelled else {
                 throw .conflict("execution \(id.shown) is being undone, and cannot be paused or resumed")
             }
@@ -383,8 +388,8 @@ package struct Workflows: Service {
             throw .notFound("execution \(id.shown) asks nobody in a step \(step.shown)")
         }
         let agent = try tx.caller.agent(or: answer.agent, "agent_id") ?? tx.caller.name ?? ""
-        // A caller who may act as no agent is not the agent of its name.
-        // A tenant chooses the names of its principals, and could choose an approver's.
+        // A caller counts as an approver only if it may act as that agent. A tenant chooses the names of its
+        // principals, and could choose an approver's.
         guard Access.principal(of: tx.caller, tx) == nil else {
             throw NodeError(
                 .forbidden, "a token of a tenant's identity service cannot approve; use one from an operator")
@@ -434,15 +439,15 @@ package struct Workflows: Service {
         }
     }
 
-    /// Forgets executions that have ended, the oldest first, when all take too much memory. Each node does so for those that it
-    /// decides about.
+    /// Evicts the oldest finished executions when memory is short. Each node evicts those that it coordinates.
     private mutating func forgetOldest(_ tx: inout Transaction) {
         let excess = index.bytes - tx.settings.documentsBytes / Self.documentsShare
         guard excess > 0, tx.cluster.canDecide else { return }
         // Removing one is a change, which leads here again.
         for key in index.oldestEnded(min(excess, 1 << 20)) {
             let name = DocumentKind.execution.name(key)
-            guard Self.coordinates(name, tx), (try? tx.cluster.forgetFinished(name)) != nil else { continue }
+            guard Self.coordinates(name, tx), !isAwaitedByParent(key, tx), (try? tx.cluster.forgetFinished(name)) != nil
+            else { continue }
             counters.dropped += 1
         }
     }
@@ -490,6 +495,7 @@ package struct Workflows: Service {
             {
                 taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
+        case .document(.quarantine, _): cache.widenChanges()
         case .document(.schedule, let key):
             // Runs that this node began after the deletion have to be cancelled.
             if !tx.documents.exists(DocumentKind.schedule.name(key)) { documents.recheckLive() }

@@ -1,5 +1,3 @@
-import CLISupport
-import Gossip
 import HyphaClient
 import Synchronization
 import Transport
@@ -7,8 +5,12 @@ import Transport
 /// Sends traces to an OpenTelemetry collector as OTLP/HTTP with JSON (OpenTelemetry Protocol 1.x, "OTLP/HTTP"), off the event loop.
 ///
 /// Traces wait in a queue of 8 MiB while the collector is slow or unavailable. Further ones are dropped and counted.
-final class TraceExporter: Sendable {
-    struct Counts { var exported = 0, dropped = 0 }
+package final class TraceExporter: Sendable {
+    package struct Counts: Sendable {
+        package var exported = 0, dropped = 0
+
+        package init() {}
+    }
 
     private struct State {
         var queue: [[UInt8]] = []
@@ -22,24 +24,24 @@ final class TraceExporter: Sendable {
     private static let retryable = [429, 502, 503, 504]
 
     private let collector: NodeURL, path: String
-    private let log: Log
+    private let warn: @Sendable (String) -> Void
     private let pool = ConnectionPool(trust: .system(andFile: nil), connectTimeout: .seconds(10))
     private let state = Mutex(State())
 
     /// `/v1/traces` is appended to `endpoint` unless it ends so.
-    init(_ endpoint: String, log: Log) throws(Problem) {
+    package init(_ endpoint: String, warn: @escaping @Sendable (String) -> Void) throws(Problem) {
         guard let (collector, path) = NodeURL.split(endpoint) else {
             throw Problem("--otlp-endpoint: expected a URL such as http://localhost:4318")
         }
-        (self.collector, self.path, self.log) = (
-            collector, path.hasSuffix("/v1/traces") ? path : path + "/v1/traces", log
+        (self.collector, self.path, self.warn) = (
+            collector, path.hasSuffix("/v1/traces") ? path : path + "/v1/traces", warn
         )
     }
 
-    var counts: Counts { state.withLock { $0.counts } }
+    package var counts: Counts { state.withLock { $0.counts } }
 
     /// Queues the `ResourceSpans` of one trace, without blocking.
-    func add(_ spans: [UInt8]) {
+    package func add(_ spans: [UInt8]) {
         let starts = state.withLock { state in
             guard state.bytes + spans.count <= Self.maximumQueueBytes else {
                 state.counts.dropped += 1
@@ -66,7 +68,7 @@ final class TraceExporter: Sendable {
         while let batch = nextBatch() {
             let status: Int
             do { status = try await send(batch) } catch {
-                if !exchange(&hasWarned, with: true) { log(.warning, "--otlp-endpoint: \(error); retrying") }
+                if !exchange(&hasWarned, with: true) { warn("--otlp-endpoint: \(error); retrying") }
                 try? await backoff.wait()
                 continue
             }
@@ -76,8 +78,7 @@ final class TraceExporter: Sendable {
             }
             let isAccepted = (200..<300).contains(status)
             if !isAccepted, !exchange(&hasWarned, with: true) {
-                log(
-                    .warning,
+                warn(
                     "--otlp-endpoint: the collector refuses traces with HTTP \(status); check that it takes OTLP/HTTP")
             }
             backoff = Backoff()
