@@ -355,3 +355,35 @@ def test_a_late_answer_to_an_event_is_undone(one, ending):
     answer = {"topic": "action-results", "type": "book.done", "source": "hotel", "correlation_id": f"{run.id}:book"}
     call(one, "POST", "/api/events", answer | {"data": {"result": "room 1"}})
     assert run.do("release") == "room 1"
+
+
+@pytest.mark.parametrize("answer", [{"approved": "true"}, {"approved": 1}, {"approved": None}, {"aproved": True}, {}])
+def test_an_answer_with_a_wrong_type_or_a_misspelling_approves_nothing(one, answer):
+    run = Run(one, [{"id": "review", "approve": {}}])
+    assert respond(one, "POST", f"/api/executions/{run.id}/steps/review/answer", answer).status_code == 400
+    assert respond(one, "POST", f"/api/executions/{run.id}/steps/reveiw/answer", {"approved": True}).status_code == 404
+    assert run.read()["status"] == "running"
+
+
+@pytest.mark.parametrize("guard, field", [
+    ({"approve": {"within_ms": "1h"}}, "within_ms"), ({"approve": {"bye": ["ann"]}}, "bye"),
+    ({"approve": {"within_ms": 1, "else": "aprove"}}, "else"), ({"aprove": {}}, "aprove"),
+    ({"wait": {"topic": 7}}, "topic"), ({"wait": {"topic": "t", "corelation_id": "x"}}, "corelation_id"),
+    ({"approve": {}, "wehn": "false"}, "wehn"), ({"approve": {}, "priority": 1}, "priority"),
+])
+def test_a_guard_with_a_wrong_type_or_a_misspelling_is_refused(one, guard, field):
+    reply = respond(one, "PUT", "/api/workflows/refused", {"steps": [{"id": "a", **guard}]})
+    assert reply.status_code == 400 and field in reply.json()["message"], reply.text
+
+
+def test_a_deleted_workflow_is_removed_once_no_execution_uses_it(world):
+    [node] = world.launch("a")
+    for name in "used", "unused":
+        call(node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": name, "approve": {}}]})
+    call(node, "POST", "/api/workflows/used/execute?wait_ms=0", {"id": "x"})
+    for name in "used", "unused":
+        assert respond(node, "DELETE", f"/api/workflows/{name}").status_code == 204
+    before = node.metric("hypha_documents")
+    world.elapse(3 * 3_600)
+    poll(lambda: node.metric("hypha_documents") == before - 1, 30, "one definition is removed")
+    call(node, "POST", "/api/executions/x/steps/used/answer", {"approved": True})
