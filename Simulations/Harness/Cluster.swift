@@ -362,7 +362,8 @@ final class Cluster {
             try run(until: now + 500)
         }
         guard let queryResponse else {
-            throw Violation("a checker's request gets a prompt response", "node \(node.index)")
+            throw Violation(
+                "a checker's request gets a prompt response", "\(request.endpoint?.operation.path ?? "") at node \(node.index)")
         }
         return queryResponse
     }

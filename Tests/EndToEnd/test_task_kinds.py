@@ -25,15 +25,15 @@ class Desk:
         for agent in "ab":
             call(cluster[0], "PUT", f"/api/agents/{self.skill}{agent}?ack=mem:3", {"available_resources": [self.skill]})
 
-    def offer(self, attempts: int = 3, **settings) -> str:
+    def offer(self, attempts: int = 3, at: int = 0, **settings) -> str:
         """Returns the id of the task."""
         id = f"t{uuid.uuid4().hex}"
         if self.kind == "posted":
             body = {"id": id, "created_by": "boss", "description": "d", "skills_required": [self.skill], "max_attempts": attempts}
-            call(self.cluster[0], "POST", "/api/tasks?ack=mem:3", body | {"retry_ms": 0} | settings)
+            call(self.cluster[at], "POST", "/api/tasks?ack=mem:3", body | {"retry_ms": 0} | settings)
             return id
         step = {"id": "s", "capability": self.skill, "retry": {"attempts": attempts, "delays_ms": [0]}} | settings
-        call(self.cluster[0], "POST", "/api/executions?wait_ms=0&ack=mem:3", {"id": id, "steps": [step]})
+        call(self.cluster[at], "POST", "/api/executions?wait_ms=0&ack=mem:3", {"id": id, "steps": [step]})
         return f"{id}:s"
 
     def take(self, agent: str = "a", wait_ms: int = 20_000) -> dict | None:
@@ -229,3 +229,43 @@ def test_a_result_is_accepted_while_the_coordinator_does_not_respond(make_cluste
         assert desk.report(task, "complete", result=1).json()["status"] == "completed"
     poll(lambda: call(desk.cluster[0], "GET", f"/api/tasks/{id}")["result"] == 1, 30, "the coordinator has the result")
     assert len(desk.read(id)["attempts"]) == 1
+
+
+def test_a_result_is_joined_from_the_output_of_its_own_attempt_at_any_node(desk):
+    id = desk.offer()
+    first = desk.take("a")
+    for number in range(6):
+        desk.node = desk.cluster[number % 3]
+        poll(lambda: desk.read(id)["status"] == "claimed", 20, "the node has the claim")
+        assert desk.report(first, "output", text=str(number)).ok
+    assert desk.report(first, "fail", lost=True).ok
+    assert desk.report(desk.take("b"), "output", text="other").ok
+    desk.node = desk.cluster[1]
+    assert desk.report(first, "complete").json()["result"] == "012345"
+
+
+def test_an_answer_reaches_an_agent_that_was_reconnecting(desk):
+    id, worker = desk.offer(), Worker(desk.node, desk.skill + "a")
+    worker.send("ask", task=id, token=worker.receive()["data"]["token"], question="Which?")
+    assert worker.receive()["type"] == "asked"
+    worker.socket.close()
+    call(desk.node, "POST", f"/api/tasks/{id}/input?ack=mem:3", {"text": "This one."})
+    again = Worker(desk.cluster[2], desk.skill + "a")
+    assert again.receive()["data"]["id"] == id and again.receive()["data"]["data"]["text"] == "This one."
+
+
+def test_a_higher_priority_at_another_coordinator_goes_first(desk):
+    for _ in range(3):
+        desk.offer(priority=-1)
+    urgent = desk.offer(at=2, priority=1)
+    desk.node = desk.cluster[0]
+    assert desk.take()["id"] == urgent
+
+
+def test_the_model_calls_of_a_losing_attempt_are_counted_once(desk):
+    id = desk.offer()
+    slow, second = desk.claim_briefly(id), desk.take("b")
+    assert desk.report(second, "complete", result=1).ok
+    for _ in range(2):
+        assert desk.report(slow, "complete", result=2, usage={"model": "m", "prompt_tokens": 7}).status_code == 409
+    poll(lambda: desk.read(id)["attempts"][0].get("token_usage", {}).get("total_tokens") == 7, 20, "the tokens are shown")

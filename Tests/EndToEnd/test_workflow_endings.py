@@ -370,6 +370,7 @@ def test_an_answer_with_a_wrong_type_or_a_misspelling_approves_nothing(one, answ
     ({"approve": {"within_ms": 1, "else": "aprove"}}, "else"), ({"aprove": {}}, "aprove"),
     ({"wait": {"topic": 7}}, "topic"), ({"wait": {"topic": "t", "corelation_id": "x"}}, "corelation_id"),
     ({"approve": {}, "wehn": "false"}, "wehn"), ({"approve": {}, "priority": 1}, "priority"),
+    ({"approve": {}, "input": 1}, "input"), ({"agent_id": "a", "parts": [{}]}, "parts"),
 ])
 def test_a_guard_with_a_wrong_type_or_a_misspelling_is_refused(one, guard, field):
     reply = respond(one, "PUT", "/api/workflows/refused", {"steps": [{"id": "a", **guard}]})
@@ -387,3 +388,27 @@ def test_a_deleted_workflow_is_removed_once_no_execution_uses_it(world):
     world.elapse(3 * 3_600)
     poll(lambda: node.metric("hypha_documents") == before - 1, 30, "one definition is removed")
     call(node, "POST", "/api/executions/x/steps/used/answer", {"approved": True})
+
+
+def test_a_cancelled_parent_waits_for_the_undo_of_its_child_and_reports_its_failure(one):
+    child = f"w{uuid.uuid4().hex}"
+    run = Run(one, [BOOK, {"id": "call", "workflow": child, "depends_on": "book"}])
+    inner = [BOOK | {"undo": {"agent_id": "@inner"}}, {"id": "review", "approve": {}, "depends_on": "book"}]
+    call(one, "PUT", f"/api/workflows/{child}", {"steps": run.named(inner)})
+    for _ in range(2):
+        run.do("hotel")
+    run.post("cancel")
+    [task] = run.claim("inner")
+    assert run.claim("release", 0) == []
+    run.report("inner", task, "fail", reason="too late")
+    run.do("release")
+    assert "the undo of call has failed: the undo of book has failed: too late" in run.ended()["error"]["message"]
+
+
+def test_a_failed_fork_does_not_undo_the_work_of_the_original(one):
+    run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": "book", **ONCE}])
+    run.do("hotel")
+    run.do("bank")
+    fork = run.post("fork", {"from": "pay"})["id"]
+    run.do("bank", "fail")
+    assert call(one, "GET", f"/api/executions/{fork}?wait_ms=20000")["status"] == "failed"

@@ -170,6 +170,7 @@ def execution_data(t):
     t.send(execute("e", [WORK | {"for_each": "{{input}}"}], [0] * 5))
     for status in (200, 200, 200, 200, 413):
         complete_next("bob", [0] * 110_000, status)
+    assert outcome(t, "e") == "failed"
     t.read("/api/executions/e", *EXECUTION_LISTS)
     # The results of a child's steps add up to an output of more than 1,152 KiB.
     t.send(POST("/api/workflows", {"name": "child", "steps": [{"id": "s", "agent_id": "eve", "for_each": "{{input}}"}]}))

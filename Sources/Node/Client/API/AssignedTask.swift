@@ -48,8 +48,8 @@ public final class AssignedTask: Sendable {
         }
     }
 
-    /// Sends heartbeats until it is cancelled. A task that takes less than a second needs none.
-    func keepLease() async {
+    /// Sends heartbeats until it is cancelled, or returns true when the task is over. A task that takes less than a second needs none.
+    func keepLease() async -> Bool {
         var delay = min(Self.heartbeatDelay(before: json["lease_expires_at"]), .seconds(1))
         var client = client
         (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(6))
@@ -60,13 +60,16 @@ public final class AssignedTask: Sendable {
                     .post, "/api/tasks/\(id)/heartbeat", body: body, retry: .idempotent)
                 delay = Self.heartbeatDelay(before: receipt["lease_expires_at"])
             } catch let error as APIError where error.status == 409 {
-                // The claim has ended. The cluster withdraws the task, or assigns it again.
+                // The claim has ended. Unless the task has too, the result may still be the first.
+                let status = try? await client.request(.get, "/api/tasks/\(id)", retry: .idempotent)["status"]?.string
+                if ["completed", "failed", "expired", "cancelled"].contains(status) { return true }
                 delay = .seconds(1)
             } catch {
                 if !Task.isCancelled { client.onError(error) }
                 delay = min(delay, .milliseconds(500))
             }
         }
+        return false
     }
 
     /// Returns a quarter of the time until `expiry`, clamped in case this machine's clock differs from the node's.

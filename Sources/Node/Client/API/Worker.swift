@@ -116,7 +116,7 @@ public actor Worker {
     }
 
     private func execute(_ task: AssignedTask) async {
-        let outcome = await Self.run(handler, on: task)
+        let outcome = await Self.run(handler, on: task) { await self.stop(task) }
         var report: Result<JSONValue, TaskFailure>? = outcome
         if case .failure = outcome, Task.isCancelled {
             // Do not report cancellation as a failure. Return the task if the worker is stopping, and send nothing if
@@ -131,9 +131,16 @@ public actor Worker {
         if let successor, session != nil { start(successor) }
     }
 
-    private static func run(_ handler: Handler, on task: AssignedTask) async -> Result<JSONValue, TaskFailure> {
+    /// Cancels a handler whose task has ended. The cluster's `cancel` is lost if the worker was disconnected.
+    private func stop(_ task: AssignedTask) {
+        if running[task.id]?.task === task { running[task.id]?.execution.cancel() }
+    }
+
+    private static func run(_ handler: Handler, on task: AssignedTask, onEnd: @escaping @Sendable () async -> Void)
+        async -> Result<JSONValue, TaskFailure>
+    {
         await withTaskGroup(of: Void.self) { group in
-            group.addTask { await task.keepLease() }
+            group.addTask { if await task.keepLease() { await onEnd() } }
             defer { group.cancelAll() }
             do { return .success(try await handler(task)) } catch {
                 return .failure(error as? TaskFailure ?? TaskFailure("\(error)"))

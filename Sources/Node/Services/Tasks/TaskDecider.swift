@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import Kit
-import Spending
 
 /// A decision about a task, as it is published on `hypha.tasks`.
 package struct TaskEvent: Equatable, JSONView {
@@ -57,7 +56,7 @@ struct TaskDecider: Sendable {
         case heartbeat(Name, FencingToken)
         /// Writes the claim again, unchanged, so that it outranks an `Ending` from a node that cannot see its agent.
         case reaffirm
-        case complete(Name, FencingToken, TaskOutput, usage: [Usage] = [])
+        case complete(Name, FencingToken, TaskOutput)
         case fail(Name, FencingToken, FailureReport)
         /// The task cannot be done, and fails without another attempt.
         case reject(String)
@@ -99,8 +98,7 @@ struct TaskDecider: Sendable {
         case .lost: if let claimed = state.claimed { lose(claimed, "\(claimed.agent.shown) is gone", into: &effects) }
         case .heartbeat(let agent, let token): try heartbeat(agent, token, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
-        case .complete(let agent, let token, let output, let usage):
-            try complete(agent, token, output, usage, into: &effects)
+        case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
         case .reject(let reason): reject(reason, into: &effects)
         case .cancel(let by): try cancel(by, into: &effects)
@@ -129,7 +127,10 @@ struct TaskDecider: Sendable {
                     + "at \(highest.lease.text); claim it then")
         }
         try checkBids(agent)
-        guard state.isAvailable else { throw .conflict("the execution of task \(id.shown) is paused or is ending") }
+        guard state.isAvailable else {
+            throw .conflict(
+                "task \(id.shown) cannot start now: its execution is paused or is ending, or has reached max_parallel")
+        }
         try checkMajority()
         // A gateway may claim a step on behalf of its agent.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
@@ -236,7 +237,7 @@ struct TaskDecider: Sendable {
 
     /// Accepts the first result from any agent that has held a claim, because its work may have been expensive.
     private mutating func complete(
-        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, _ usage: [Usage], into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, into effects: inout [Effect]
     ) throws(NodeError) {
         guard let attempt = state.record.attempt(of: agent, token) else { throw refusal(of: agent, token) }
         // A repeated request.
@@ -262,7 +263,7 @@ struct TaskDecider: Sendable {
         }
         var result = TaskResult(of: attempt, output, at: cluster.nowMs)
         (result.node, result.writer) = (cluster.me, cluster.decisionField("", of: cluster.me))
-        (result.usage, result.isLate) = (usage, isLate)
+        result.isLate = isLate
         write(result, into: &effects)
         guard !isLate else { return }
         effects.append(.count(.completed, agent))
@@ -432,13 +433,13 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func reopen(
-        _ reason: String, isRecorded: Bool = true, usage: [Usage] = [], into effects: inout [Effect],
+        _ reason: String, isRecorded: Bool = true, into effects: inout [Effect],
         change: (inout TaskClaim) -> Void = { _ in }
     ) {
         var claim = decision(.open)
         claim.reason = reason
         change(&claim)
-        write(claim, isRecorded: isRecorded, usage: usage, into: &effects)
+        write(claim, isRecorded: isRecorded, into: &effects)
         let event = TaskEvent(kind: .reopened, agent: claim.namedAgent, attempt: claim.attempt, reason: reason)
         effects.append(.publish(event))
     }
@@ -449,14 +450,14 @@ struct TaskDecider: Sendable {
     ) {
         // A merge may overrule the failure of the execution, and the task is then wanted again.
         guard !state.isDraining else {
-            return reopen(reason, usage: report?.usage ?? [], into: &effects) { $0.attempt -= 1 }
+            return reopen(reason, into: &effects) { $0.attempt -= 1 }
         }
         let isLast = report?.mayRetry == false || claimed.attempt >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
         (claim.reason, claim.isReported) = (reason, report != nil)
         claim.lease = Lease(
             untilMs: cluster.nowMs + (isLast ? 0 : report?.retryMs ?? state.terms.pauseMs(after: claimed.attempt)))
-        write(claim, usage: report?.usage ?? [], into: &effects)
+        write(claim, into: &effects)
         if report != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
         publish(
             .failed, claimed, by: report == nil ? nil : claimed.agent, untilMs: isLast ? nil : claim.lease.untilMs,
@@ -583,7 +584,7 @@ struct TaskDecider: Sendable {
     /// Writes a decision, and records the attempts that it ends: that of the winning claim, and that of a losing claim
     /// whose field it overwrites.
     private mutating func write(
-        _ claim: TaskClaim, isRecorded: Bool = true, usage: [Usage] = [], into effects: inout [Effect]
+        _ claim: TaskClaim, isRecorded: Bool = true, into effects: inout [Effect]
     ) {
         var claim = claim
         let (replaced, winning) = (state.claims.first { $0.node == claim.node }, state.highest)
@@ -593,7 +594,7 @@ struct TaskDecider: Sendable {
             var attempt = TaskAttempt(old)
             let isSame = attempt.isSame(as: TaskAttempt(claim))
             if isSame ? claim.state == .claimed || !isRecorded : state.record.hasEnded(attempt) { continue }
-            (attempt.endedMs, attempt.usage) = (cluster.nowMs, isSame ? usage : [])
+            attempt.endedMs = cluster.nowMs
             attempt.error = isSame ? claim.reason : "another decision has superseded its claim"
             let key = "\(attempt.token.rawValue)/\(old.node)"
             state.record.set(attempt, key: key)

@@ -11,7 +11,7 @@ package struct TaskRecord: Equatable, Sendable {
     package private(set) var results: [TaskResult] = []
     /// By the keys of their fields.
     private var endedAttempts: [String: TaskAttempt] = [:]
-    private var gatewayUsage: [String: [Usage]] = [:]
+    private var usage: [String: [Usage]] = [:]
     var rating: TaskRating?, posterRating: TaskRating?
     /// By price, then by age.
     private(set) var bids: [Bid] = []
@@ -50,7 +50,7 @@ package struct TaskRecord: Equatable, Sendable {
         } else if let key = name.dropping(prefix: TaskField.attempts.prefix) {
             endedAttempts[key] = try value(TaskAttempt.jsonType)
         } else if let key = name.dropping(prefix: TaskField.usage.prefix) {
-            gatewayUsage[key] = try value([Usage].jsonType)
+            usage[key] = try value([Usage].jsonType)
         } else if let key = name.dropping(prefix: TaskField.returned.prefix) {
             returned[key] = try value(FencingToken.jsonType)
         } else if let key = name.dropping(prefix: TaskField.bids.prefix) {
@@ -98,10 +98,7 @@ package struct TaskRecord: Equatable, Sendable {
         result == nil ? decision.flatMap { [.failed, .expired, .cancelled].contains($0.state) ? $0 : nil } : nil
     }
 
-    package var hasUsage: Bool {
-        !gatewayUsage.isEmpty || results.contains { !$0.usage.isEmpty }
-            || endedAttempts.values.contains { !$0.usage.isEmpty }
-    }
+    package var hasUsage: Bool { !usage.isEmpty }
 
     /// All attempts, in the order in which they began.
     package var attempts: [TaskAttempt] {
@@ -125,29 +122,21 @@ package struct TaskRecord: Equatable, Sendable {
             var attempt = TaskAttempt()
             (attempt.number, attempt.agent, attempt.token) = (result.attempt, result.agent, result.token)
             (attempt.lastToken, attempt.startedMs, attempt.endedMs) = (result.token, result.startedMs, result.atMs)
-            attempt.usage = (all[key(result.token, result.agent)]?.usage ?? []) + result.usage
+
             add(attempt)
         }
         var sorted = all.values.sorted { ($0.token, $0.agent) < ($1.token, $1.agent) }
-        // The count of a gateway replaces that of the agent.
-        var counted: [Int: [Usage]] = [:]
-        for (key, calls) in gatewayUsage.sorted(by: { $0.key < $1.key }) where !sorted.isEmpty {
+        for (key, calls) in usage.sorted(by: { $0.key < $1.key }) where !sorted.isEmpty {
             let token = Int(key.prefix { $0 != "/" }) ?? 0
-            counted[sorted.lastIndex { $0.token.rawValue <= token } ?? 0, default: []] += calls
+            sorted[sorted.lastIndex { $0.token.rawValue <= token } ?? 0].usage += calls
         }
-        for (at, calls) in counted { sorted[at].usage = calls }
         return sorted
     }
 
     /// The attempt for which an agent was given a token.
     func attempt(of agent: Name, _ token: FencingToken) -> TaskAttempt? {
-        if let claimed, claimed.isGranted, claimed.covers(agent, token) { return TaskAttempt(claimed) }
+        if usage.isEmpty, let claimed, claimed.isGranted, claimed.covers(agent, token) { return TaskAttempt(claimed) }
         return attempts.last { $0.agent == agent && $0.token <= token && token <= $0.lastToken }
-    }
-
-    /// Whether a gateway has counted model calls for the attempt with this first token.
-    func hasGatewayUsage(for token: FencingToken) -> Bool {
-        gatewayUsage.keys.contains { $0.hasPrefix("\(token.rawValue)/") }
     }
 
     func hasEnded(_ attempt: TaskAttempt) -> Bool {

@@ -17,7 +17,7 @@ enum TaskField {
     static let claims = Table(.task, "claim", TaskClaim.jsonType)
     /// The attempts that have ended without a result, by `<first token>/<granting node>`.
     static let attempts = Table(.task, "attempt", TaskAttempt.jsonType)
-    /// The model calls that gateways have reported, by `<first token of the attempt>/<log>`.
+    /// The model calls that gateways or agents have reported, by `<first token of the attempt>/<log>`.
     static let usage = Table(.task, "usage", [Usage].jsonType)
     /// The result that each node has accepted, by `<node>[/<log>]`.
     static let results = Table(.task, "done", TaskResult.jsonType)
@@ -167,8 +167,6 @@ package struct TaskResult: Equatable, JSONRecord {
     package internal(set) var startedMs: UInt64 = 0
     package internal(set) var atMs: UInt64 = 0
     package internal(set) var output = TaskOutput()
-    /// The model calls that the agent has reported.
-    var usage: [Usage] = []
     /// It arrived after the task had failed, and does not complete it (`Offer.acceptsLateResult`).
     package internal(set) var isLate = false
     /// Another node accepted an earlier result, and this one was revoked.
@@ -182,7 +180,7 @@ package struct TaskResult: Equatable, JSONRecord {
         .field("parts", \.output.parts, TaskPart.list).omitting(json: "[]"),
         .ifSet("metadata", \.output.metadata, .object),
         .field("started", \.startedMs, .moment), .field("at", \.atMs, .moment),
-        .field("usage", \.usage, .record).omitting(json: "[]"), .flag("late", \.isLate),
+        .flag("late", \.isLate),
         .flag("superseded", \.isSuperseded),
     ]
 
@@ -212,7 +210,7 @@ package struct TaskAttempt: Equatable, JSONRecord {
         .required("token", \.token, .record),
         .required("last", \.lastToken, .record), .field("started", \.startedMs, .moment),
         .ifSet("ended", \.endedMs, .moment), .ifSet("error", \.error, .text),
-        .field("usage", \.usage, .record).omitting(json: "[]"),
+
     ]
 
     package init() {}

@@ -82,7 +82,7 @@ struct CompletionReport: ReportBody {
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true),
-        .ifSet("result", \.result, .json, "The result; by default the agent's `output`."),
+        .ifSet("result", \.result, .json, "The result. If it is missing or null, the attempt's `output`."),
         .field("parts", \.parts, TaskPart.list, "Texts, data and files that belong to the result."),
         .ifSet("metadata", \.metadata, .object, "The agent's own fields."), .usage(\.usage),
     ]

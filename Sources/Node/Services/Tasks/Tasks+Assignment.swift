@@ -29,7 +29,7 @@ extension Tasks {
 
     /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
     mutating func assignWaiting(_ tx: inout Transaction) {
-        guard workers.hasAssignments else { return }
+        guard workers.hasAssignments(at: tx.now) else { return }
         guard tx.cluster.canDecide else {
             workers.suspend()
             return documents.recheckLive()

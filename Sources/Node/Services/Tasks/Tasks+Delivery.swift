@@ -201,6 +201,7 @@ extension Tasks {
                 out.append(key: "data")
                 out += text
             }
+            if claim.atMs != claim.startedMs { inputs += unacknowledgedInputs(of: task, tx) }
         }
         deliveries[task] = Delivery(session: session, token: claim.firstToken, subject: state.subject)
     }

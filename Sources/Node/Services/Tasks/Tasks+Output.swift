@@ -14,13 +14,15 @@ struct OutputBuffer: Sendable {
     let agent: Name
     /// See `TaskState.subject`.
     let subject: Name
+    /// The first token of the attempt.
+    let token: FencingToken
     var due: Instant
     var pieces: [JSONValue] = []
     var bytes = 0
 
     /// An empty buffer that collects the pieces of the next pause.
     func next(after now: Instant) -> OutputBuffer {
-        OutputBuffer(agent: agent, subject: subject, due: now.advanced(milliseconds: Self.pauseMs))
+        OutputBuffer(agent: agent, subject: subject, token: token, due: now.advanced(milliseconds: Self.pauseMs))
     }
 
     /// The fields of the event. Pieces that are all text are joined.
@@ -38,13 +40,14 @@ extension Tasks {
         try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
             subject: output.subject,
-            JSONValue.object([("task_id", .name(task))] + fields))
+            JSONValue.object([("task_id", .name(task)), ("token", output.token.json)] + fields))
     }
 
     /// The first piece is published at once; those that follow soon are collected.
     mutating func add(
         _ piece: JSONValue, to task: Name, like empty: OutputBuffer, _ tx: inout Transaction
     ) throws(NodeError) {
+        if outputs[task]?.token != empty.token { flush(task, &tx) }
         var output = outputs[task] ?? empty
         output.pieces.append(piece)
         output.bytes += piece.encoded().count

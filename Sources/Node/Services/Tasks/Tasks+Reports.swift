@@ -7,8 +7,8 @@ import Spending
 
 /// The reports of agents about their tasks, over HTTP and on `/ws`.
 ///
-/// Results, failures, heartbeats and checkpoints go to the task's coordinator. Output, questions and log lines are
-/// events, which the receiving node publishes.
+/// Reports go to the task's coordinator, except log lines. Output and questions on `/ws` are also published by the receiving node,
+/// because the later reports of that connection pass the same node, and follow them.
 extension Tasks {
     private struct Receipt: JSONView {
         let id: Name
@@ -88,23 +88,26 @@ extension Tasks {
         return try tx.agent(or: named)
     }
 
-    /// A completion without a result carries the agent's output to the coordinator, as the attachment.
     private mutating func coordinator<Body>(of report: TaskReport<Body>, _ tx: inout Transaction) throws -> Coordinator?
     {
         let (task, statement) = (report.task, report.body.statement)
-        if case .remark = statement { return nil }
+        if case .remark(.log) = statement { return nil }
+        if case .remark = statement, tx.call.session != nil { return nil }
         _ = try Self.reporter(report.agent, tx)
         var coordinator = try coordinator(of: task, tx)
         let terms = try find(task, tx)?.terms
+        if case .remark = statement {
+            // Waiting for other entries could change the order of the pieces.
+            (coordinator.after, coordinator.fallsBack) = (VersionVector(), true)
+            return coordinator
+        }
         coordinator.isStrict = !statement.isFinal && terms?.strict == true
         // The end of an attempt must not be lost with an unreachable coordinator. But that may return a reward meanwhile.
         coordinator.fallsBack = statement.isFinal && terms?.strict == false && terms?.reward == 0
         if case .peer = tx.call.client { return coordinator }
         guard statement.isFinal else { return coordinator }
         flush(task, &tx)
-        if case .complete(let completion) = statement, completion.result == nil {
-            coordinator.attachment = try joinedOutput(of: task, tx)
-        }
+
         if let session = tx.call.session, deliveries[task]?.session == session { deliveries[task]?.isReported = true }
         return coordinator
     }
@@ -158,12 +161,23 @@ extension Tasks {
         if state.offer == nil, report.body.statement.isFinal { try tx.agents.check(agent) }
         switch report.body.statement {
         case .complete(let completion):
-            let value = completion.result ?? tx.call.attachment as? JSONValue ?? .null
+            flush(task, &tx)
+            let attempt = state.record.attempt(of: agent, try token)
+            let value = try completion.result ?? attempt.flatMap { try joinedOutput(of: task, $0, tx) } ?? .null
             let output = TaskOutput(value: value, parts: completion.parts, metadata: completion.metadata)
-            let input = TaskDecider.Input.complete(agent, try token, output, usage: completion.usage)
-            return try end(state, by: agent, token, input, usage: completion.usage, &tx)
+            do throws(NodeError) {
+                return try end(state, attempt, .complete(agent, try token, output), usage: completion.usage, &tx)
+            } catch {
+                // Further attempts would only repeat the work and the refusal.
+                if error.code == .tooLarge, state.offer != nil, state.claimed?.firstToken == attempt?.token {
+                    try decide(.reject(error.message), self.state(of: task, tx), &tx)
+                }
+                throw error
+            }
         case .fail(let failure):
-            return try end(state, by: agent, token, .fail(agent, try token, failure), usage: failure.usage, &tx)
+            flush(task, &tx)
+            let attempt = state.record.attempt(of: agent, try token)
+            return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
         case .heartbeat: return try decide(.heartbeat(agent, try token), state, &tx)
         case .checkpoint(let value):
             let claim = try Self.claim(of: agent, report.body.token, in: state)
@@ -179,31 +193,31 @@ extension Tasks {
         }
     }
 
-    /// Ends an attempt, and counts its model calls unless the request is repeated or a gateway has counted them.
+    /// Ends an attempt. Its model calls are counted even if the report comes too late, unless they have been counted before.
     private mutating func end(
-        _ state: TaskState, by agent: Name, _ token: FencingToken, _ input: TaskDecider.Input, usage: [Usage],
-        _ tx: inout Transaction
+        _ state: TaskState, _ attempt: TaskAttempt?, _ input: TaskDecider.Input, usage: [Usage], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
-        guard let stamp = try decide(input, state, &tx) else { return nil }
-        if !usage.isEmpty, let attempt = state.record.attempt(of: agent, token),
-            !state.record.hasGatewayUsage(for: attempt.token)
-        {
-            try Spending.count(usage, by: agent, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
-        }
-        return stamp
+        guard let attempt, attempt.usage.isEmpty, !usage.isEmpty else { return try decide(input, state, &tx) }
+        try put(Self.usageField(attempt.token, tx).set(usage), in: state, &tx)
+        try Spending.count(usage, by: attempt.agent, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
+        return try decide(input, self.state(of: state.id, tx), &tx)
     }
 
     private mutating func publish(
         _ remark: Remark, of state: TaskState, by agent: Name, _ token: FencingToken?, _ tx: inout Transaction
     ) throws(NodeError) {
-        let output = OutputBuffer(agent: agent, subject: state.subject, due: tx.now)
+        func buffer(_ tx: borrowing Transaction) throws(NodeError) -> OutputBuffer {
+            OutputBuffer(
+                agent: agent, subject: state.subject, token: try Self.claim(of: agent, token, in: state).firstToken,
+                due: tx.now)
+        }
         switch remark {
         case .output(let piece):
-            _ = try Self.claim(of: agent, token, in: state)
+            let output = try buffer(tx)
             try add(piece, to: state.id, like: output, &tx)
             try note(question: nil, of: state, &tx)
         case .question(let question):
-            _ = try Self.claim(of: agent, token, in: state)
+            let output = try buffer(tx)
             try note(question: question, of: state, &tx)
             flush(state.id, &tx)
             try publish("question", state.id, [("question", question)], like: output, &tx)

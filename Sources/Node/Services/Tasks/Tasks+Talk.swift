@@ -147,24 +147,46 @@ extension Tasks {
         return (events.sorted { $0.stamp < $1.stamp }.map(\.json), next)
     }
 
-    /// The output of a task's agent since it was given the task, as one text; nil if there is none, or if it is not all
-    /// text.
+    /// The positions of the events that may be about a task, newest first.
+    private func newestFirst(_ task: Name, _ tx: borrowing Transaction) -> [Int] {
+        candidates(task, tx).filter { tx.events.holds($0) }.map { ($0, tx.events.stamp(at: $0)) }.sorted { $0.1 > $1.1 }
+            .map(\.0)
+    }
+
+    /// The output of one attempt as one text; nil if there is none, or if it is not all text.
     ///
     /// - Throws: 422 if there is too much of it.
-    func joinedOutput(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue? {
-        let positions = candidates(task, tx).filter { tx.events.holds($0) }
+    func joinedOutput(of task: Name, _ attempt: TaskAttempt, _ tx: borrowing Transaction) throws(NodeError)
+        -> JSONValue?
+    {
         var texts: [String] = []
-        for (position, _) in positions.map({ ($0, tx.events.stamp(at: $0)) }).sorted(by: { $0.1 > $1.1 }) {
+        for position in newestFirst(task, tx) {
             try tx.meter.require(for: "joining the task's output to a result (send `result` instead)")
-            guard let event = read(position, about: task, for: Self.reader(tx.caller), tx, tx.meter.parse)
+            guard let event = read(position, about: task, for: Self.reader(tx.caller), tx, tx.meter.parse),
+                event["topic"]?.string == Self.topic(of: task, .output), event["type"]?.string == "chunk",
+                event["data"]?["token"] == attempt.token.json,
+                event["source"]?.string.map({ Name($0) }) == attempt.agent
             else { continue }
-            if event["topic"]?.string == Self.topic, event["type"]?.string == "TaskClaimed" { break }
-            guard event["topic"]?.string == Self.topic(of: task, .output), event["type"]?.string == "chunk" else {
-                continue
-            }
             guard let text = event["data"]?["text"]?.string else { return nil }
             texts.append(text)
         }
         return texts.isEmpty ? nil : .string(texts.reversed().joined())
+    }
+
+    /// The input events since the agent's last output or question, oldest first. It may have missed them while it reconnected.
+    func unacknowledgedInputs(of task: Name, _ tx: borrowing Transaction) -> [Int] {
+        var found: [Int] = []
+        let slice = tx.meter.slice()
+        for position in newestFirst(task, tx) where !tx.meter.isOver(slice) {
+            guard let event = read(position, about: task, for: .node, tx, tx.meter.parse) else { continue }
+            guard event["topic"]?.string == Self.topic(of: task, .input) else {
+                if event["topic"]?.string == Self.topic, event["type"]?.string != TaskEvent.Kind.claimed.rawValue {
+                    continue
+                }
+                break
+            }
+            found.append(position)
+        }
+        return found.reversed()
     }
 }

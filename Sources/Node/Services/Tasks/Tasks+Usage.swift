@@ -46,11 +46,16 @@ extension Tasks {
     private mutating func record(_ usage: Usage, for task: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
         guard let state = try find(task, tx) else { return false }
         let token = state.result?.token ?? state.highest?.firstToken ?? .lowest
-        let field = TaskField.usage["\(token.rawValue)/\(tx.cluster.myLog)"]
+        let field = Self.usageField(token, tx)
         let earlier = try Stored(state.address.kind, state.address.prefix + field.name, [Usage].jsonType).value(
             of: state.address.key, tx)
         try put(field.set((earlier ?? []).suffix(Usage.maximumCalls - 1) + [usage]), in: state, isLimited: false, &tx)
         return state.offer?.isWithoutUsage ?? false
+    }
+
+    /// This node's field for the model calls of the attempt with a first token.
+    static func usageField(_ token: FencingToken, _ tx: borrowing Transaction) -> Stored<[Usage]> {
+        TaskField.usage["\(token.rawValue)/\(tx.cluster.myLog)"]
     }
 }
 

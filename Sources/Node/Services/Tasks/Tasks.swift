@@ -519,6 +519,9 @@ package struct Tasks: Service {
             index.note(task, state.map(TaskIndex.Entry.init))
         }
         if !isQueued { workers.dequeue(task) }
+        let rival = state.flatMap { $0.isAvailable && !isQueued && $0.offer?.isDispatched != true ? $0 : nil }
+        workers.note(
+            task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
         if state?.active == nil {
             absent[task] = nil
             unaffirmed.remove(task)

@@ -75,12 +75,17 @@ package struct Workers: Sendable {
     private var needsByAgent: [Name?: Set<Need>] = [:]
     /// The keys of `queues` for which an agent may have capacity.
     private var promising: Set<Need> = []
+    private var rivals = RivalTasks()
+    /// The keys of `queues` that have yielded to `rivals`, and when to look at them again at the latest.
+    private var yielding: Set<Need> = [], yieldingUntil: Instant?
 
     /// Whether presence may have changed since `refresh`, and when that may read it again.
     private var isStale = true
     private var nextRefresh = Instant(microseconds: 0)
 
-    var wake: Instant? { !promising.isEmpty ? Instant(microseconds: 0) : isStale ? nextRefresh : nil }
+    var wake: Instant? {
+        !promising.isEmpty ? Instant(microseconds: 0) : .earliest(isStale ? nextRefresh : nil, yieldingUntil)
+    }
     var waitingCount: Int { waiting.count }
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask }.map(\.value.sinceMs).min() }
@@ -232,9 +237,14 @@ package struct Workers: Sendable {
         tx.meter.charge(steps: 4 * promising.count)
         let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }
         for (need, ticket) in heads.sorted(by: { $0.ticket < $1.ticket }) {
-            guard free(need, tx).isEmpty else {
+            let agents = free(need, tx).map(\.worker.agent)
+            if agents.contains(where: { !rivals.comeFirst(at: $0, before: ticket.priority, tx) }) {
                 dequeue(ticket.task)
                 return ticket.task
+            }
+            if !agents.isEmpty {
+                yielding.insert(need)
+                yieldingUntil = yieldingUntil ?? tx.now.advanced(milliseconds: RivalTasks.patienceMs)
             }
             promising.remove(need)
         }
@@ -244,7 +254,21 @@ package struct Workers: Sendable {
 
     /// Stops `next` from returning anything until tasks are queued again or capacity appears.
     mutating func suspend() { promising.removeAll() }
-    var hasAssignments: Bool { !promising.isEmpty }
+    /// Whether `next` may return a task.
+    mutating func hasAssignments(at now: Instant) -> Bool {
+        if let until = yieldingUntil, until <= now { stopYielding() }
+        return !promising.isEmpty
+    }
+
+    /// Records that a task waits at another coordinator, or with nil that it does not.
+    mutating func note(_ task: Name, waitingElsewhere rival: RivalTasks.Rival?) {
+        if rivals.note(task, rival) { stopYielding() }
+    }
+
+    private mutating func stopYielding() {
+        promising.formUnion(exchange(&yielding, with: []))
+        yieldingUntil = nil
+    }
 }
 
 extension Workers.Need {

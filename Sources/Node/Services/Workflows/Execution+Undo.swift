@@ -7,10 +7,12 @@ import Tasks
 /// result that arrives even later makes the ending void until it is undone too.
 extension Execution {
 
-    /// The running attempts of steps with an undo.
+    /// The running attempts of steps with an undo, and the children that have not ended.
     func draining() -> [Part] {
         let budget = Budget()
-        return steps.indices.filter { workflow.steps[$0].undo != nil }.flatMap { parts(ofStep: $0) }.compactMap {
+        return steps.indices.filter { workflow.steps[$0].undo != nil || workflow.steps[$0].work.isChild }.flatMap {
+            parts(ofStep: $0)
+        }.compactMap {
             part in
             guard isRunning(part.name) else { return nil }
             var part = named(part, budget)
@@ -32,7 +34,8 @@ extension Execution {
     private func undoParts(ofStep at: Int) -> [Part] {
         guard workflow.steps[at].undo != nil, steps[at].status != .skipped else { return [] }
         return zip(parts(ofStep: at), parts(ofStep: at, isUndo: true)).compactMap { part, undo in
-            guard let value = resultToUndo(part.name),
+            // A fork does not undo the work of the original.
+            guard results[part.name]?.contains(where: { $0.basis == nil }) != true, let value = resultToUndo(part.name),
                 !workflow.steps[at].isApproval || value["approved"] == .bool(true)
             else { return nil }
             return undo
@@ -50,6 +53,11 @@ extension Execution {
 
     /// The state of a step's undo, and its first error; nil if nothing is to be undone.
     func undo(ofStep at: Int) -> (status: StepStatus, error: String?)? {
+        if workflow.steps[at].work.isChild,
+            let error = parts(ofStep: at).lazy.compactMap({ decision($0.name)?.undoError }).first
+        {
+            return (.failed, error)
+        }
         guard isCancelled || cause != nil, end?.status != .completed, case let all = undoParts(ofStep: at), !all.isEmpty
         else { return nil }
         if let failed = all.lazy.compactMap({ failure($0.name) }).first { return (.failed, failed.reason) }
@@ -59,11 +67,15 @@ extension Execution {
 
     /// Why it has not completed, followed by the undos that have failed.
     var error: String? {
-        guard let reason = end?.error else { return nil }
+        end?.error.map { [$0, undoError].compactMap { $0 }.joined(separator: "; ") }
+    }
+
+    /// The first undos that have failed; nil if there are none.
+    var undoError: String? {
         let failed = steps.indices.compactMap { at in
             undo(ofStep: at)?.error.map { "the undo of \(workflow.steps[at].id) has failed: \($0)" }
         }
-        return ([reason] + failed.prefix(10)).joined(separator: "; ")
+        return failed.isEmpty ? nil : failed.prefix(10).joined(separator: "; ")
     }
 
 }

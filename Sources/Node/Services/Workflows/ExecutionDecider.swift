@@ -9,18 +9,24 @@ import Tasks
 ///
 /// The parts that agents do are tasks, about which `Tasks` decides (`StepSource`).
 struct ExecutionDecider: Sendable {
+    struct ChildOutcome: Sendable {
+        let end: ExecutionEnd, output: JSONValue
+        /// See `Execution.ending` and `Execution.undoError`.
+        let ending: Basis, undoError: String?
+    }
+
     enum PartOutcome: Sendable {
         case value(JSONValue)
         case failure(String)
         /// The part's value after a timeout.
         case timeout(JSONValue)
-        case child(ExecutionEnd, output: JSONValue, ending: Basis)
+        case child(ChildOutcome)
 
         var isSuccess: Bool {
             switch self {
             case .value, .timeout: true
             case .failure: false
-            case .child(let end, _, _): end.status == .completed
+            case .child(let child): child.end.status == .completed
             }
         }
     }
@@ -116,18 +122,21 @@ struct ExecutionDecider: Sendable {
         return effects + [.decision(part.name, waiting)]
     }
 
-    /// Waits for a child whose result would have to be undone. If it fails or takes too long, the part is left waiting,
-    /// in case a merge overrules the failure of the execution.
+    /// Waits for a child of an execution that will not complete. If the child fails or takes too long, the part is left waiting, in
+    /// case a merge overrules the failure of the execution.
     private mutating func drain(_ part: Execution.Part, _ outcome: PartOutcome?) -> [Effect] {
         guard let decision = execution.decision(part.name) else { return [] }
         if let outcome, outcome.isSuccess { return [settlement(of: part, outcome)] }
         let untilMs = decision.atMs + (execution.workflow.steps[part.step].settings.timeoutMs ?? Step.defaultTimeoutMs)
+        // A child that is being cancelled ends when it has undone its steps.
+        if outcome == nil, !execution.needsChild(for: part.name, basis: decision.basis) { return [] }
         if outcome == nil, untilMs > nowMs {
             wake(at: untilMs)
             return []
         }
         var abandoned = new(part.name, .waiting)
         (abandoned.reason, abandoned.isProvisional) = ("it was abandoned, because the execution was ending", true)
+        if case .child(let child) = outcome { abandoned.undoError = child.undoError }
         return [.decision(part.name, abandoned)]
     }
 
@@ -156,11 +165,12 @@ struct ExecutionDecider: Sendable {
         switch outcome {
         case .value(let value): result.value = value
         case .timeout(let value): (result.value, result.isTimeout) = (value, true)
-        case .child(let end, let output, let ending) where end.status == .completed:
-            (result.value, result.childEnding, result.revision) = (output, ending, revision)
-        case .child(let end, _, let ending):
-            var failed = fail(part.name, end.error ?? end.status.rawValue)
-            (failed.childEnding, failed.revision, failed.isProvisional) = (ending, revision, true)
+        case .child(let child) where child.end.status == .completed:
+            (result.value, result.childEnding, result.revision) = (child.output, child.ending, revision)
+        case .child(let child):
+            var failed = fail(part.name, child.end.error ?? child.end.status.rawValue)
+            failed.undoError = child.undoError
+            (failed.childEnding, failed.revision, failed.isProvisional) = (child.ending, revision, true)
             return .decision(part.name, failed)
         case .failure(let reason): return .decision(part.name, fail(part.name, reason))
         }

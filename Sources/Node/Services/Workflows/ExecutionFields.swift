@@ -158,9 +158,12 @@ struct PartDecision: JSONRecord, Equatable {
     var isProvisional = false
     /// For a failure: the `Execution.ending` of the child that has failed.
     var childEnding: Basis?
+    /// The undos that have failed in the child.
+    var undoError: String?
 
     static let fields: [JSONField<Self>] = [
-        .required("token", \.token, .record), .required("state", \.state, .choice),
+        .ifSet("undo_error", \.undoError, .text), .required("token", \.token, .record),
+        .required("state", \.state, .choice),
         .field("until", \.untilMs, .count).omitting(json: "0"), .field("at", \.atMs, .count),
         .field("basis", \.basis, .record).omitting(json: #""0""#),
         .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"), .flag("provisional", \.isProvisional),

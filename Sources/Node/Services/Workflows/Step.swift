@@ -23,6 +23,7 @@ struct Step: Sendable {
         }
 
         var isApproval: Bool { if case .approval = self { true } else { false } }
+        var isChild: Bool { if case .workflow = self { true } else { false } }
 
         var templates: [Template] {
             switch self {
@@ -111,6 +112,9 @@ struct Step: Sendable {
         (maximumParallel, settings) = (given.maximumParallel ?? Execution.maximumParts, given.settings)
         description = given.description.flatMap { (1...64 << 10).contains($0.utf8.count) ? $0 : nil }
         context = given.context.isEmpty ? nil : try Template(.object(given.context))
+        for (key, value) in given.context where try Template(value).names.isEmpty {
+            _ = try TaskInput(json: Template([key: value]).render(in: Scope(budget: Budget()) { _ in nil }))
+        }
         needs = given.dependsOn.all
         onFailure = given.onFail == "fail" ? .fail : given.onFail == "continue" ? .goOn : .step(given.onFail)
         retry = given.retry?.policy

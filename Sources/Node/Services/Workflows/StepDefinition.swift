@@ -46,6 +46,11 @@ struct StepDefinition: JSONRecord {
         if let field = context.first?.key, !action.isForAgent || action.event != nil {
             throw .invalid(field: "\(field)", "applies only to steps with agent_id or capability; pass it in input")
         }
+        if action.input != nil, action.approve != nil || action.wait != nil {
+            throw .invalid(
+                field: "input", "applies only to agents and workflows; put the details of an approval into its question"
+            )
+        }
         guard !action.isForAgent, undo?.isForAgent != true else { return }
         // The timeout of a step that runs a workflow is the deadline of that execution.
         var unused = settings

@@ -177,7 +177,11 @@ extension Workflows {
         guard child.terms.parent == "\(execution.id)/\(part.name)", child.terms.author == execution.terms.author else {
             return .failure("another execution has the id \(id) of its child; start it again under a new id")
         }
-        return .child(end, output: child.output, ending: ending)
+        return .child(
+            .init(
+                end: end, output: child.output, ending: ending,
+                undoError: end.status == .completed
+                    ? nil : child.undoError.map { String(decoding: $0.utf8.prefix(Name.maximumBytes), as: UTF8.self) }))
     }
 
     /// The topics for request events and for the agents' responses.

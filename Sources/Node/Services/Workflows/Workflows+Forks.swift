@@ -3,6 +3,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 
 /// A fork is a new execution that reuses the results of another, to resume after an error or to try an alternative.
 extension Workflows {
@@ -11,13 +12,14 @@ extension Workflows {
         var from = ""
         var newID: Name?
         var input: JSONValue?
+        var trace: TraceContext?
         var outputs: [(key: Name, value: JSONValue)] = []
 
         static let fields: [JSONField<Self>] = [
             .execution(\.id), .required("from", \.from, .shortText, "The first step that runs again."),
             .ifSet("input", \.input, .json, "The input; by default the same."),
             .field("outputs", \.outputs, .entries(of: .json), "Outputs that steps count as having returned."),
-            .newExecutionID(\.newID),
+            .newExecutionID(\.newID), .traceparent(\.trace),
         ]
     }
 
@@ -36,7 +38,7 @@ extension Workflows {
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: old.terms.definition, timeoutMs: old.terms.timeoutMs,
-            labels: old.terms.labels, forkOf: id)
+            labels: old.terms.labels, trace: request.trace, forkOf: id)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]

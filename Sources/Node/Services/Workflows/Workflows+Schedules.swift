@@ -213,6 +213,7 @@ extension Workflows {
         do throws(NodeError) {
             try check(schedule.author, mayRun: schedule.workflow, tx)
             if schedule.zone == nil { throw Self.unknownZone(schedule.zoneName) }
+            if dueMs != nil { _ = try workflow(schedule.workflow, tx) }
         } catch {
             tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
             _ = try? tx.put(document, [Self.stopped.set(error.message)])

@@ -128,6 +128,9 @@ extension Workflows {
         toWaitFor part: Execution.Part, _ execution: Execution, _ slice: Meter.Slice, _ tx: borrowing Transaction
     ) -> String {
         let decision = execution.decision(part.name)
+        if part.isDraining, execution.work(part).isChild {
+            return "the end of its child, which may have to undo its steps"
+        }
         if part.isDraining { return "its running attempt, whose result would have to be undone" }
         if execution.work(part).isTask { return reason(toWaitForTask: part, execution, tx) }
         if decision == nil, execution.status == .paused { return "the execution is paused" }
