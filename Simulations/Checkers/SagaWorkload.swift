@@ -224,14 +224,14 @@ final class SagaWorkload: Workload {
             work(all: true)
             try cluster.run(milliseconds: 500)
             return
-                "\(try running.first?["id"]?.text.map { (id) throws(Violation) in try cluster.response(.get("/api/executions/\(id)"), at: 0).1 } ?? .null)"
+                "\(try running.first?["id"]?.text.map { (id) throws(Violation) in try cluster.response(.get("/api/executions/\(id)"), at: cluster.running[0].index).1 } ?? .null)"
         }
     }
 
     func check() throws(Violation) {
         for run in runs where run.started.map({ cluster.survives($0) }) == true {
             let (workflow, request) = (run.workflow, Request.get("/api/executions/\(run.id)"))
-            let (status, found) = try cluster.response(request, at: 0)
+            let (status, found) = try cluster.response(request, at: cluster.running[0].index)
             if status == 404, cluster.hasSkippedABackdatedWeek { continue }
             func require(_ invariant: String, _ holds: Bool, _ detail: String = "") throws(Violation) {
                 guard holds else { throw Violation(invariant, "\(detail) \(workflow.request(id: run.id)): \(found)") }

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import NodeCore
 
 /// One simulated cluster: its machines, the network between them, the clients, and the virtual clock.
@@ -363,7 +364,8 @@ final class Cluster {
         }
         guard let queryResponse else {
             throw Violation(
-                "a checker's request gets a prompt response", "\(request.endpoint?.operation.path ?? "") at node \(node.index)")
+                "a checker's request gets a prompt response",
+                "\(request.endpoint?.operation.path ?? "") at node \(node.index)")
         }
         return queryResponse
     }

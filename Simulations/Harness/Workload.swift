@@ -24,7 +24,9 @@ extension Workload {
 
 /// The workloads that a plan can enable. The raw value is the name in the plan's text.
 enum WorkloadKind: String, CaseIterable, Sendable {
-    case tokens, budgets, votes, strict, workflows, progress, sagas
+    case tokens, budgets, votes, strict, workflows, sagas
+    /// Its check injects a fault, so it comes last.
+    case progress
 
     fileprivate func make(_ cluster: Cluster) -> any Workload {
         let random = SeededRandom(seed: (cluster.seed, XXH64.hash(Array(rawValue.utf8).span.bytes), 0, 0))

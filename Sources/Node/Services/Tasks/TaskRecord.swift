@@ -80,10 +80,12 @@ package struct TaskRecord: Equatable, Sendable {
     package var result: TaskResult? { first { !$0.isLate } }
     package var lateResult: TaskResult? { first { $0.isLate } }
 
-    /// The results of other attempts than the one that counts. Two nodes may also have accepted the same result.
+    /// The results that do not count. Two nodes may also have accepted the same report, which is no conflict.
     package var losingResults: [TaskResult] {
         guard results.count > 1, let result else { return [] }
-        return results.filter { !$0.isLate && ($0.token != result.token || $0.agent != result.agent) }
+        return results.filter {
+            !$0.isLate && ($0.token != result.token || $0.agent != result.agent || $0.output != result.output)
+        }
     }
 
     private func first(where isWanted: (TaskResult) -> Bool) -> TaskResult? {
