@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from bench_bus import cpu_seconds
-from cluster import Cluster
+from cluster import Cluster, clean_environment, hypha_binary
 
 ROUNDS, ELEMENTS = 3, 10_000
 WORK = {"agent_id": "ada", "input": "{{item}}"}
@@ -24,6 +24,7 @@ KINDS = {"task": WORK, "child": {"workflow": "child", "input": "{{item}}"}}
 @contextlib.contextmanager
 def pinned_node(binary: str):
     os.environ["HYPHA_BIN"] = binary
+    hypha_binary.cache_clear()
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(1, Path(directory), wrap=lambda index: ("taskset", "-c", "0")).start()
         try:
@@ -51,7 +52,8 @@ def execution_cost(binary: str) -> float:
     """Microseconds for an execution of three steps, whose agents use WebSockets."""
     with pinned_node(binary) as node:
         before = cpu_seconds(node.pid)
-        subprocess.run([sys.argv[1], "bench", "executions", "--node", node.url, "--seconds", "4", "--json"], check=True, capture_output=True)
+        subprocess.run([sys.argv[1], "bench", "executions", "--node", node.url, "--seconds", "4", "--json"], check=True, capture_output=True,
+                       env=clean_environment())
         return (cpu_seconds(node.pid) - before) * 1e6 / node.metric("hypha_executions_ended_total")
 
 

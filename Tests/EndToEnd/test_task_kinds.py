@@ -269,3 +269,20 @@ def test_the_model_calls_of_a_losing_attempt_are_counted_once(desk):
     for _ in range(2):
         assert desk.report(slow, "complete", result=2, usage={"model": "m", "prompt_tokens": 7}).status_code == 409
     poll(lambda: desk.read(id)["attempts"][0].get("token_usage", {}).get("total_tokens") == 7, 20, "the tokens are shown")
+
+
+def test_output_on_a_websocket_is_part_of_a_result_at_another_node(desk):
+    id, worker = desk.offer(), Worker(desk.node, desk.skill + "a")
+    task = worker.receive()["data"] | {"agent": desk.skill + "a"}
+    for number in range(5):
+        worker.send("output", task=id, token=task["token"], text=str(number))
+    assert [worker.receive()["type"] for _ in range(5)] == ["published"] * 5
+    desk.node = desk.cluster[2]
+    assert desk.report(task, "complete").json()["result"] == "01234"
+
+
+def test_an_agent_that_reconnects_without_capacity_gets_its_task_again(desk):
+    id, worker = desk.offer(), Worker(desk.node, desk.skill + "a")
+    assert worker.receive()["data"]["id"] == id
+    worker.socket.close()
+    assert Worker(desk.cluster[2], desk.skill + "a", capacity=0).receive()["data"]["id"] == id

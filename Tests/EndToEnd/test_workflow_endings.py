@@ -412,3 +412,34 @@ def test_a_failed_fork_does_not_undo_the_work_of_the_original(one):
     fork = run.post("fork", {"from": "pay"})["id"]
     run.do("bank", "fail")
     assert call(one, "GET", f"/api/executions/{fork}?wait_ms=20000")["status"] == "failed"
+
+
+def test_a_fork_repeats_a_step_whose_undo_is_still_to_come(one):
+    run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": "book", **ONCE}])
+    run.do("hotel")
+    run.do("bank", "fail")
+    fork = run.post("fork", {"from": "pay"})["id"]
+    assert run.claim("hotel")[0]["execution_id"] == fork
+
+
+def test_the_deadline_cancels_a_child_for_which_a_failed_execution_waits(world):
+    [node] = world.launch("a")
+    call(node, "PUT", "/api/workflows/child", {"steps": [{"id": "review", "approve": {}}]})
+    steps = [{"id": "call", "workflow": "child", "timeout_ms": 7_200_000, "undo": {"agent_id": "@b"}}, {"id": "a", "agent_id": "@a", **ONCE}]
+    run = Run(node, steps, timeout_ms=600_000)
+    run.do("a", "fail", reason="boom")
+    world.elapse(660)
+    assert run.ended()["error"]["message"] == "a: boom" and call(node, "GET", "/api/approvals") == []
+
+
+def test_a_childs_undo_that_fails_after_the_end_appears_in_its_parent(one):
+    child = f"w{uuid.uuid4().hex}"
+    run = Run(one, [{"id": "gate", "approve": {}}, {"id": "call", "workflow": child, "depends_on": "gate"}])
+    call(one, "PUT", f"/api/workflows/{child}", {"steps": run.named([BOOK])})
+    run.post("steps/gate/answer", {"approved": True})
+    [task] = run.claim("hotel")
+    run.post("cancel")
+    run.ended()
+    run.report("hotel", task, result="room 1")
+    run.do("release", "fail", reason="too late")
+    poll(lambda: "too late" in run.read()["error"]["message"], 30, "the parent shows the failure")

@@ -22,7 +22,7 @@ struct TaskTalkTests {
     }
 
     private mutating func say(_ verb: String, _ members: String, at i: Int) -> TestResponse {
-        world.send(i, .post("/api/tasks/t/\(verb)"), "{\"agent_id\":\"ada\",\(members)}")
+        world.taskResponse(i, .post("/api/tasks/t/\(verb)"), "{\"agent_id\":\"ada\",\(members)}")
     }
 
     @Test("A waiting client at any node is notified of a question and of the task's end")

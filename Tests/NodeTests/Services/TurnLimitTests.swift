@@ -40,6 +40,7 @@ struct TurnLimitTests {
         _ = world.send(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
         _ = world.run(
             #"{"input":\#(list(600)),"steps":[{"id":"each","for_each":"input","workflow":"child","input":1}]}"#)
+        for _ in 0..<5 where world.nodes[0].core.service(Workflows.self).documents.backlog == nil { world.turn() }
         #expect(world.nodes[0].core.service(Workflows.self).documents.backlog != nil)
         #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
         let request = Request.get("/api/executions?workflow=other&limit=9")

@@ -593,7 +593,8 @@ struct TaskDecider: Sendable {
         for case let old? in [claim.state == .superseded || !isRecorded ? nil : winning, replaced] where old.isGranted {
             var attempt = TaskAttempt(old)
             let isSame = attempt.isSame(as: TaskAttempt(claim))
-            if isSame ? claim.state == .claimed || !isRecorded : state.record.hasEnded(attempt) { continue }
+            if isSame, claim.state == .claimed || !isRecorded { continue }
+            if !isSame || old.node != winning?.node, state.record.hasEnded(attempt) { continue }
             attempt.endedMs = cluster.nowMs
             attempt.error = isSame ? claim.reason : "another decision has superseded its claim"
             let key = "\(attempt.token.rawValue)/\(old.node)"

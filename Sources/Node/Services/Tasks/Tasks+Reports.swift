@@ -7,8 +7,7 @@ import Spending
 
 /// The reports of agents about their tasks, over HTTP and on `/ws`.
 ///
-/// Reports go to the task's coordinator, except log lines. Output and questions on `/ws` are also published by the receiving node,
-/// because the later reports of that connection pass the same node, and follow them.
+/// All reports except log lines go to the task's coordinator, so that they have one order wherever they arrive.
 extension Tasks {
     private struct Receipt: JSONView {
         let id: Name
@@ -92,7 +91,7 @@ extension Tasks {
     {
         let (task, statement) = (report.task, report.body.statement)
         if case .remark(.log) = statement { return nil }
-        if case .remark = statement, tx.call.session != nil { return nil }
+
         _ = try Self.reporter(report.agent, tx)
         var coordinator = try coordinator(of: task, tx)
         let terms = try find(task, tx)?.terms

@@ -100,7 +100,10 @@ package struct Workers: Sendable {
         claim.seat.map { !$0.session.isPoll && limits[claim.agent]?[$0] == nil } ?? false
     }
 
-    func connection(of agent: Name) -> ConsumerID? { limits[agent]?.filter { $0.value > 0 }.keys.min() }
+    /// A connection of an agent, preferably one that takes new work.
+    func connection(of agent: Name) -> ConsumerID? {
+        limits[agent]?.min { ($1.value, $0.key) < ($0.value, $1.key) }?.key
+    }
 
     // MARK: - Connections
 
@@ -159,7 +162,7 @@ package struct Workers: Sendable {
     }
 
     private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
-        let need = need.isPrompt && connection(of: need.agents[0]) == nil ? .gateway : need
+        let need = need.isPrompt && limits[need.agents[0]]?.values.max() ?? 0 == 0 ? .gateway : need
         let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
         tx.meter.charge(steps: 4 * agents.count)
         return agents.filter { limits[$0] != nil && need.fits($0, tx) }

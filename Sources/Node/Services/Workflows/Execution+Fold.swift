@@ -177,7 +177,9 @@ extension Execution {
         guard openParts.isEmpty else { return }
         if hasExpired {
             outcome = ExecutionEnd(
-                status: .failed, error: "it did not end within its timeout_ms of \(terms.timeoutMs ?? 0)", basis: .start
+                status: .failed,
+                error: failures.first?.error ?? "it did not end within its timeout_ms of \(terms.timeoutMs ?? 0)",
+                basis: .start
             )
         } else if isCancelled {
             let reason = cancellation.map { "cancelled by \($0.by)" } ?? "its parent no longer needs it"

@@ -219,8 +219,11 @@ struct Execution: Sendable {
     /// When it was cancelled, or its deadline took effect.
     var cancelledMs: UInt64? { wish.flatMap { $0.state.isFinal ? $0.atMs : nil } ?? (isOrphan ? orphan.atMs : nil) }
 
-    /// The time by which it must end; nil if there is none, or if it is ending already.
-    var deadlineMs: UInt64? { isCancelled || cause != nil ? nil : terms.timeoutMs.map { createdMs + $0 } }
+    /// The time by which it must end; nil if there is none, or if it only undoes its steps.
+    var deadlineMs: UInt64? {
+        isCancelled || cause != nil && openParts.first?.value.isDraining != true
+            ? nil : terms.timeoutMs.map { createdMs + $0 }
+    }
 
     /// Its parent started it on a basis that no longer holds. It is cancelled for as long as that is so.
     var isOrphan: Bool { orphan.isSet }

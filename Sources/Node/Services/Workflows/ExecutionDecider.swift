@@ -127,17 +127,24 @@ struct ExecutionDecider: Sendable {
     private mutating func drain(_ part: Execution.Part, _ outcome: PartOutcome?) -> [Effect] {
         guard let decision = execution.decision(part.name) else { return [] }
         if let outcome, outcome.isSuccess { return [settlement(of: part, outcome)] }
-        let untilMs = decision.atMs + (execution.workflow.steps[part.step].settings.timeoutMs ?? Step.defaultTimeoutMs)
-        // A child that is being cancelled ends when it has undone its steps.
-        if outcome == nil, !execution.needsChild(for: part.name, basis: decision.basis) { return [] }
+        let untilMs = decision.atMs + Step.defaultTimeoutMs
+        let hasDeadline = execution.workflow.steps[part.step].settings.timeoutMs != nil
+        // A child that is being cancelled, or has a deadline, ends when it has undone its steps.
+        if outcome == nil, hasDeadline || !execution.needsChild(for: part.name, basis: decision.basis) { return [] }
         if outcome == nil, untilMs > nowMs {
             wake(at: untilMs)
             return []
         }
+        guard case .child(let child) = outcome else { return [abandon(part, undoError: nil)] }
+        return [abandon(part, undoError: child.undoError)]
+    }
+
+    /// Stops waiting for a child, and records its failed undos.
+    func abandon(_ part: Execution.Part, undoError: String?) -> Effect {
         var abandoned = new(part.name, .waiting)
         (abandoned.reason, abandoned.isProvisional) = ("it was abandoned, because the execution was ending", true)
-        if case .child(let child) = outcome { abandoned.undoError = child.undoError }
-        return [.decision(part.name, abandoned)]
+        abandoned.undoError = undoError
+        return .decision(part.name, abandoned)
     }
 
     /// Ends a wait that has timed out.

@@ -45,8 +45,12 @@ extension Workflows {
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
         var results = old.begunParts.sorted().compactMap { part -> (part: String, result: PartResult)? in
             guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step] else { return nil }
-            // A step that was undone has to be done again.
-            guard old.result("undo.\(part)") == nil else { return nil }
+            // A step that is undone has to be done again.
+            let isUndone = old.isCancelled || old.cause != nil
+            guard
+                steps[known.step].undo == nil || !isUndone || old.status == .completed
+                    || old.failure("undo.\(part)") != nil
+            else { return nil }
             return old.result(part).map { (part, $0) }
         }
         for (name, value) in request.outputs {

@@ -56,6 +56,18 @@ extension Workflows {
         for part in names.compactMap({ partWithChangedChild($0, execution, tx) }) {
             effects += decider.revise(part, to: outcome(ofChildFor: part, execution, tx))
         }
+        // A child may fail an undo after its parent has stopped waiting, for example that of a late result.
+        for name in names where execution.isCancelled || execution.cause != nil {
+            guard let decision = execution.decision(name), decision.state == .waiting, decision.undoError == nil,
+                execution.openParts[name] == nil, execution.result(name) == nil,
+                var part = execution.part(name), execution.work(part).isChild, !part.isUndo
+            else { continue }
+            part.isDraining = true
+            guard case .child(let child) = outcome(ofChildFor: part, execution, tx), let error = child.undoError else {
+                continue
+            }
+            effects.append(decider.abandon(part, undoError: error))
+        }
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
             let mandate = try? mandate(of: execution.terms, tx)
         else { return false }
