@@ -97,7 +97,8 @@ private struct NewAgent: JSONRecord {
         .ifSet("temperature", \.settings.temperature, .number(0...2)),
         .ifSet("maxTokens", \.settings.maximumTokens, .integer(1...1 << 31)),
         .ifSet(
-            "timeout", \.settings.timeoutMs, .integer(1...86_400_000), "The default time for an attempt, in milliseconds."),
+            "timeout", \.settings.timeoutMs, .integer(1...86_400_000),
+            "The default time for an attempt, in milliseconds."),
         .ifSet("maxRetries", \.settings.retries, .integer(0...100), "The default number of further attempts."),
     ]
 
