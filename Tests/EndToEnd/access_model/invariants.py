@@ -33,8 +33,6 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
     match first:
         case "hypha.context":
             return namespace_place(rest)
-        case "hypha.tasks" if not rest:
-            return Place("task", data["task_id"])
         case "hypha.tasks":
             # The task of a step has the id EXECUTION:STEP, and belongs to the workflow.
             task = event["correlation_id"]
@@ -121,7 +119,7 @@ class Findings:
 
     def check_event(self, event: dict, names: Names):
         if event.get("topic", "").startswith("hypha.executions.") and event["type"] == "started":
-            self.workflows[event["correlation_id"]] = event["topic"].split(".")[1]
+            self.workflows[event["correlation_id"]] = event["topic"].split(".")[2]
         while event.get("type") == "dead_letter" and event["data"]["group"] in names.shared:
             # The operator chose the dead-letter topics of these groups.
             event = event["data"]["event"]
