@@ -170,13 +170,15 @@ def test_a_backlog_in_a_lost_file_is_delivered_once_the_file_is_back(make_cluste
     create_group(node, "builders", "jobs")
     jobs = spill(node)
     node.end()
-    lost = segments_with(node.data, jobs[300])[0]
+    # The node would give the name of its newest file to another one.
+    job = next(job for job in jobs[300::-1] if segments_with(node.data, job)[0] != segments(node.data)[-1])
+    lost = segments_with(node.data, job)[0]
     lost.rename(tmp_path / "segment")
     cluster.start()
     with join_group(node, "builders", "jobs") as stream:
         received = stream.through(jobs[-1])
         wait_for_acks(node, "builders")
-    assert jobs[300] not in received and call(node, "GET", "/api/groups/builders")["has_more"]
+    assert job not in received and call(node, "GET", "/api/groups/builders")["has_more"]
     node.end()
     assert lost not in segments(node.data)
     (tmp_path / "segment").rename(lost)

@@ -127,7 +127,9 @@ def test_a_caller_with_one_topic_cannot_evict_the_audit_or_the_jobs_of_others(se
     [job] = publish(node, "pay", 1)
     audit = stored(node, "hypha.audit")
     assert audit
-    sent = [mallory.ok("POST", "/api/events", event("mine", "x" * 900_000, source="mallory"))["id"] for _ in range(12)]
+    # On a busy machine, a caller may reach its limit of processor time.
+    sent = [poll(lambda: mallory.ok("POST", "/api/events", event("mine", "x" * 900_000, source="mallory")), 30, "it is accepted")["id"]
+            for _ in range(12)]
     poll(lambda: not exists(node, f"/api/events/{sent[0]}"), PATIENCE_S, "the log has evicted the first large event")
     assert set(audit) <= set(stored(node, "hypha.audit"))
     with join() as stream:
