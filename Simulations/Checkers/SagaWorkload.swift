@@ -232,7 +232,10 @@ final class SagaWorkload: Workload {
         for run in runs where run.started.map({ cluster.survives($0) }) == true {
             let (workflow, request) = (run.workflow, Request.get("/api/executions/\(run.id)"))
             let (status, found) = try cluster.response(request, at: cluster.running[0].index)
-            if status == 404, cluster.hasSkippedABackdatedWeek { continue }
+            // A finished execution is deleted after a week, or sooner if a clock was behind.
+            let hadWrongClocks = cluster.hadWrongClocks || cluster.statistics[.farClocks] > 0
+            let hasExpired = hadWrongClocks ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek
+            if status == 404, hasExpired { continue }
             func require(_ invariant: String, _ holds: Bool, _ detail: String = "") throws(Violation) {
                 guard holds else { throw Violation(invariant, "\(detail) \(workflow.request(id: run.id)): \(found)") }
             }
@@ -254,6 +257,7 @@ final class SagaWorkload: Workload {
                 }
             }
             for (part, source) in run.finished.sorted(by: { $0.key < $1.key }) where cluster.survives(source) {
+                // The child's step `pay` has no undo.
                 guard let number = workflow.step(of: part), !part.hasSuffix("/pay") else { continue }
                 // A child that has completed stays so.
                 let isDue =
