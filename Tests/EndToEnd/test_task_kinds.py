@@ -286,3 +286,14 @@ def test_an_agent_that_reconnects_without_capacity_gets_its_task_again(desk):
     assert worker.receive()["data"]["id"] == id
     worker.socket.close()
     assert Worker(desk.cluster[2], desk.skill + "a", capacity=0).receive()["data"]["id"] == id
+
+
+@pytest.mark.parametrize("kind", ["posted", "step"])
+def test_output_that_a_killed_coordinator_may_have_lost_does_not_become_the_result(make_cluster, kind):
+    desk = Desk(make_cluster(3).start(), kind)
+    id, task = desk.offer(), desk.take()
+    assert all(desk.report(task, "output", text=text).ok for text in "ab")
+    desk.cluster[0].kill()
+    refusal = poll(lambda: [reply for reply in [desk.report(task, "complete")] if reply.status_code != 503], 30, "a node decides")[0]
+    assert refusal.status_code == 409 and "`result`" in refusal.json()["message"], refusal.text
+    assert desk.report(task, "complete", result="ab").ok and desk.read(id)["result"] == "ab"

@@ -347,7 +347,7 @@ struct TaskDecider: Sendable {
     }
 
     /// The claim under which an agent does the task. Throws if it has ended or was superseded.
-    func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
+    private func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
         guard let claimed = state.claimed, claimed.covers(agent, token) else { throw refusal(of: agent, token) }
         try checkIsCurrent(claimed)
         return claimed

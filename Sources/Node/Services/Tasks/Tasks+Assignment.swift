@@ -89,7 +89,6 @@ extension Tasks {
             try apply(.reject(reason), to: &decider, &tx)
         } else if state.isAvailable, !decider.lacksMajority {
             try place(&decider, &tx)
-
         } else if let worker = state.worker, state.claimed?.isProposal == false,
             !worker.connection.session.isPoll
         {

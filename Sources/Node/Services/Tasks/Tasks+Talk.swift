@@ -155,7 +155,7 @@ extension Tasks {
 
     /// The output of one attempt as one text; nil if there is none, or if it is not all text.
     ///
-    /// - Throws: 422 if there is too much of it.
+    /// - Throws: 422 if there is too much of it, and 409 if another node has published a part of it.
     func joinedOutput(of task: Name, _ attempt: TaskAttempt, _ tx: borrowing Transaction) throws(NodeError)
         -> JSONValue?
     {
@@ -168,6 +168,11 @@ extension Tasks {
                 event["source"]?.string.map({ Name($0) }) == attempt.agent
             else { continue }
             guard let text = event["data"]?["text"]?.string else { return nil }
+            // Another node may have died with later pieces in its buffer.
+            guard tx.events.stamp(at: position).replica == tx.cluster.myLog else {
+                throw .conflict(
+                    "the coordinator of task \(task.shown) has changed, so its output may be incomplete; send `result`")
+            }
             texts.append(text)
         }
         return texts.isEmpty ? nil : .string(texts.reversed().joined())
