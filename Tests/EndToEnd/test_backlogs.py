@@ -170,8 +170,7 @@ def test_a_backlog_in_a_lost_file_is_delivered_once_the_file_is_back(make_cluste
     create_group(node, "builders", "jobs")
     jobs = spill(node)
     node.end()
-    # The node would give the name of its newest file to another one.
-    job = next(job for job in jobs[300::-1] if segments_with(node.data, job)[0] != segments(node.data)[-1])
+    job = jobs[300]
     lost = segments_with(node.data, job)[0]
     lost.rename(tmp_path / "segment")
     cluster.start()
@@ -184,6 +183,20 @@ def test_a_backlog_in_a_lost_file_is_delivered_once_the_file_is_back(make_cluste
     (tmp_path / "segment").rename(lost)
     cluster.start()
     assert sorted(received + consume(node, "builders", "jobs", len(jobs) - len(received))) == sorted(jobs)
+
+
+def test_the_name_of_a_lost_file_is_not_reused(make_cluster):
+    cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
+    node = cluster[0]
+    create_group(node, "builders", "jobs")
+    spill(node)
+    node.end()
+    lost = segments(node.data)
+    for path in lost:
+        path.unlink()
+    cluster.start()
+    publish(node, "jobs", 300, size=8_000)
+    assert poll(lambda: segments(node.data), PATIENCE_S, "the node has written a file")[0] > lost[-1]
 
 
 # Nodes with different limits

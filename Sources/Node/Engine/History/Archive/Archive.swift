@@ -327,7 +327,8 @@ package struct Archive: Sendable {
         replacing old: [UInt64] = [],
         _ files: inout some ArchiveFiles
     ) throws(Failure) {
-        lastNumber += 1
+        // Numbers follow the clock, so that the name of a lost newest file stays free for its copy from a backup.
+        lastNumber = max(lastNumber + 1, context.nowMs ?? 0)
         var segment = ArchiveSegment(number: lastNumber)
         (segment.covered, segment.dropped, segment.replaces) = (covered, dropped, old)
         var kept: [ArchivedEvent] = []
