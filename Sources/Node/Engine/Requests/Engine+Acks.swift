@@ -89,6 +89,9 @@ extension Engine {
         let goal: AckWaits.Goal
         switch level {
         case .local: return nil
+        case .peer:
+            let needed = min(2, cluster.membership.aliveCount, members.count)
+            goal = AckWaits.Goal(level: level, countsDisks: false, needed: max(1, needed))
         case .disks(let count): goal = AckWaits.Goal(level: level, countsDisks: true, needed: count)
         case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: size / 2 + 1)
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)

@@ -9,15 +9,17 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     case majority
     /// This many nodes, including this one, hold the entry, whether or not they are durable.
     case memory(Int)
+    /// Like `memory(2)`, but this node alone is enough while it sees no live peer. It never blocks one side of a partition.
+    case peer
 
     /// The highest node count that a level may require.
     package static let maximum = 1_024
 
     /// The accepted syntax, for error messages.
     package static let expected =
-        "local, majority, a number of nodes with --data, or mem: and a number of nodes, at most \(maximum)"
+        "local, peer, majority, a number of nodes with --data, or mem: and a number of nodes, at most \(maximum)"
 
-    /// Parses `local`, a positive number, `majority`, or `mem:` followed by a number.
+    /// Parses `local`, `peer`, a positive number, `majority`, or `mem:` followed by a number.
     package init?(_ text: String) {
         func number(_ digits: Substring) -> Int? {
             guard digits.utf8.allSatisfy({ (48...57).contains($0) }) else { return nil }
@@ -25,6 +27,7 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
         }
         switch text {
         case "local": self = .local
+        case "peer": self = .peer
         case "majority": self = .majority
         default:
             if text.hasPrefix("mem:"), let count = number(text.dropFirst(4)) {
@@ -41,6 +44,7 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     package var description: String {
         switch self {
         case .local: "local"
+        case .peer: "peer"
         case .disks(let count): "\(count)"
         case .majority: "majority"
         case .memory(let count): "mem:\(count)"

@@ -65,7 +65,7 @@ package enum Reference {
                 "ack", ackLevel,
                 """
                 How many nodes must have the write before the response is sent: `local`, a number of nodes with a \
-                disk, `majority` of them, or `mem:` and a number of nodes.
+                disk, `majority` of them, `mem:` and a number of nodes, or `peer` for a second node if one is alive.
                 """)
         ),
         (
@@ -106,7 +106,7 @@ package enum Reference {
     ]
 
     private static let ackLevel = Schema.text(
-        pattern: "^(local|majority|(mem:)?([1-9][0-9]{0,2}|10[01][0-9]|102[0-4]))$")
+        pattern: "^(local|peer|majority|(mem:)?([1-9][0-9]{0,2}|10[01][0-9]|102[0-4]))$")
 }
 
 extension Operation {

@@ -41,14 +41,19 @@ extension Access {
             ]
         ) { try $0.createToken($1, &$2) }.with { $0.attachment = NewToken.self },
         Route(
+            .patch, "/api/access/tokens/{id}", "Change the expiry of a token",
+            about: "The secret stays the same. A token that has expired within the last week becomes valid again.",
+            tag: tag,
+            needs: manage,
+            statuses: [200: "The token.", 404: unknown, 409: "The token is revoked, or `expires_at` has passed."]
+        ) { (_, renewal: Renewal, tx) in try renew(renewal.path.id, untilMs: renewal.untilMs, &tx) },
+        Route(
             .delete, "/api/access/tokens/{id}", "Revoke a token",
             about: "Each node closes the token's streams and waiting requests when it receives the revocation.",
             tag: tag,
             needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
-            guard let token = try Token(path.id, tx.documents) else {
-                throw NodeError.notFound("there is no token \(path.id.shown); `hypha token list` shows the ids")
-            }
+            let token = try knownToken(path.id, tx)
             return .noContent(stamp: token.revokedMs == nil ? try access.revoke(path.id, &tx) : nil)
         },
         Route(
@@ -172,6 +177,12 @@ extension Access {
     private struct TokenPath: JSONRecord {
         var id: Name = ""
         static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The token's id, as in `hyt_ID_…`.")]
+    }
+
+    private struct Renewal: JSONRecord {
+        var path = TokenPath(), untilMs: UInt64 = 0
+
+        static let fields: [JSONField<Self>] = [.inline(\.path), .required("expires_at", \.untilMs, .time)]
     }
 
     private struct RolePath: JSONRecord {

@@ -53,6 +53,24 @@ extension Access {
         return new.text
     }
 
+    static func knownToken(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Token {
+        guard let token = try Token(id, tx.documents) else {
+            throw .notFound("there is no token \(id.shown); `hypha token list` shows the ids")
+        }
+        return token
+    }
+
+    /// Moves a token's expiry. A revocation has its own field, so it outranks a concurrent renewal.
+    static func renew(_ id: Name, untilMs: UInt64, _ tx: inout Transaction) throws(NodeError) -> Response<Token> {
+        guard try knownToken(id, tx).revokedMs == nil else {
+            throw .conflict("token \(id.shown) was revoked; create a new one")
+        }
+        guard untilMs > tx.nowMs else { throw .conflict("expires_at has passed") }
+        let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)])
+        audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue, &tx)
+        return .ok(try knownToken(id, tx), stamp: stamp)
+    }
+
     @discardableResult
     package func revoke(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         let subject = try Token(id, tx.documents)?.subject ?? ""

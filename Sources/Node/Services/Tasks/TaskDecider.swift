@@ -58,6 +58,8 @@ struct TaskDecider: Sendable {
         case reaffirm
         case complete(Name, FencingToken, TaskOutput)
         case fail(Name, FencingToken, FailureReport)
+        /// The agent returns a step, which its source offers again when one of these calls has ended.
+        case suspend(Name, FencingToken, until: [String])
         /// The task cannot be done, and fails without another attempt.
         case reject(String)
         case cancel(by: Name)
@@ -100,6 +102,7 @@ struct TaskDecider: Sendable {
         case .reaffirm: reaffirm(into: &effects)
         case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
+        case .suspend(let agent, let token, let calls): try suspend(agent, token, until: calls, into: &effects)
         case .reject(let reason): reject(reason, into: &effects)
         case .cancel(let by): try cancel(by, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
@@ -129,7 +132,8 @@ struct TaskDecider: Sendable {
         try checkBids(agent)
         guard state.isAvailable else {
             throw .conflict(
-                "task \(id.shown) cannot start now: its execution is paused or is ending, or has reached max_parallel")
+                "task \(id.shown) cannot start now: it is suspended, or its execution is paused, is ending or has reached max_parallel"
+            )
         }
         try checkMajority()
         // A gateway may claim a step on behalf of its agent.
@@ -285,6 +289,22 @@ struct TaskDecider: Sendable {
         let claim = try checkHolds(agent, token)
         if failure.isLost { return lose(claim, failure.reason ?? "\(agent.shown) is gone", into: &effects) }
         end(claim, failure.reason ?? "\(agent.shown) failed", report: failure, into: &effects)
+    }
+
+    /// A suspension is not recorded as an attempt, because a step may be suspended thousands of times. It shows that the
+    /// step makes progress, so earlier losses of its agent no longer count.
+    private mutating func suspend(
+        _ agent: Name, _ token: FencingToken, until calls: [String], into effects: inout [Effect]
+    ) throws(NodeError) {
+        guard state.offer != nil else {
+            throw .conflict("task \(id.shown) is not a step of a workflow, so it has no calls to wait for")
+        }
+        // A repeated request.
+        if state.status == .open, state.highest?.covers(agent, token) == true { return }
+        _ = try checkHolds(agent, token)
+        reopen("it is suspended", isRecorded: false, into: &effects) {
+            ($0.attempt, $0.losses, $0.awaitedCalls) = ($0.attempt - 1, 0, calls)
+        }
     }
 
     private mutating func reject(_ reason: String, into effects: inout [Effect]) {

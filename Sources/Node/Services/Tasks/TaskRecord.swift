@@ -95,6 +95,10 @@ package struct TaskRecord: Equatable, Sendable {
     /// The claim under which an agent does the task. Its lease may be over, but only the coordinator ends it.
     package var claimed: TaskClaim? { result == nil ? decision.flatMap { $0.state == .claimed ? $0 : nil } : nil }
 
+    package func isHeld(by agent: Name, _ token: FencingToken) -> Bool {
+        claimed.map { $0.isGranted && $0.covers(agent, token) } ?? false
+    }
+
     /// The decision that has ended the task without a result.
     package var failure: TaskClaim? {
         result == nil ? decision.flatMap { [.failed, .expired, .cancelled].contains($0.state) ? $0 : nil } : nil

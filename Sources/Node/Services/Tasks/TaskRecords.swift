@@ -78,6 +78,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     /// How many agents have disappeared while they held the task. Those attempts do not count.
     var losses = 0
     package internal(set) var reason: String?
+    /// For a suspended step: the names of the calls that it waits for.
+    package internal(set) var awaitedCalls: [String] = []
     /// When this was decided, in milliseconds since the Unix epoch.
     package internal(set) var atMs: UInt64 = 0
     /// The first token of the attempt and the time of its start, unless they are `token` and `atMs`.
@@ -137,7 +139,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("seen", \.seen, .record).omitting(json: "{}"),
         .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
         .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),
-        .flag("reported", \.isReported),
+        .flag("reported", \.isReported), .field("awaits", \.awaitedCalls, .list(of: .text)).omitting(json: "[]"),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .field("ends", \.ending, .optional(.record)).omittingNull,

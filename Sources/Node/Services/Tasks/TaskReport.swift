@@ -6,14 +6,16 @@ import Spending
 enum Statement: Sendable {
     case complete(CompletionReport)
     case fail(FailureReport)
+    case suspend(until: [String])
     case heartbeat
+
     case checkpoint(JSONValue)
     case remark(Remark)
 
     /// Whether the agent is done with the task.
     var isFinal: Bool {
         switch self {
-        case .complete, .fail: true
+        case .complete, .fail, .suspend: true
         case .heartbeat, .checkpoint, .remark: false
         }
     }
@@ -82,7 +84,9 @@ struct CompletionReport: ReportBody {
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true),
-        .ifSet("result", \.result, .json, "The result. If it is missing or null, the attempt's `output`."),
+        .field(
+            "result", \.result, .optional(.json),
+            "The result, which may be null. If it is missing, the attempt's `output`."),
         .field("parts", \.parts, TaskPart.list, "Texts, data and files that belong to the result."),
         .ifSet("metadata", \.metadata, .object, "The agent's own fields."), .usage(\.usage),
     ]
@@ -113,6 +117,34 @@ struct FailureReport: ReportBody {
             throw .invalid(field: "lost", "excludes retry and retry_after_ms; a lost task is offered again at once")
         }
     }
+}
+
+extension JSONType<String> {
+    /// The name that an agent gives to one of its calls.
+    package static var callName: Self {
+        JSONType<Name>.name(bytes: 1...128, pattern: "^[!-.0-~]+$").converting(
+            read: { name in
+                guard name.text.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && $0 != UInt8(ascii: "/") }) else {
+                    throw NodeError.invalid("expected characters without spaces and /")
+                }
+                return name.text
+            }, write: { Name($0) })
+    }
+}
+
+struct SuspensionReport: ReportBody {
+    static let verb: StaticString = "suspend", done: StaticString = "suspended"
+    var token: FencingToken?
+    var calls: [String] = []
+
+    static let fields: [JSONField<Self>] = [
+        .token(\.token, isRequired: true),
+        .field(
+            "until", \.calls, .list(of: .callName, count: 0...Offer.maximumCalls),
+            "Names of the step's calls. It is offered again when one of them has ended, or at once if there are none."),
+    ]
+
+    var statement: Statement { .suspend(until: calls) }
 }
 
 struct HeartbeatReport: ReportBody {

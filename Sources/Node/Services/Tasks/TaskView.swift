@@ -45,7 +45,7 @@ package struct TaskView: JSONView {
     package static let fields: [JSONField<Self>] = [
         .inline(computed: \.terms), .computed("status", \.state.status, .choice),
         .computed("created_at", \.state.createdMs, .time),
-        .computed("execution_id", \.state.offer?.address.key, .optional(.anyName), "For a step.").omittingNull,
+        .computed("execution_id", \.state.offer?.execution, .optional(.anyName), "For a step.").omittingNull,
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
         .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
         .computed("attempts", \.attempts, .list(of: .record)),

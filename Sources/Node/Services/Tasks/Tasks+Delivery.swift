@@ -14,7 +14,7 @@ struct Assignment: JSONView {
     static let schemaName: String? = "Work"
     static let fields: [JSONField<Self>] = [
         .computed("id", \.state.id, .anyName),
-        .computed("execution_id", \.state.offer?.address.key, .optional(.anyName)).omittingNull,
+        .computed("execution_id", \.state.offer?.execution, .optional(.anyName)).omittingNull,
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
         .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
         .computed("description", \.state.terms.description, .text),

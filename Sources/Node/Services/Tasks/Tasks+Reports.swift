@@ -29,6 +29,9 @@ extension Tasks {
             ending: FailureReport.self, "Give up a task",
             "After a pause it is open again, until it has failed `max_attempts` times."),
         route(
+            ending: SuspensionReport.self, "Suspend a step until one of its calls has ended",
+            "The step needs no agent in the meantime. That does not count as an attempt."),
+        route(
             HeartbeatReport.self, "Show that a task's agent is alive",
             "From the first heartbeat on, the claim lasts `heartbeat_ms` after the latest one. Send one every 3 seconds."
         ),
@@ -47,7 +50,7 @@ extension Tasks {
     static let reportCommands: [Command<Self>] = [
         command(CompletionReport.self), command(FailureReport.self), command(HeartbeatReport.self),
         command(CheckpointReport.self), command(LogReport.self), command(OutputReport.self),
-        command(QuestionReport.self),
+        command(QuestionReport.self), command(SuspensionReport.self),
     ]
 
     private static let reportStatuses: KeyValuePairs = [
@@ -117,7 +120,8 @@ extension Tasks {
         let stamp = try accept(report, &tx)
         switch report.body.statement {
         case .heartbeat, .checkpoint: return try receipt(for: report, stamp: stamp, tx) ?? .proposed(stamp: stamp)
-        case .complete, .fail, .remark: return .ok(Receipt(id: report.task, status: "\(Body.done)"), stamp: stamp)
+        case .complete, .fail, .suspend, .remark:
+            return .ok(Receipt(id: report.task, status: "\(Body.done)"), stamp: stamp)
         }
     }
 
@@ -177,6 +181,7 @@ extension Tasks {
             flush(task, &tx)
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
+        case .suspend(let calls): return try decide(.suspend(agent, try token, until: calls), state, &tx)
         case .heartbeat: return try decide(.heartbeat(agent, try token), state, &tx)
         case .checkpoint(let value):
             let claim = try Self.claim(of: agent, report.body.token, in: state)
@@ -231,7 +236,7 @@ extension Tasks {
                     "\(agent.shown) was not given \(state.id.shown) under this token, as far as this node has read")
             }
             try line.publish(
-                execution: state.offer.map { ($0.address.key, $0.workflow) },
+                execution: state.offer.map { ($0.execution, $0.workflow) },
                 postedTask: state.offer == nil ? state.id : nil,
                 by: agent, &tx)
         }

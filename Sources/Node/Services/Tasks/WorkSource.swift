@@ -80,7 +80,12 @@ package struct Offer: Equatable, Sendable {
         case withdrawn
     }
 
+    /// The most child executions that the agents of one execution may start.
+    package static let maximumCalls = 10_000
+
     package let address: TaskAddress
+    /// The execution under which the task and its log lines are shown.
+    package let execution: Name
     /// The workflow, against which grants are checked, and the step's id.
     package let workflow: Name, step: String
     /// The position in a `for_each`, which orders tasks of the same priority and age.
@@ -100,7 +105,7 @@ package struct Offer: Equatable, Sendable {
     /// Whether no model call has been counted for the document yet.
     package var isWithoutUsage = false
 
-    package init(_ address: TaskAddress, workflow: Name, step: String) {
-        (self.address, self.workflow, self.step) = (address, workflow, step)
+    package init(_ address: TaskAddress, execution: Name, workflow: Name, step: String) {
+        (self.address, self.execution, self.workflow, self.step) = (address, execution, workflow, step)
     }
 }

@@ -23,9 +23,11 @@ struct EventFinder {
 
     init(since: HybridTimestamp, _ mandate: Mandate) { (self.since, self.mandate) = (since, mandate) }
 
-    init(for execution: Execution, _ mandate: Mandate) {
-        self.init(since: execution.created, mandate)
-        if execution.waitCount > 1 { consumed = execution.consumedEvents }
+    /// The waits in the calls of `caller` count as waits of that execution.
+    init(for execution: Execution, calledBy caller: Execution?, _ mandate: Mandate) {
+        self.init(since: (caller ?? execution).created, mandate)
+        consumed = caller?.calls.consumedEvents ?? []
+        if execution.waitCount > 1 { consumed.formUnion(execution.consumedEvents) }
     }
 
     /// The event that ends a wait. No other wait of the execution gets it.

@@ -79,6 +79,8 @@ struct Execution: Sendable {
         /// Whether any open part may have changed too.
         var isWide = true
         var parts: Set<String> = []
+        /// The keys of the calls that have a new outcome.
+        var calls: [String] = []
     }
 
     /// The tasks of one part. There are several only if a merge has changed the part's basis.
@@ -106,6 +108,7 @@ struct Execution: Sendable {
     var results: [String: [PartResult]] = [:], voidResults: [String: [PartResult]] = [:]
     private var wishes: [ReplicaID: (state: Status, by: Name, stamp: HybridTimestamp, atMs: UInt64)] = [:]
     private var orphan = (isSet: false, stamp: HybridTimestamp.none, atMs: UInt64(0))
+    var calls = Calls()
     private(set) var ends: [ReplicaID: ExecutionEnd] = [:]
     private(set) var hasUsage = false
     /// The time of the last write, or the latest deadline of any wait if that is later.
@@ -169,6 +172,15 @@ struct Execution: Sendable {
         weight += steps - Int(old?.weight ?? 0)
         meter.charge(steps: steps)
         activeUntilMs = max(activeUntilMs, field.wallMs)
+        if let key = field.name.dropping(prefix: Call.prefix) {
+            calls.started[key] = try value(Call.jsonType)
+            return Calls.part(ofKey: key)
+        }
+        if let key = field.name.dropping(prefix: CallOutcome.prefix) {
+            calls.record(try value(CallOutcome.jsonType), key: key)
+            changes.calls.append(key)
+            return Calls.part(ofKey: key)
+        }
         if let (part, basis, name) = ExecutionField.splitTask(field.name) {
             try tasks[part, default: PartTasks()].records[basis, default: TaskRecord()].read(field, named: name)
             tasks[part]?.basis = nil
@@ -337,6 +349,12 @@ struct Execution: Sendable {
         return items.indices.map { part(ofStep: at, index: $0, isUndo: isUndo) }
     }
 
+    /// Whether the execution still needs a child. A call is needed while the part that has made it is open.
+    func needs(_ link: ExecutionIndex.ParentLink) -> Bool {
+        guard link.call != nil else { return needsChild(for: link.part, basis: link.basis) }
+        return openParts[link.part] != nil && resultBasis(link.part) == link.basis
+    }
+
     /// Whether the execution still leads to a child that it has started.
     func needsChild(for part: String, basis: Basis) -> Bool {
         guard let (at, isUndo, _) = parse(part), self.basis(ofStep: at, isUndo: isUndo) == basis else { return false }
@@ -351,6 +369,8 @@ struct Execution: Sendable {
 
     /// The model calls of all attempts at a part.
     func usage(_ part: String) -> [Usage] { hasUsage ? task(part)?.attempts.flatMap(\.usage) ?? [] : [] }
+
+    var usages: [Usage] { hasUsage ? tasks.keys.flatMap(usage) : [] }
 
     /// The agent that has done a part, or held it last.
     func agent(_ part: String) -> Name? { result(part)?.agent ?? task(part)?.decision?.agent }

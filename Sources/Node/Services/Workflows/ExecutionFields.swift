@@ -25,6 +25,8 @@ extension HybridTimestamp {
 /// |---|---|---|
 /// | `terms` | the node that accepted it | `ExecutionTerms` |
 /// | `task/<part>/<basis>/…` | `Tasks` | the `TaskRecord` of a part that an agent does |
+/// | `call/<part>/<basis>/<name>` | the node that started the child | `Call`: a child that the part's agent has started |
+/// | `outcome/<part>/<basis>/<name>` | the node that gave it to the agent | `CallOutcome`; the latest counts |
 /// | `claim/<node>/<part>` | a coordinator | `PartDecision`: a child or a wait has begun, or has failed |
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
 /// | `wish/<log>` | the node that took the request | `ExecutionWish` |
@@ -98,6 +100,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The part of another execution that waits for this one, `ID/PART`, and the nesting depth.
     var parent: String?
     var depth = 0
+    /// If the agent of that part has started it: the name of the call.
+    var call: String?
     /// The basis of that part.
     var basis = Basis.start
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
@@ -106,6 +110,17 @@ struct ExecutionTerms: Equatable, JSONRecord {
 
     /// The caller who defined its own workflow.
     var definer: Author { definers.last ?? author }
+
+    /// The definers of a child that `definer` has defined.
+    func definers(adding definer: Author) -> [Author] {
+        definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer]
+    }
+
+    /// Refuses a child that would be nested too deeply.
+    func checkDepth() throws(NodeError) {
+        guard depth >= Workflows.maximumDepth else { return }
+        throw .conflict("workflows within workflows may be \(Workflows.maximumDepth) deep")
+    }
 
     /// The author is the only definer unless others are stored.
     private var storedAuthor: Author {
@@ -127,7 +142,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
         .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
-        .ifSet("timeout_ms", \.timeoutMs, .count),
+        .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .text),
         .field("labels", \.labels, .labels).omitting(json: "{}"),
     ]
 }

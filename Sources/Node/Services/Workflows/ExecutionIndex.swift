@@ -2,6 +2,7 @@ import Access
 import CRDT
 import JSON
 import Kit
+import Spending
 
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {
@@ -10,10 +11,12 @@ struct ExecutionIndex: Sendable {
         let id: Name
         let part: String
         let basis: Basis
+        /// Nil unless the part's agent has started the child.
+        let call: String?
 
         init?(_ terms: ExecutionTerms) {
             guard let names = terms.parent?.split(separator: "/"), names.count == 2 else { return nil }
-            (id, part, basis) = (Name(String(names[0])), String(names[1]), terms.basis)
+            (id, part, basis, call) = (Name(String(names[0])), String(names[1]), terms.basis, terms.call)
         }
     }
 
@@ -35,7 +38,17 @@ struct ExecutionIndex: Sendable {
         /// For a running execution: its last change, or the end of a wait that it is known to have.
         let idleSinceMs: UInt64?
 
-        init(_ execution: Execution) {
+        /// For a call: the sum of its model calls, if there are any.
+        let usage: Usage?
+        /// Whether it is a finished call whose outcome is not in its parent yet.
+        let isAwaited: Bool
+
+        /// Whether it must be kept, and counts toward the limits for running executions.
+        var isInUse: Bool { !status.isFinal || isAwaited }
+
+        init(_ execution: Execution, isAwaited: Bool = false) {
+            self.isAwaited = isAwaited
+            usage = execution.terms.call != nil && execution.hasUsage ? TokenCounts(execution.usages).sum : nil
             (created, status) = (execution.created, execution.status)
             (createdMs, labels, asks) = (
                 execution.createdMs, execution.terms.labels,
@@ -44,7 +57,9 @@ struct ExecutionIndex: Sendable {
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
             (parent, ending) = (execution.parent, execution.ending)
-            idleSinceMs = execution.status == .running ? execution.activeUntilMs : nil
+            // The calls of a suspended execution show whether it is stuck.
+            idleSinceMs =
+                execution.status == .running && !execution.isSuspended || isAwaited ? execution.activeUntilMs : nil
         }
     }
 
@@ -56,8 +71,8 @@ struct ExecutionIndex: Sendable {
     /// The unfinished executions of each account.
     private(set) var running: [Name: (count: Int, bytes: Int)] = [:]
 
-    /// The children of each execution, by its id.
-    private(set) var children: [Name: [Name: ParentLink]] = [:]
+    /// The children that the steps of each execution have started, and those that its agents have.
+    private(set) var children: [Name: [Name: ParentLink]] = [:], calls: [Name: [Name: ParentLink]] = [:]
     /// For each child whose parent was read: whether the parent no longer needs it.
     var isUnneeded: [Name: Bool] = [:]
 
@@ -73,7 +88,7 @@ struct ExecutionIndex: Sendable {
     /// The oldest finished executions, until their sizes add up to `bytes`.
     func oldestEnded(_ bytes: Int) -> [Name] {
         var left = bytes
-        return all.oldest(where: { $0.status.isFinal }) {
+        return all.oldest(where: { !$0.isInUse }) {
             left -= $0.bytes
             return left <= 0
         }
@@ -94,20 +109,19 @@ struct ExecutionIndex: Sendable {
     /// Updates an execution's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
         let before = all.note(key, entry)
-        if let link = entry?.parent {
-            children[link.id, default: [:]][key] = link
-        } else {
-            isUnneeded[key] = nil
-            if let link = before?.parent {
-                children[link.id]?[key] = nil
-                if children[link.id]?.isEmpty == true { children[link.id] = nil }
+        if entry?.parent == nil { isUnneeded[key] = nil }
+        if let link = entry?.parent ?? before?.parent {
+            func update(_ links: inout [Name: [Name: ParentLink]]) {
+                links[link.id, default: [:]][key] = entry?.parent
+                if links[link.id]?.isEmpty == true { links[link.id] = nil }
             }
+            if link.call == nil { update(&children) } else { update(&calls) }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before { byVersion[before.version] = byVersion[before.version].flatMap { $0 > 1 ? $0 - 1 : nil } }
         if let entry { byVersion[entry.version, default: 0] += 1 }
-        if let before, !before.status.isFinal { add(-before.bytes, executions: -1, to: before.account) }
-        if let entry, !entry.status.isFinal { add(entry.bytes, executions: 1, to: entry.account) }
+        if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.account) }
+        if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.account) }
         idleSinceMs[key] = entry?.idleSinceMs
     }
 

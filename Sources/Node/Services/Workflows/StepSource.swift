@@ -69,7 +69,7 @@ struct StepSource: WorkSource {
         let (step, basis) = (execution.workflow.steps[part.step], execution.steps[part.step].basis)
         var offer = Offer(
             TaskAddress(.execution, execution.id, prefix: ExecutionField.taskPrefix(part.name, basis)),
-            workflow: execution.terms.workflow, step: step.id)
+            execution: execution.shownID, workflow: execution.terms.workflow, step: step.id)
         offer.index = part.index.map { part.isUndo ? (execution.steps[part.step].items?.count ?? 0) - 1 - $0 : $0 } ?? 0
         offer.demand = demand(for: part, execution, tx)
         if case .request = execution.work(part) { offer.isDispatched = true }
@@ -98,10 +98,11 @@ struct StepSource: WorkSource {
         for _ in 0..<Workflows.maximumDepth where !current.isOrphan {
             guard let link = current.parent, let parent = try? workflows.service.execution(link.id, for: .node, tx)
             else { break }
-            guard parent.needsChild(for: link.part, basis: link.basis) else { return .blocked }
+            guard parent.needs(link) else { return .blocked }
             current = parent
         }
-        return execution.status == .paused ? .paused : .wanted
+        return execution.status == .paused || workflows.service.isSuspended(part.name, of: execution, tx)
+            ? .paused : .wanted
     }
 
     func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {

@@ -110,7 +110,7 @@ extension Workflows {
     }
 
     struct ExecutionQuery: JSONRecord {
-        var workflow: Name?
+        var workflow: Name?, parent: Name?
         var status: Execution.Status?
         var label: String?
         var sinceMs: UInt64?, untilMs: UInt64?
@@ -119,6 +119,9 @@ extension Workflows {
         static let fields: [JSONField<Self>] = [
             .ifSet("workflow", \.workflow, .anyName, "Only executions of this workflow."),
             .ifSet("status", \.status, .choice, "Only executions with this status."),
+            .ifSet(
+                "parent_id", \.parent, .anyName,
+                "Only the children of this execution. Without it, the list of executions omits calls."),
             .ifSet("label", \.label, .text(bytes: 1...512), "Only executions with this label: `KEY` or `KEY=VALUE`."),
             .ifSet("start_at", \.sinceMs, .time, "Only executions that started at or after this time."),
             .ifSet("end_at", \.untilMs, .time, "Only executions that started at or before this time."),
@@ -127,7 +130,8 @@ extension Workflows {
 
         func matches(_ entry: ExecutionIndex.Entry) -> Bool {
             guard status ?? entry.status == entry.status, workflow ?? entry.workflow == entry.workflow,
-                entry.createdMs >= sinceMs ?? 0, entry.createdMs <= untilMs ?? .max
+                parent == nil || parent == entry.parent?.id, entry.createdMs >= sinceMs ?? 0,
+                entry.createdMs <= untilMs ?? .max
             else { return false }
             guard let words = label?.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false) else {
                 return true

@@ -16,7 +16,7 @@ extension Workflows {
         tx.meter.charge(steps: Self.stepsPerCheck)
         var agenda = agendas.removeValue(forKey: key) ?? Agenda()
         do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
-            if let parent = index.all[key]?.parent { wake(parent) }
+            if let parent = index.all[key]?.parent { wake(parent, &tx) }
             index.note(key, nil)
             expiredWaits.note(key, [])
             listeners.remove(key)
@@ -38,6 +38,7 @@ extension Workflows {
                 isLive: execution.end == nil || isUnneeded(key, execution, tx) != execution.isOrphan)
         }
         if execution.end != nil, keptUntilMs == nil {
+            guard index.all[key]?.isAwaited != true else { return .onChange }
             _ = try? tx.cluster.forgetFinished(name)
             return .unchanged
         }
@@ -96,7 +97,10 @@ extension Workflows {
     /// Updates everything that this node derives from an execution, and passes the changes of its tasks on to `Tasks`.
     private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: inout Transaction) {
         let key = execution.id
-        let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution))
+        let isAwaited = execution.terms.call != nil && execution.end != nil && isAwaitedByParent(execution.parent, tx)
+        let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution, isAwaited: isAwaited))
+        for call in changes.calls { documents.recheck(Self.child(forCall: call, of: key)) }
+        if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
         index.note(key, entry)
         if changes.isWide {
             reviewChildren(of: execution, tx)
@@ -126,7 +130,7 @@ extension Workflows {
             }
         }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
-            wake(parent)
+            if parent.call == nil || entry.isAwaited { wake(parent, &tx) }
         }
         guard let end = execution.end else { return }
         tx.wake(Self.end(of: key))
@@ -147,7 +151,7 @@ extension Workflows {
             if outcome == nil, execution.decision(part.name) != nil {
                 if case .workflow = execution.work(part) { outcome = self.outcome(ofChildFor: part, execution, tx) }
                 if case .event = execution.work(part) {
-                    if events == nil { events = EventFinder(for: execution, mandate) }
+                    if events == nil { events = eventFinder(for: execution, mandate, tx) }
                     outcome = events?.take(for: part, tx).map { .value($0) }
                 }
             }
@@ -157,7 +161,11 @@ extension Workflows {
         return found
     }
 
-    private mutating func wake(_ parent: ExecutionIndex.ParentLink) {
+    private mutating func wake(_ parent: ExecutionIndex.ParentLink, _ tx: inout Transaction) {
+        guard parent.call == nil else {
+            taskChanges.tasks.append("\(parent.id):\(parent.part)")
+            return tx.wake(Self.callEnded(of: parent.id))
+        }
         agendas[parent.id]?.add([parent.part])
         documents.recheck(parent.id)
     }

@@ -26,7 +26,7 @@ extension Workflows {
     /// The work of writing a change and its event, in steps of the `Meter`.
     private static let stepsPerEffect = 600
     /// The most bytes of a result, and of the other changes in the same put. Together they fit into an entry.
-    private static let maximumValueBytes = 1_152 << 10
+    static let maximumValueBytes = 1_152 << 10
     private static let maximumOtherBytes = 192 << 10
 
     /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds
@@ -114,9 +114,7 @@ extension Workflows {
     ) throws(NodeError) {
         let (id, parent) = (Self.child(for: part, execution), execution.terms)
         guard !tx.documents.exists(DocumentKind.execution.name(id)) else { return documents.recheck(id) }
-        guard parent.depth < Self.maximumDepth else {
-            throw .conflict("workflows within workflows may be \(Self.maximumDepth) deep")
-        }
+        try parent.checkDepth()
         let siblings = execution.steps[part.step].items?.count ?? 1
         let share = parent.descendants / max(1, execution.workflow.childSteps) / max(1, siblings)
         guard share > 0 else {
@@ -129,7 +127,7 @@ extension Workflows {
         let terms = ExecutionTerms(
             workflow: name, version: version, input: try execution.input(part, tx.meter), by: parent.by,
             author: parent.author,
-            definers: parent.definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer],
+            definers: parent.definers(adding: definer),
             timeoutMs: part.isUndo ? nil : execution.workflow.steps[part.step].settings.timeoutMs,
             trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1,
             basis: execution.basis(part),

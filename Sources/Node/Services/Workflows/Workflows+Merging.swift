@@ -8,19 +8,22 @@ import Kit
 /// the events that it has stopped waiting for.
 extension Workflows {
     /// Whether the parent of an execution has yet to copy its outcome.
-    mutating func isAwaitedByParent(_ key: Name, _ tx: borrowing Transaction) -> Bool {
-        guard let link = index.all[key]?.parent, let parent = try? execution(link.id, for: .node, tx) else {
+    mutating func isAwaitedByParent(_ link: ExecutionIndex.ParentLink?, _ tx: borrowing Transaction) -> Bool {
+        guard let link, let parent = try? execution(link.id, for: .node, tx) else {
             return false
         }
+        if let call = link.callKey { return parent.needs(link) && parent.calls.outcomes[call] == nil }
         return parent.openParts[link.part].map { parent.basis($0) == link.basis } ?? false
     }
 
     /// Whether an execution's parent no longer needs it. The parent is read once; `reviewChildren` tracks changes.
     mutating func isUnneeded(_ key: Name, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         guard let link = execution.parent else { return false }
+        // A call that has ended has nothing to cancel.
+        if link.call != nil, execution.end != nil, !execution.isOrphan { return false }
         if let known = index.isUnneeded[key] { return known }
         guard let parent = try? self.execution(link.id, for: .node, tx) else { return execution.isOrphan }
-        let isUnneeded = !parent.needsChild(for: link.part, basis: link.basis)
+        let isUnneeded = !parent.needs(link)
         index.isUnneeded[key] = isUnneeded
         return isUnneeded
     }
@@ -37,12 +40,14 @@ extension Workflows {
 
     /// Wakes the children that an execution has stopped or started to need.
     mutating func reviewChildren(of execution: Execution, _ tx: borrowing Transaction) {
-        guard let children = index.children[execution.id] else { return }
+        let children = [index.children[execution.id], index.calls[execution.id]].flatMap { $0 ?? [:] }
         tx.meter.charge(steps: 2 * children.count)
         var changed: [Name] = []
         for (key, link) in children {
-            let isUnneeded = !execution.needsChild(for: link.part, basis: link.basis)
-            if index.isUnneeded.updateValue(isUnneeded, forKey: key) != isUnneeded { changed.append(key) }
+            let isUnneeded = !execution.needs(link)
+            guard index.isUnneeded.updateValue(isUnneeded, forKey: key) != isUnneeded else { continue }
+            let isSettled = link.callKey.map { execution.calls.outcomes[$0]?.status == .completed } ?? false
+            if !isSettled { changed.append(key) }
         }
         for key in changed.sorted() { documents.recheck(key) }
     }
@@ -71,7 +76,7 @@ extension Workflows {
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
             let mandate = try? mandate(of: execution.terms, tx)
         else { return false }
-        var events = EventFinder(for: execution, mandate)
+        var events = eventFinder(for: execution, mandate, tx)
         for (part, untilMs) in execution.expiredWaits {
             let event = events.take(for: part, untilMs: untilMs, tx)
             if let event { effects += decider.revise(part, to: .value(event)) }

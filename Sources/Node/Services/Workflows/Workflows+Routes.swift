@@ -5,7 +5,7 @@ import Kit
 
 extension Workflows {
     package static let routes =
-        definitionRoutes + executionRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
+        definitionRoutes + executionRoutes + callRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)

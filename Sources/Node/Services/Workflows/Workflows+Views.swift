@@ -12,6 +12,8 @@ package struct ExecutionView: JSONView {
     /// Lists leave out the input, the steps and the usage.
     fileprivate var isFull = false
     fileprivate var waiting: [Waiting]?
+    /// The model calls of the children that its agents have started.
+    fileprivate var usageOfCalls: [Usage] = []
 
     package static let schemaName: String? = "Execution"
     package static let fields: [JSONField<Self>] = [
@@ -31,6 +33,7 @@ package struct ExecutionView: JSONView {
             .optional(.time)
         ).omittingNull,
         .computed("fork_of", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
+        .computed("parent_id", \.execution.parent?.id, .optional(.anyName)).omittingNull,
         .computed("token_usage", \.usage, .optional(.record)).omittingNull,
         .computed("input", \.input, .optional(.json)),
         .computed("step_results", \.results, .optional(.entries(of: .json))).omittingNull,
@@ -52,7 +55,7 @@ package struct ExecutionView: JSONView {
 
     private var usage: TokenCounts? {
         guard isFull else { return nil }
-        let usages = execution.tasks.keys.flatMap(execution.usage)
+        let usages = execution.usages + usageOfCalls
         return usages.isEmpty ? nil : TokenCounts(usages)
     }
 
@@ -113,7 +116,9 @@ extension Workflows {
     /// With `isShort`, as in lists.
     func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> ExecutionView {
         tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
-        return ExecutionView(execution: execution, isFull: !isShort, waiting: isShort ? nil : waiting(execution, tx))
+        guard !isShort else { return ExecutionView(execution: execution) }
+        let usages = index.calls[execution.id]?.keys.compactMap { index.all[$0]?.usage } ?? []
+        return ExecutionView(execution: execution, isFull: true, waiting: waiting(execution, tx), usageOfCalls: usages)
     }
 
     /// Human-readable reasons why an execution is still running.
@@ -162,6 +167,14 @@ extension Workflows {
             return "tried again at \(claim.lease.text): \(claim.reason ?? "")"
         }
         if execution.status == .paused { return "the execution is paused" }
+        if isSuspended(part.name, of: execution, tx), let names = record?.decision?.awaitedCalls {
+            let calls = names.prefix(3).map { name in
+                let key = execution.callKey(name, of: part.name)
+                return
+                    "\(execution.calls.started[key]?.description ?? name) (\(Self.child(forCall: key, of: execution.id)))"
+            }
+            return calls.joined(separator: ", ") + (names.count > 3 ? " and other calls" : "")
+        }
         if case .request = work { return "the coordinating node is about to start it" }
         let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }
         return tx.reading(Tasks.self) {
@@ -188,6 +201,7 @@ extension Workflows {
         static let schemaName: String? = "PendingApprovals"
         static let fields: [JSONField<Self>] = [
             .computed("execution_id", \.execution.id, .anyName),
+            .computed("parent_id", \.execution.parent?.id, .optional(.anyName)).omittingNull,
             .computed("workflow", \.execution.terms.workflow, .anyName),
             .computed("approvals", \.questions, .list(of: .record), "The first 100."),
         ]

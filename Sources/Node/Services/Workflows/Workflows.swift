@@ -252,7 +252,7 @@ package struct Workflows: Service {
     mutating func begin(
         _ id: Name, _ terms: ExecutionTerms, fields: [DocumentMap.Change] = [], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        do throws(NodeError) { try checkCapacity(for: terms.author, isNew: true, tx) } catch {
+        do throws(NodeError) { try checkCapacity(for: terms.author, isNew: terms.call == nil, tx) } catch {
             counters.refused += 1
             throw error
         }
@@ -317,10 +317,15 @@ package struct Workflows: Service {
         _ type: String, _ id: Name, _ terms: ExecutionTerms, _ fields: [(key: String, value: JSONValue)],
         _ tx: inout Transaction
     ) {
-        let fields = [("execution_id", .name(id)), ("workflow", .name(terms.workflow))] + fields
+        // A call is a part of its caller's execution, and subscribers must not take its end for the end of that.
+        let caller = terms.call.flatMap { _ in ExecutionIndex.ParentLink(terms)?.id }
+        if caller != nil, type == "started" || type == "ended" { return }
+        let fields =
+            [("execution_id", .name(id)), ("workflow", .name(terms.workflow))]
+            + (caller.map { [("parent_id", .name($0))] } ?? []) + fields
         do throws(NodeError) {
             try tx.publish(
-                topic: "\(Self.executionTopic)\(terms.workflow).\(Tasks.segment(of: id))", type,
+                topic: "\(Self.executionTopic)\(terms.workflow).\(Tasks.segment(of: caller ?? id))", type,
                 source: Name(tx.settings.name),
                 correlation: id, JSONValue.object(fields))
         } catch {
@@ -419,7 +424,8 @@ package struct Workflows: Service {
         [ExecutionView]
     > {
         try query.page.response(of: index.all, tx.meter) { _, entry in
-            query.matches(entry) && tx.may(.read, .task, entry.workflow)
+            (entry.parent?.call == nil || query.parent != nil) && query.matches(entry)
+                && tx.may(.read, .task, entry.workflow)
         } element: { id in
             (try? execution(id, for: tx.caller, tx)).map { view(of: $0, tx, isShort: true) }
         }
@@ -446,7 +452,8 @@ package struct Workflows: Service {
         // Removing one is a change, which leads here again.
         for key in index.oldestEnded(min(excess, 1 << 20)) {
             let name = DocumentKind.execution.name(key)
-            guard Self.coordinates(name, tx), !isAwaitedByParent(key, tx), (try? tx.cluster.forgetFinished(name)) != nil
+            guard Self.coordinates(name, tx), !isAwaitedByParent(index.all[key]?.parent, tx),
+                (try? tx.cluster.forgetFinished(name)) != nil
             else { continue }
             counters.dropped += 1
         }

@@ -1,0 +1,73 @@
+import CRDT
+import JSON
+import Kit
+import Tasks
+
+/// A child execution that the agent of a step has started. Workflows as code are built on calls
+/// (docs/reference/workflows.md, "Calls").
+struct Call: JSONRecord {
+    static let prefix = "call/"
+
+    var description: String?
+    /// The agent's own fields.
+    var metadata: JSONValue?
+    /// A hash of the request, which distinguishes a retry from another call with the same name.
+    var digest = Basis.start
+
+    static let fields: [JSONField<Self>] = [
+        .ifSet("description", \.description, .text), .ifSet("metadata", \.metadata, .object),
+        .field("digest", \.digest, .record),
+    ]
+}
+
+/// The ending of a call, as it was given to the agent.
+///
+/// A merge can change the result of the child, for example when a node returns with an earlier result that it had not
+/// replicated. The agent has already acted on this outcome, so a replay must receive it again. The copy also lets the
+/// child be deleted while its parent runs for months.
+struct CallOutcome: JSONRecord {
+    static let prefix = "outcome/"
+
+    var status = Execution.Status.failed
+    var output = JSONValue.null
+    var error: String?
+    var atMs: UInt64 = 0
+    /// The events that have ended the child's waits.
+    var events: [UUID] = []
+
+    static let fields: [JSONField<Self>] = [
+        .required("status", \.status, .choice), .field("output", \.output, .json), .ifSet("error", \.error, .text),
+        .field("at", \.atMs, .count), .field("events", \.events, .list(of: .uuid)).omitting(json: "[]"),
+    ]
+}
+
+/// The calls of one execution, by `<part>/<basis>/<name>`.
+struct Calls: Sendable {
+    var started: [String: Call] = [:]
+    private(set) var outcomes: [String: CallOutcome] = [:]
+    private(set) var consumedEvents: Set<UUID> = []
+
+    static func key(_ name: String, of part: String, _ basis: Basis) -> String { "\(part)/\(basis.text)/\(name)" }
+    static func part(ofKey key: String) -> String { Name(bytes: key.utf8.prefix { $0 != UInt8(ascii: "/") }).text }
+
+    mutating func record(_ outcome: CallOutcome, key: String) {
+        consumedEvents.subtract(outcomes.updateValue(outcome, forKey: key)?.events ?? [])
+        consumedEvents.formUnion(outcome.events)
+    }
+}
+
+extension ExecutionIndex.ParentLink {
+    var callKey: String? { call.map { Calls.key($0, of: part, basis) } }
+}
+
+extension Execution {
+    func callKey(_ name: String, of part: String) -> String { Calls.key(name, of: part, resultBasis(part) ?? .start) }
+
+    /// The id that agents and logs show: for a call, that of the calling execution.
+    var shownID: Name { terms.call == nil ? id : parent?.id ?? id }
+
+    /// Whether all open parts have been suspended by their agents.
+    var isSuspended: Bool {
+        !calls.started.isEmpty && openParts.keys.allSatisfy { task($0)?.decision?.awaitedCalls.isEmpty == false }
+    }
+}
