@@ -109,7 +109,7 @@ let package = Package(
         module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search"]),
         module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
         module("HyphaClient", "Client", uses: system),
-        module("CLISupport", uses: system + ["HyphaClient"], embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
+        module("CLISupport", uses: system + ["HyphaClient"], embeds: ["Libraries/hypha.mjs", "Libraries/hypha.d.mts"]),
         module("Gateway", uses: system + ["HyphaClient", "CLISupport"]),
         module("Runner", uses: system + ["HyphaClient", "CLISupport"]),
         module("Bridge", uses: system + ["HyphaClient", "CLISupport"]),

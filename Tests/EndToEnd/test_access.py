@@ -24,7 +24,7 @@ SECRET = "rhododendron"
 # Public paths: health checks, and pages without cluster data. Model requests are redirected to a gateway, which
 # authenticates them.
 MODELS = {f"/v1/{path}" for path in ("models", "chat/completions", "embeddings", "responses", "completions")}
-OPEN = {"/health", "/api/health", "/", "/docs", "/openapi.json", "/authority.pem", "/clients/hypha.py", "/clients/hypha.mjs",
+OPEN = {"/health", "/api/health", "/", "/docs", "/openapi.json", "/authority.pem", "/clients/hypha.mjs", "/clients/hypha.d.mts",
         "/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp"} | MODELS
 
 

@@ -3,16 +3,16 @@
 HYPHA_FRAMEWORKS=1 adds the agent frameworks whose packages take gigabytes.
 """
 
-import importlib.util
 import json
 import os
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
 import pytest
+from hypha_cluster import Client, agent
+from hypha_cluster.testing import serving
 
 import environments
 from cluster import clean_environment, free_ports, hypha_binary, poll
@@ -49,24 +49,14 @@ class ThirdPartyClient:
         self.child.wait(10)
 
 
-def library(node, directory: Path):
-    """Downloads and imports the Python client that a node serves."""
-    path = directory / "hypha.py"
-    path.write_text(node.get("/clients/hypha.py").text)
-    spec = importlib.util.spec_from_file_location("served_hypha", path)
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-def paint(task):
-    text = task.input if isinstance(task.input, str) else str(task.input)
-    task.say("on it. ")
+@agent(capabilities=["paint"], concurrency=4)
+def painter(input, task):
+    text = str(input)
+    task.output("on it. ")
     if "slow" in text:
         time.sleep(2)
     if "ask" in text:
-        text += " " + task.ask("Which colour?", wait_s=60)
+        text += " " + task.ask("Which colour?", timeout=60)
     return text.upper()
 
 
@@ -78,10 +68,9 @@ def cluster(make_cluster, tmp_path):
         node.nats = f"nats://{node.host}:{free_ports(1)}"
         node.command += ["--nats", node.nats.removeprefix("nats://")]
     cluster.start()
-    painter = library(cluster[2], tmp_path).Hypha([cluster[2].url], agent="painter")
-    threading.Thread(target=painter.work, args=(paint, ["paint"], 4), daemon=True).start()
-    poll(lambda: all(node.get("/api/agents/painter").ok for node in cluster), 20, "all nodes know painter")
-    return cluster
+    with Client(cluster[2].url) as client, serving(painter, client=client):
+        poll(lambda: all(node.get("/api/agents/painter").ok for node in cluster), 20, "all nodes know painter")
+        yield cluster
 
 
 @pytest.mark.parametrize("environment, role", [
@@ -119,9 +108,10 @@ def test_synadia_agents_and_hypha_agents_call_each_other(cluster, tmp_path):
         cluster[0].kill()
         client.write_line()
         assert client.read_line() == "lose"
-        ada = library(cluster[2], tmp_path).Hypha([cluster[2].url], agent="ada")
-        result = ada.delegate("ask for it", to="claude-code.me.docs", answer=lambda question: "blue", wait_s=20)
-        assert result == "written: ask for it blue"
+        with Client(cluster[2].url, agent="ada") as ada:
+            task = ada.wait_for_task(ada.post_task("ask for it", to="claude-code.me.docs").id, timeout=20)
+            ada.answer(task.id, "blue")
+            assert ada.wait_for_task(task.id, timeout=20).result == "written: ask for it blue"
         client.write_line()
         assert client.read_line() == "done"
     finally:

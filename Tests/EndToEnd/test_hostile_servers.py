@@ -5,10 +5,10 @@ import hashlib
 import json
 import struct
 import threading
-import types
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import hypha_cluster
 import pytest
 
 from cluster import poll
@@ -102,8 +102,7 @@ def test_relay_allows_any_source_on_its_topics_and_nothing_else(guarded):  # noq
     assert fetch(node, "GET", "/api/access/me", relay | {"Hypha-Agent": "boss"})[0] == 403
 
 
-def test_the_python_client_does_not_repeat_its_token_after_a_redirect(hostile, one):
-    library = types.ModuleType("hypha")
-    exec(one.get("/clients/hypha.py").text, library.__dict__)
-    library.Hypha(hostile.url, token="hyt_0_secret").request("GET", "/moved")
-    assert hostile.tokens == {"/moved": "Bearer hyt_0_secret", "/elsewhere": None}
+def test_the_python_client_follows_no_redirect(hostile):
+    with hypha_cluster.Client(hostile.url, token="hyt_0_secret") as client, pytest.raises(hypha_cluster.APIError):
+        client.request("GET", "/moved")
+    assert hostile.tokens == {"/moved": "Bearer hyt_0_secret"}

@@ -21,7 +21,7 @@ class Gateway:
         self.process = subprocess.Popen(
             [hypha_binary(), "llm", "--config", str(file), "--http", f"127.0.0.1:{self.port}",
              "--node", ",".join(node.url for node in nodes)],
-            stdout=subprocess.DEVNULL, stderr=open(self.log, "a"), env=clean_environment(TEST_KEY="sk-very-secret", HYPHA_GATEWAY_SECRET="shared"))
+            stdout=subprocess.DEVNULL, stderr=open(self.log, "a"), env=clean_environment(TEST_KEY="sk-very-secret"))
         self.url = f"http://127.0.0.1:{self.port}"
         poll(lambda: requests.get(self.url + "/health", timeout=1).ok, 5, "the gateway answers")
 

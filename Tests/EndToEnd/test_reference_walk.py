@@ -158,6 +158,12 @@ def dashboards(walk):
     run = walk("POST", "/api/agents/{agent_id}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
     claim = {"agent_id": name, "token": task["token"]}
+    pause = {"name": "pause", "steps": [{"id": "a", "wait": {"for_ms": 1}}]}
+    assert walk("POST", "/api/tasks/{id}/calls", task["id"], body=claim | {"calls": [pause], "until": ["pause"], "wait_ms": 5000})["calls"]
+    assert [call["status"] for call in walk("GET", "/api/tasks/{id}/calls", task["id"])] == ["completed"]
+    walk("POST", "/api/tasks/{id}/suspend", task["id"], body=claim | {"until": ["pause"]})
+    task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
+    claim = {"agent_id": name, "token": task["token"]}
     walk("POST", "/api/tasks/{id}/heartbeat", task["id"], body=claim)
     walk("POST", "/api/tasks/{id}/checkpoint", task["id"], body=claim | {"value": 1})
     walk("POST", "/api/tasks/{id}/log", task["id"], body={"agent_id": name, "message": "half done"})
@@ -201,6 +207,7 @@ def access(walk):
     assert token["id"] in {one["id"] for one in walk("GET", "/api/access/tokens")}
     assert walk("GET", "/api/access/check", query={"subject": name, "grant": "read topic jobs.a"})["allowed"] is True
     walk("GET", "/api/access/me")
+    walk("PATCH", "/api/access/tokens/{id}", token["id"], body={"expires_at": "2999-01-01T00:00:00Z"})
     walk("DELETE", "/api/access/tokens/{id}", token["id"])
     walk("DELETE", "/api/access/roles/{name}", name)
 
@@ -396,7 +403,7 @@ def adapters(walk, bob):
 
     assert len(walk("POST", "/mcp", body=call("tools/list"))["result"]["tools"]) == 9
     walk("DELETE", "/mcp")
-    for name in ("hypha.py", "hypha.mjs"):
+    for name in ("hypha.mjs", "hypha.d.mts"):
         walk("GET", f"/clients/{name}")
     for path in ("/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp", "/a2a",
                  "/.well-known/agent-card.json", "/a2a/.well-known/agent-card.json"):

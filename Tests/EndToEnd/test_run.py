@@ -4,9 +4,9 @@ import functools
 import json
 import shutil
 import subprocess
+import sys
 import textwrap
 import threading
-import time
 from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -26,15 +26,22 @@ def cluster(tmp_path):
 class Folder:
     """A folder with `hypha run`."""
 
-    def __init__(self, path, cluster, *more: str):
+    def __init__(self, path, cluster, *more: str, files: dict[str, str] = {}, **variables: str):
         self.path, self.cluster = path, cluster
         path.mkdir()
+        for name, text in files.items():
+            self.add(name, text)
         self.log = path.parent / "run.log"
         self.process = subprocess.Popen(
-            [hypha_binary(), "run", str(path), "--node", ",".join(node.url for node in cluster), *more],
-            stdout=subprocess.DEVNULL, stderr=open(self.log, "w"), env=clean_environment())
+            [hypha_binary(), "run", str(path), "--node", ",".join(node.url for node in cluster), "--python", sys.executable, *more],
+            stdout=subprocess.DEVNULL, stderr=open(self.log, "w"), env=clean_environment(**variables))
 
-    def add(self, name: str, text: str, mode: int = 0o755):
+    def lines(self, name: str) -> list[str]:
+        """The lines of a file that an agent writes."""
+        return (self.path / name).read_text().splitlines() if (self.path / name).exists() else []
+
+    def add(self, name: str, text: str, mode: int | None = None):
+        mode = mode or (0o755 if text.lstrip().startswith("#!") else 0o644)
         # At once, as an editor saves it.
         new = self.path / f".{name}"
         new.write_text(textwrap.dedent(text).lstrip())
@@ -51,7 +58,7 @@ class Folder:
 
     def stop(self):
         self.process.terminate()
-        assert self.process.wait(10) == 0
+        assert self.process.wait(45) == 0
 
 
 @pytest.fixture
@@ -119,9 +126,8 @@ def test_how_programs_end(cluster, folder):
         echo 7
         """)
     assert folder.ask(cluster[0], "exits", "again") == 7
-    started = time.monotonic()
     run = cluster[1].post("/api/executions", {"input": "useless", "steps": [{"id": "a", "agent_id": "exits"}]}).json()
-    assert run["status"] == "failed" and "no such thing" in run["error"]["message"] and time.monotonic() < started + 3
+    assert run["status"] == "failed" and "no such thing" in run["error"]["message"] and run["steps"][0]["attempt"] == 1
     steps = [{"id": "a", "agent_id": "exits", "retry": {"attempts": 1}}]
     run = cluster[1].post("/api/executions", {"input": "slow", "steps": steps}).json()
     assert run["status"] == "failed" and "longer than 1s" in run["error"]["message"], run

@@ -12,11 +12,11 @@ final class GatewayTokens: Sendable {
     private static let knownMs: UInt64 = 1_000
 
     private let nodes: [NodeURL]
-    private let secret: [UInt8]
+
     /// The verified agent for a token and a claimed name.
     private let known = Mutex<[[String]: (agent: String, untilMs: UInt64)]>([:])
 
-    init(_ nodes: [NodeURL], secret: String) { (self.nodes, self.secret) = (nodes, Array(secret.utf8)) }
+    init(_ nodes: [NodeURL]) { self.nodes = nodes }
 
     /// - Throws: 401 or 403 if the client may not act as an agent, and 503 if no node answers.
     func asker(_ credential: String, named: String?, isLocal: Bool) throws(NodeError) -> ModelCall.Asker {
@@ -30,8 +30,7 @@ final class GatewayTokens: Sendable {
         guard isLocal || !proof.isEmpty else {
             throw NodeError(.unauthenticated, "a token of the cluster is needed: Authorization: Bearer hyt_…")
         }
-        let isSecret = !secret.isEmpty && secret.equalsInConstantTime(proof.utf8)
-        let agent = isLocal && isSecret ? claimed : try verify(isToken ? proof : "", as: claimed)
+        let agent = try verify(isToken ? proof : "", as: claimed)
         return ModelCall.Asker(agent: agent, task: task.first, attempt: task.count > 1 ? task[1] : "")
     }
 

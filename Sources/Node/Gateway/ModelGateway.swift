@@ -27,8 +27,7 @@ package final class ModelGateway: Sendable {
         _ configuration: GatewayConfiguration, at address: HostPort, nodes: [NodeURL], name: String
     ) throws {
         let gateway = ModelGateway(configuration, nodes)
-        let secret = getenv(ProcessEnvironment.gatewaySecretVariable).map { String(cString: $0) } ?? ""
-        let server = try GatewayServer(gateway, GatewayTokens(nodes, secret: secret))
+        let server = try GatewayServer(gateway, GatewayTokens(nodes))
         try server.run(at: try address.resolve()[0]) { bound in
             let url = "http://\(HostPort(host: address.host, port: bound.port))"
             printError("models are asked at \(url)/v1")

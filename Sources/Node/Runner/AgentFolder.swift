@@ -2,74 +2,61 @@ import CLISupport
 import Glibc
 import Transport
 
-/// The files of `hypha run`, and what has changed since they were looked at last.
-struct AgentFolder {
-    enum Entry: Equatable {
-        case agent(AgentProgram)
-        case workflow(name: String, definition: [UInt8])
-        case problem(String)
-        case removed
-    }
+/// Identifies one version of a regular file.
+struct FileVersion: Equatable, Sendable {
+    /// The last change of its content or mode, in nanoseconds since the Unix epoch.
+    let changedNs: Int
+    let isExecutable: Bool
+    private let size: Int, inode: UInt64
 
-    /// Tells one version of a file from another.
-    private struct Version: Equatable {
-        let seconds: Int
-        let nanoseconds: Int
-        let size: Int
-        let inode: UInt64
-        let mode: UInt32
+    init?(_ path: String) {
+        var status = stat()
+        guard stat(path, &status) == 0, status.st_mode & S_IFMT == S_IFREG else { return nil }
+        changedNs = status.st_ctim.tv_sec &* 1_000_000_000 &+ status.st_ctim.tv_nsec
+        (isExecutable, size, inode) = (status.st_mode & 0o111 != 0, Int(status.st_size), UInt64(status.st_ino))
     }
+}
+
+func fileNames(in path: String) throws(Problem) -> [String] {
+    guard let directory = opendir(path) else { throw Problem("\(path): \(systemMessage(errno))") }
+    defer { closedir(directory) }
+    var names: [String] = []
+    while let entry = readdir(directory) {
+        names.append(
+            withUnsafePointer(to: &entry.pointee.d_name) {
+                $0.withMemoryRebound(to: CChar.self, capacity: 256) { String(cString: $0) }
+            })
+    }
+    return names
+}
+
+/// Finds the files of `hypha run` that have changed.
+struct AgentFolder {
+    static let gatewayFile = "llm.json"
 
     let path: String
-    private var known: [String: Version] = [:]
+    private var known: [String: FileVersion] = [:]
 
-    init(_ path: String) { self.path = path.hasSuffix("/") && path.count > 1 ? String(path.dropLast()) : path }
+    init(_ path: String) { self.path = path }
 
-    /// Returns the files that have changed. Files whose names begin with a dot or an underscore are no agents.
-    mutating func look() throws(Problem) -> [(file: String, entry: Entry)] {
-        guard let directory = opendir(path) else { throw Problem("\(path): \(systemMessage(errno))") }
-        defer { closedir(directory) }
-        var found: [String: Version] = [:]
-        while let entry = readdir(directory) {
-            let name = withUnsafePointer(to: &entry.pointee.d_name) {
-                $0.withMemoryRebound(to: CChar.self, capacity: 256) { String(cString: $0) }
+    /// The changes since the last call, by file name. Deleted files come first and have no version.
+    mutating func changes() throws(Problem) -> [(file: String, version: FileVersion?)] {
+        var found: [String: FileVersion] = [:]
+        for name in try fileNames(in: path) {
+            found[name] = FileVersion("\(path)/\(name)").flatMap {
+                Self.isDeployed(name, isExecutable: $0.isExecutable) ? $0 : nil
             }
-            var status = stat()
-            guard name.first != ".", name.first != "_", stat("\(path)/\(name)", &status) == 0,
-                status.st_mode & S_IFMT == S_IFREG, Self.isAgent(name, mode: status.st_mode)
-            else { continue }
-            found[name] = Version(
-                seconds: status.st_mtim.tv_sec, nanoseconds: status.st_mtim.tv_nsec, size: Int(status.st_size),
-                inode: UInt64(status.st_ino), mode: status.st_mode)
         }
-        var changes = known.keys.sorted().filter { found[$0] == nil }.map { (file: $0, entry: Entry.removed) }
-        for (name, version) in found.sorted(by: { $0.key < $1.key }) where known[name] != version {
-            changes.append((name, read(name, isExecutable: version.mode & 0o111 != 0)))
-        }
-        known = found
-        return changes
+        defer { known = found }
+        let deleted = known.keys.filter { found[$0] == nil }.sorted()
+        return (deleted + found.keys.filter { found[$0] != known[$0] }.sorted()).map { ($0, found[$0]) }
     }
 
-    private static let descriptions = [".mcp.json", ".a2a.json", ".workflow.json"]
-
-    private static func isAgent(_ name: String, mode: UInt32) -> Bool {
-        mode & 0o111 != 0 || name.hasSuffix(".py") || descriptions.contains { name.hasSuffix($0) }
-    }
-
-    private func read(_ file: String, isExecutable: Bool) -> Entry {
-        let path = "\(path)/\(file)"
-        let name = String(file.prefix { $0 != "." })
-        do throws(Problem) {
-            // Programs may be larger, and only their first lines matter.
-            let bytes = try readFile(path, enough: 1 << 20)
-            if let type = Self.descriptions.first(where: { file.hasSuffix($0) }) {
-                if type == ".workflow.json" { return .workflow(name: name, definition: bytes) }
-                return .agent(
-                    try AgentProgram(file: path, named: name, type: String(type.dropFirst().prefix(3)), bytes))
-            }
-            return .agent(try AgentProgram(program: path, named: name, bytes, isExecutable: isExecutable))
-        } catch {
-            return .problem("\(path): \(error)")
+    private static func isDeployed(_ name: String, isExecutable: Bool) -> Bool {
+        if name == ".mcp.json" || name == gatewayFile { return true }
+        guard ![".", "_", "test_"].contains(where: name.hasPrefix), name != "conftest.py", !name.hasSuffix("~") else {
+            return false
         }
+        return isExecutable || [".py", ".mcp.json", ".a2a.json", ".workflow.json"].contains(where: name.hasSuffix)
     }
 }

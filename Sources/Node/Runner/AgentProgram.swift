@@ -1,89 +1,89 @@
 import CLISupport
 import JSON
 
-/// An agent of `hypha run`, as its file describes it.
+/// Something that `hypha run` deploys, as its file describes it.
 struct AgentProgram: Equatable, Sendable {
     enum Kind: Equatable, Sendable {
-        /// A process for each task: the task on standard input, the result on standard output.
+        /// A process for each task (`TaskProcess`).
         case once
-        /// One process for many tasks, which speaks JSON-RPC 2.0 by lines.
+        /// One process for many tasks (`ServingProgram`).
         case serve
-        /// A Python file with a class that has `execute`.
         case python
-        /// A server of the Model Context Protocol: each of its tools is a capability.
-        case mcp([String], environment: [String: String])
-        /// An agent elsewhere that speaks A2A, by the URL of its endpoint.
+        case mcp(MCPServer)
+        /// An A2A agent, by the URL of its endpoint.
         case remote(String)
+        case workflow(JSONValue)
+        /// A model gateway, by the address that it listens on.
+        case gateway(String)
     }
+
+    static let defaultTimeoutMs = 300_000
 
     let name: String
     let path: String
-    var kind = Kind.once
+    var kind: Kind
     var capabilities: [String] = []
     var description = ""
-    /// How many tasks it does at a time.
-    var maximum = 1
-    /// How long a task may take, in milliseconds.
-    var timeoutMs = 300_000
+    /// The most tasks at a time, and the time limit of one; nil for the default.
+    var maximum: Int?, timeoutMs: Int?
+
+    /// The name of a file up to its first dot.
+    static func name(ofFile path: String) -> String {
+        String((path.split(separator: "/").last ?? "").prefix { $0 != "." })
+    }
+
+    /// Reads a file. One `.mcp.json` can describe several agents, each of which may be invalid.
+    ///
+    /// - Parameter variables: The values for `${NAME}`.
+    static func all(in path: String, _ text: [UInt8], isExecutable: Bool, variables: [String: String]) throws(Problem)
+        -> [Result<AgentProgram, Problem>]
+    {
+        let name = name(ofFile: path)
+        func json() throws(Problem) -> JSONValue {
+            do throws(JSONValue.Malformed) { return try JSONValue(text) } catch { throw Problem("\(error)") }
+        }
+        if path.hasSuffix(".workflow.json") {
+            return [.success(AgentProgram(name: name, path: path, kind: .workflow(try json())))]
+        }
+        if path.hasSuffix(".a2a.json") {
+            let card = try AgentCardFile(file: text)
+            return [
+                .success(
+                    AgentProgram(
+                        name: name, path: path, kind: .remote(card.url), capabilities: card.skills.map(\.id),
+                        description: card.description, maximum: card.maximum))
+            ]
+        }
+        guard path.hasSuffix(".mcp.json") else {
+            return [.success(try program(at: path, text, isExecutable: isExecutable))]
+        }
+        return try MCPServer.all(in: json(), name: name, variables: variables).map { name, server in
+            server.map {
+                AgentProgram(name: name, path: path, kind: .mcp($0), description: $0.description, maximum: $0.maximum)
+            }
+            .mapError { Problem("\(name): \($0)") }
+        }
+    }
 
     /// Reads a program and its `SettingsComment`.
-    init(program path: String, named name: String, _ text: [UInt8], isExecutable: Bool) throws(Problem) {
-        (self.name, self.path) = (name, path)
+    static func program(at path: String, _ text: [UInt8], isExecutable: Bool) throws(Problem) -> AgentProgram {
         let settings = try SettingsComment(program: text)
-        switch settings.mode ?? (isExecutable ? .once : .python) {
-        case .once: kind = .once
-        case .serve: kind = .serve
-        case .python:
-            kind = .python
-            // `hypha.py` always announces those of the class.
-            if settings.capabilities != nil {
-                throw Problem("hypha: capabilities: has no effect on a Python class; set its CAPABILITIES instead")
+        let kind: Kind =
+            switch settings.mode ?? (isExecutable ? .once : .python) {
+            case .once: .once
+            case .serve: .serve
+            case .python: .python
             }
-            if settings.description != nil {
-                throw Problem("hypha: description: has no effect on a Python class; give its file a docstring instead")
-            }
+        if kind == .python, settings.capabilities != nil {
+            throw Problem("hypha: capabilities: has no effect on a Python file; use @agent(capabilities=[…])")
         }
-        capabilities = (settings.capabilities ?? "").split(separator: ",").map { String($0) }
-        (description, maximum, timeoutMs) = (settings.description ?? "", settings.maximum, Int(settings.timeoutMs))
-    }
-
-    /// Reads `NAME.mcp.json` and `NAME.a2a.json`.
-    init(file path: String, named name: String, type: String, _ text: [UInt8]) throws(Problem) {
-        (self.name, self.path) = (name, path)
-        if type == "mcp" {
-            let server = try MCPServerFile(file: text)
-            let environment = Dictionary(server.environment.map { ($0.key.text, $0.value) }) { $1 }
-            (kind, maximum) = (.mcp([server.command] + server.arguments, environment: environment), server.maximum)
-        } else {
-            let card = try AgentCardFile(file: text)
-            (kind, maximum) = (.remote(card.url), card.maximum)
-            (capabilities, description) = (card.skills.map(\.id), card.description)
+        if kind == .python, settings.description != nil {
+            throw Problem("hypha: description: has no effect on a Python file; give the agent a docstring")
         }
-    }
-}
-
-/// What became of a task.
-enum TaskOutcome: Equatable, Sendable {
-    case result(JSONValue)
-    /// `retry` is false where trying again is of no use; `afterMs` says when to do so.
-    case failure(String, retry: Bool = true, afterMs: Int? = nil)
-    /// The agent has died or was replaced. That is no failed attempt.
-    case lost(String)
-
-    /// What a program says at its end (sysexits.h for the codes).
-    init(exitCode: Int32, output: [UInt8], lastError: String) {
-        let reason = lastError.isEmpty ? "exit code \(exitCode)" : "exit code \(exitCode): \(lastError)"
-        switch exitCode {
-        case 0: self = .result(Self.value(output))
-        case 64, 65: self = .failure(reason, retry: false)
-        default: self = .failure(reason)
-        }
-    }
-
-    /// JSON, or else the text.
-    static func value(_ output: [UInt8]) -> JSONValue {
-        var text = output[...]
-        while let last = text.last, [10, 13, 32].contains(last) { text.removeLast() }
-        return (try? JSONValue(Array(text))) ?? .string(String(decoding: text, as: UTF8.self))
+        return AgentProgram(
+            name: name(ofFile: path), path: path, kind: kind,
+            capabilities: (settings.capabilities ?? "").split(separator: ",").map { String($0) },
+            description: settings.description ?? "", maximum: settings.maximum,
+            timeoutMs: settings.timeoutMs.map { Int($0) })
     }
 }

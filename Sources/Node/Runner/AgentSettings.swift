@@ -7,16 +7,17 @@ struct SettingsComment: JSONRecord {
 
     var capabilities: String?
     var description: String?
-    var maximum = 1
-    var timeoutMs: UInt64 = 300_000
+    var maximum: Int?
+    var timeoutMs: UInt64?
     var mode: Mode?
 
     static let fields: [JSONField<Self>] = [
         .field("capabilities", \.capabilities, .optional(.text(bytes: 1...Int.max))),
         .field("description", \.description, .optional(.text)),
-        .field("max", \.maximum, .word(read: { try Read.integer(1...1_000)($0) }, write: { "\($0)" })),
+        .field("max", \.maximum, .optional(.word(read: { try Read.integer(1...1_000)($0) }, write: { "\($0)" }))),
         .field(
-            "timeout", \.timeoutMs, .word(read: { try Read.duration(1...86_400_000)($0) }, write: { durationText($0) })),
+            "timeout", \.timeoutMs,
+            .optional(.word(read: { try Read.duration(1...86_400_000)($0) }, write: { durationText($0) }))),
         .field("mode", \.mode, .optional(.choice)),
     ]
 
@@ -81,27 +82,6 @@ extension JSONType {
     }
 }
 
-/// `NAME.mcp.json`: how to start a server of the Model Context Protocol.
-struct MCPServerFile: JSONRecord {
-    var command = ""
-    var arguments: [String] = []
-    var environment: [Name: String] = [:]
-    var maximum = 4
-
-    static let fields: [JSONField<Self>] = [
-        .field("command", \.command, .text),
-        .field("args", \.arguments, .list(of: .text)),
-        .field("env", \.environment, .map(of: .text)),
-        .field("max", \.maximum, .integer(1...1_000)),
-    ]
-
-    func validate() throws(NodeError) {
-        if command.isEmpty {
-            throw .invalid(field: "command", "required, the program that speaks MCP on its standard input")
-        }
-    }
-}
-
 /// `NAME.a2a.json`: the card that a remote agent publishes, to which `max` may be added.
 struct AgentCardFile: JSONRecord {
     struct Interface: JSONRecord {
@@ -148,7 +128,7 @@ struct AgentCardFile: JSONRecord {
     mutating func validate() throws(NodeError) {
         url = interfaces.first?.url ?? url
         if url.isEmpty {
-            throw .invalid(field: "url", "required, where the agent answers, as in the card that it publishes")
+            throw .invalid(field: "url", "required, the agent's endpoint as in its published card")
         }
     }
 }

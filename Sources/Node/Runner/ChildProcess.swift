@@ -3,7 +3,7 @@ import CLISupport
 import Glibc
 import Transport
 
-/// One process that `hypha cluster` started: its pipes, the line that it has begun, and how it ended.
+/// A node or a demo that `hypha cluster` has started. It exits when its standard input closes.
 package struct ChildProcess {
     /// How a process ended.
     package enum End: Equatable {
@@ -35,14 +35,11 @@ package struct ChildProcess {
     package private(set) var end: End?
     private var lines = LineSplitter()
 
-    /// Starts `executable` with these arguments, and without the `HYPHA_…` variables of this process: all settings of a
-    /// child are on its command line. Only secrets go into `variables`.
-    package init(name: String, executable: String, arguments: [String], variables given: [String: String] = [:])
-        throws(Problem)
-    {
+    /// Starts `executable` without the `HYPHA_…` variables of this process, so that its command line has all its settings.
+    package init(name: String, executable: String, arguments: [String]) throws(Problem) {
         self.name = name
-        let (inputRead, inputWrite) = try Self.makePair { socketpair(AF_UNIX, Int32(SOCK_STREAM.rawValue), 0, $0) }
-        let (outputRead, outputWrite) = try Self.makePair { pipe($0) }
+        let (inputRead, inputWrite) = try makeSocketPair()
+        let (outputRead, outputWrite) = try makePipe()
         defer {
             close(inputRead)
             close(outputWrite)
@@ -50,7 +47,9 @@ package struct ChildProcess {
         lifeline = inputWrite
         do throws(Problem) {
             pid = try spawn(
-                executable, ["hypha"] + arguments, variables: given, streams: [inputRead, outputWrite, outputWrite])
+                executable, ["hypha"] + arguments,
+                environment: ProcessEnvironment.variables.filter { !$0.key.hasPrefix("HYPHA_") },
+                streams: [inputRead, outputWrite, outputWrite])
         } catch {
             close(inputWrite)
             close(outputRead)
@@ -64,7 +63,7 @@ package struct ChildProcess {
 
     /// Reads the output of the child and gives whole lines to `handle`.
     package mutating func readLines(_ handle: (ArraySlice<UInt8>) -> Void) {
-        guard output >= 0, !Pipes.read(output, { lines.feed($0, handle) }) else { return }
+        guard output >= 0, !readAvailable(output, { lines.feed($0, handle) }) else { return }
         lines.finish(handle)
         close(output)
         output = -1
@@ -90,50 +89,4 @@ package struct ChildProcess {
         let bytes = Array("\(line)\n".utf8)
         _ = send(lifeline, bytes, bytes.count, Int32(MSG_NOSIGNAL | MSG_DONTWAIT))
     }
-
-    private static func makePair(
-        _ make: (UnsafeMutablePointer<Int32>) -> Int32
-    ) throws(Problem) -> (read: Int32, write: Int32) {
-        var ends: [Int32] = [-1, -1]
-        guard make(&ends) == 0 else { throw Problem("cannot make a pipe: \(systemMessage(errno))") }
-        for end in ends { _ = fcntl(end, F_SETFD, FD_CLOEXEC) }
-        return (ends[0], ends[1])
-    }
-}
-
-/// Starts a program in a process group of its own, with no signals blocked. It inherits the variables of this process,
-/// except for `HYPHA_…` and those in `variables`. `streams` become its standard input, output and error.
-func spawn(
-    _ executable: String, _ arguments: [String], in directory: String? = nil, variables: [String: String],
-    streams: [Int32]
-) throws(Problem) -> pid_t {
-    var actions = posix_spawn_file_actions_t()
-    posix_spawn_file_actions_init(&actions)
-    defer { posix_spawn_file_actions_destroy(&actions) }
-    for (number, stream) in streams.enumerated() { posix_spawn_file_actions_adddup2(&actions, stream, Int32(number)) }
-    if let directory { posix_spawn_file_actions_addchdir_np(&actions, directory) }
-
-    var (attributes, none) = (posix_spawnattr_t(), sigset_t())
-    posix_spawnattr_init(&attributes)
-    defer { posix_spawnattr_destroy(&attributes) }
-    sigemptyset(&none)
-    posix_spawnattr_setsigmask(&attributes, &none)
-    posix_spawnattr_setpgroup(&attributes, 0)
-    posix_spawnattr_setflags(&attributes, Int16(POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETPGROUP))
-
-    var words: [UnsafeMutablePointer<CChar>?] = arguments.map { strdup($0) } + [nil]
-    var environment: [UnsafeMutablePointer<CChar>?] = variables.map { strdup("\($0)=\($1)") }
-    var entry = environ
-    while let text = entry.pointee {
-        let name = String(String(cString: text).prefix { $0 != "=" })
-        if !name.hasPrefix("HYPHA_"), variables[name] == nil { environment.append(strdup(text)) }
-        entry += 1
-    }
-    environment.append(nil)
-    defer { for text in words + environment { free(text) } }
-
-    var pid: pid_t = 0
-    let code = posix_spawnp(&pid, executable, &actions, &attributes, &words, &environment)
-    guard code == 0 else { throw Problem("cannot start \(executable): \(systemMessage(code))") }
-    return pid
 }

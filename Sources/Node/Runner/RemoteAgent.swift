@@ -3,19 +3,18 @@ import CLISupport
 import JSON
 import Transport
 
-/// An agent elsewhere that speaks A2A: each task is one message, and its answer the result (A2A specification 0.3 and 1.0, section
-/// "SendMessage").
+/// Forwards tasks to an A2A agent. Each task is one message, and the response is its result (A2A 0.3 and 1.0, "SendMessage").
 struct RemoteAgent {
     let url: String
 
-    func perform(_ task: JSONValue, timeoutMs: Int) -> TaskOutcome {
+    @Sendable func perform(_ task: AssignedTask) async throws -> JSONValue {
         guard let (node, path) = NodeURL.split(url) else {
-            return .failure("\(url) is no address: expected http:// or https:// and a host", retry: false)
+            throw TaskFailure("\(url) is not a URL: expected http:// or https:// and a host", isRetryable: false)
         }
         var client = Client.forUser([node], token: "", retryTimeout: .zero)
-        client.requestTimeout = .milliseconds(timeoutMs)
-        let text = JSONValue.string((task["input"] ?? .null).plain)
-        // The names differ from version to version; an agent knows one of them.
+        client.requestTimeout = .milliseconds(AgentProgram.defaultTimeoutMs)
+        let text = JSONValue.string(task.input.plain)
+        // The names differ between the versions, and an agent may support either.
         let versions: [(method: JSONValue, role: JSONValue, part: JSONValue)] = [
             ("SendMessage", "ROLE_USER", ["text": text]), ("message/send", "user", ["kind": "text", "text": text]),
         ]
@@ -25,25 +24,18 @@ struct RemoteAgent {
             let body: JSONValue = [
                 "jsonrpc": "2.0", "id": .number(1), "method": method, "params": ["message": message],
             ]
-            let answer: JSONValue
-            do {
-                answer = try blockingWait { [client] in
-                    try await client.request(.post, .init(encoded: path.isEmpty ? "/" : path), body: body)
-                }
-            } catch {
-                return .failure("\(error)")
-            }
+            let answer = try await client.request(.post, .init(encoded: path.isEmpty ? "/" : path), body: body)
             if let error = answer["error"], error != .null {
                 // No such method.
                 if error["code"]?.double == -32601, method == "SendMessage" { continue }
-                return .failure(error["message"]?.plain ?? "it refuses")
+                throw TaskFailure(error["message"]?.plain ?? "the agent refuses the message")
             }
-            return Self.outcome(of: answer["result"] ?? .null)
+            return try Self.outcome(of: answer["result"] ?? .null)
         }
-        return .failure("it speaks another protocol")
+        throw TaskFailure("the agent supports neither A2A 1.0 nor 0.3")
     }
 
-    private static func outcome(of result: JSONValue) -> TaskOutcome {
+    private static func outcome(of result: JSONValue) throws(TaskFailure) -> JSONValue {
         let task = result["task"] ?? result
         func texts(_ parts: JSONValue?) -> String {
             (parts?.elements ?? []).compactMap { $0["text"]?.string }.joined(separator: "\n")
@@ -51,10 +43,10 @@ struct RemoteAgent {
         let state = task["status"]?["state"]?.string?.lowercased() ?? "completed"
         guard state.hasSuffix("completed") else {
             let said = texts(task["status"]?["message"]?["parts"])
-            return .failure(said.isEmpty ? "its task is \(state)" : said)
+            throw TaskFailure(said.isEmpty ? "its task is \(state)" : said)
         }
         let artifacts = (task["artifacts"]?.elements ?? []).map { texts($0["parts"]) }.joined(separator: "\n")
         let message = texts((result["message"] ?? result)["parts"])
-        return .result(TaskOutcome.value(Array((artifacts.isEmpty ? message : artifacts).utf8)))
+        return JSONValue(jsonOrText: artifacts.isEmpty ? message : artifacts)
     }
 }

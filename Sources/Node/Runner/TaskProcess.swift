@@ -1,63 +1,61 @@
 import CLISupport
-import Glibc
+import HyphaClient
 import JSON
+import Synchronization
 
-/// A program that does one task: it gets the task on standard input and gives the result on standard output. What it writes to
-/// standard error are lines of its log.
-enum TaskProcess {
-    /// The most that a program may give.
-    static let maximumOutput = 1 << 20
+/// Runs a program once for each task: the task on standard input, the result on standard output, and the log on
+/// standard error.
+struct TaskProcess: Sendable {
+    private static let maximumOutput = 1 << 20
 
-    /// Runs the program to its end. `started` gets its process id, and `log` whole lines.
-    static func run(
-        _ command: [String], in directory: String, environment: [String: String], task: JSONValue, timeoutMs: Int,
-        started: (pid_t) -> Void, log: (String) -> Void
-    ) -> TaskOutcome {
-        var pipes: Pipes
-        do throws(Problem) { pipes = try Pipes(command, in: directory, environment: environment) } catch {
-            return .failure("\(error)")
+    private let deployment: Deployment
+
+    init(_ deployment: Deployment) { self.deployment = deployment }
+
+    @Sendable func perform(_ task: AssignedTask) async throws -> JSONValue {
+        let (program, context) = (deployment.program, deployment.context)
+        let environment = try await context.environment(for: program.name, task: task)
+        try Task.checkCancellation()
+        let process = try Subprocess([program.path], in: context.directory, environment: environment)
+        process.send(task.json)
+        process.closeInput()
+        let output = Mutex([UInt8]())
+        let exit = try await TaskLog.record(for: task, onError: deployment.log) { log in
+            await process.wait(
+                onOutput: { bytes in
+                    output.withLock {
+                        if $0.count <= Self.maximumOutput { $0 += bytes }
+                        if $0.count > Self.maximumOutput { process.stop() }
+                    }
+                }, onError: { log.add($0) })
         }
-        started(pipes.pid)
-        let deadline = Deadline(milliseconds: timeoutMs)
-        var (given, output, lines) = (task.encoded()[...], [UInt8](), LineSplitter())
-        var (last, isOpen) = ("", (output: true, errors: true))
-        func note(_ line: ArraySlice<UInt8>) {
-            last = String(decoding: line, as: UTF8.self)
-            if !last.isEmpty { log(last) }
+        // A program that handles SIGTERM may exit with 0 although it has not finished.
+        try Task.checkCancellation()
+        return try Self.result(of: exit, output: output.withLock { $0 })
+    }
+
+    /// The exit codes are those of sysexits.h.
+    static func result(of exit: Subprocess.Exit, output: [UInt8]) throws(TaskFailure) -> JSONValue {
+        guard output.count <= maximumOutput else {
+            throw TaskFailure(
+                "its result has more than \(sizeText(maximumOutput)); store it elsewhere and return a link",
+                isRetryable: false)
         }
-        while isOpen.output || isOpen.errors {
-            var entries = [
-                pollfd(fd: isOpen.output ? pipes.output : -1, events: Int16(POLLIN), revents: 0),
-                pollfd(fd: isOpen.errors ? pipes.errors : -1, events: Int16(POLLIN), revents: 0),
-                pollfd(fd: pipes.input, events: Int16(POLLOUT), revents: 0),
-            ]
-            let count = poll(&entries, 3, Int32(clamping: deadline.remainingMs))
-            if count < 0, errno == EINTR { continue }
-            guard count > 0 else {
-                _ = Pipes.end(pipes.pid)
-                return .failure("it took longer than \(durationText(UInt64(timeoutMs)))")
-            }
-            if entries[2].revents != 0 {
-                let sent = given.withUnsafeBytes { write(pipes.input, $0.baseAddress, $0.count) }
-                if sent > 0 { given = given.dropFirst(sent) }
-                // A program need not read its task.
-                if given.isEmpty || sent < 0 && errno != EAGAIN && errno != EINTR { pipes.endInput() }
-            }
-            if entries[0].revents != 0 {
-                isOpen.output = Pipes.read(pipes.output) { output += $0 }
-                guard output.count <= maximumOutput else {
-                    _ = Pipes.end(pipes.pid)
-                    return .failure(
-                        "it gave more than \(sizeText(maximumOutput)); store it elsewhere and give a link", retry: false
-                    )
-                }
-            }
-            if entries[1].revents != 0 { isOpen.errors = Pipes.read(pipes.errors) { lines.feed($0, note) } }
+        guard exit.status == .exited(0) else {
+            throw TaskFailure("the program \(exit)", isRetryable: ![.exited(64), .exited(65)].contains(exit.status))
         }
-        lines.finish(note)
-        switch Pipes.wait(for: pipes.pid) {
-        case .exited(let code): return TaskOutcome(exitCode: code, output: output, lastError: last)
-        case let end: return .failure("it \(end.description)")
+        guard let text = String(validating: output, as: UTF8.self) else {
+            throw TaskFailure("its result is not UTF-8 text; encode binary data with base64", isRetryable: false)
         }
+        return JSONValue(jsonOrText: text)
+    }
+}
+
+extension JSONValue {
+    /// Parses JSON, or else takes the text without its trailing white space.
+    init(jsonOrText text: String) {
+        var bytes = Array(text.utf8)
+        while let last = bytes.last, [10, 13, 32].contains(last) { bytes.removeLast() }
+        self = (try? JSONValue(bytes)) ?? .string(String(decoding: bytes, as: UTF8.self))
     }
 }

@@ -5,6 +5,7 @@ import Glibc
 /// The entry point. Exit codes: 0 for success, 1 for a run-time failure, 2 for a usage error.
 @main struct Hypha {
     static func main() {
+        RunCommand.superviseIfRequested()
         do {
             switch try Invocation.parse(Array(CommandLine.arguments.dropFirst()), .current) {
             case .print(let text): printOutput(text)

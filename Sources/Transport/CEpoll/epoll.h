@@ -6,6 +6,7 @@
 #include <sys/eventfd.h>
 #include <sys/signalfd.h>
 #include <sys/syscall.h>
+#include <linux/prctl.h>
 #include <linux/stat.h>
 
 long syscall(long number, ...);
@@ -29,3 +30,6 @@ static inline unsigned long long cepoll_birth(int file) {
     if (!(about.stx_mask & STATX_BTIME) || about.stx_btime.tv_sec < 0) return 0;
     return (unsigned long long)about.stx_btime.tv_sec * 1000000000ULL + about.stx_btime.tv_nsec;
 }
+
+// prctl(2) with one argument. Swift cannot call the variadic function.
+static inline int cepoll_prctl(int option, unsigned long value) { return (int)syscall(SYS_prctl, option, value, 0UL, 0UL, 0UL); }

@@ -107,7 +107,7 @@ struct InvocationTests {
         #expect(refusal("serve", ["HYPHA_DATA_DIR": "/data"])?.message.hasSuffix("did you mean HYPHA_DATA?") == true)
         #expect(refusal("serve", ["HYPHA_PROVIDER_KEY": "k", "HYPHA_PORTS": "6100"]) == nil)
         let links = ["SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_5000_TCP_ADDR", "UI_SERVICE_HOST", "UI_PORT"]
-        let others = ["JOIN", "KEY", "TOKEN", "BRIDGE_TOKEN", "GATEWAY_SECRET", "AGENT", "NODES", "TASK", "MODEL"]
+        let others = ["JOIN", "KEY", "TOKEN", "BRIDGE_TOKEN", "AGENT", "NODES", "TASK", "MODEL"]
         let accepted = Dictionary(uniqueKeysWithValues: (links + others).map { ("HYPHA_" + $0, "x") })
         #expect(refusal("members", accepted) == nil)
         #expect(refusal("serve --help", ["HYPHA_JION": "a:1"]) == nil)

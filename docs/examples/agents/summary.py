@@ -1,11 +1,7 @@
-"""Summarizes a text with whatever model the gateway calls `writer`."""
-
-from hypha import BaseAgent
+from hypha_cluster import Task, agent
 
 
-class Summary(BaseAgent):
-    CAPABILITIES = ["summaries"]
-
-    def execute(self, input_data, context):
-        text = input_data if isinstance(input_data, str) else input_data["text"]
-        return self.invoke_llm(text[:20_000], system_prompt="Summarize this in two sentences.", model="writer")
+@agent(capabilities=["summaries"])
+def summary(text: str, task: Task) -> str:
+    """Summarizes a text with the model that the gateway calls `writer`."""
+    return task.chat(text, model="writer", system="Summarize this in two sentences.")

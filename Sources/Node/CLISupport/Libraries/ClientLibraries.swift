@@ -1,5 +1,5 @@
-/// The single-file client libraries that every node serves.
+/// The single-file client library that every node serves.
 package enum ClientLibraries {
-    package static let python = PackageResources.hypha_py
     package static let javaScript = PackageResources.hypha_mjs
+    package static let typeDeclarations = PackageResources.hypha_d_mts
 }

@@ -1,3 +1,4 @@
+import CEpoll
 import Glibc
 
 /// A command's inputs other than its arguments. Tests replace them.
@@ -10,29 +11,41 @@ package struct ProcessEnvironment {
         throw Problem("no such file")
     }
 
-    /// The environment variable with a shared secret that a gateway accepts instead of a token. `hypha run` gives one
-    /// to its gateway and its agents, because the agents' tokens expire while they run.
-    package static let gatewaySecretVariable = "HYPHA_GATEWAY_SECRET"
-
     package init() {}
 
     /// The real environment variables, host name and files of this process.
     package static var current: ProcessEnvironment {
         var found = ProcessEnvironment()
-        var entry = environ
-        while let text = entry.pointee {
-            let parts = String(cString: text).split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)
-            if parts.count == 2, parts[0].hasPrefix("HYPHA_") {
-                found.environment[String(parts[0])] = String(parts[1])
-            }
-            entry += 1
-        }
+        found.environment = variables.filter { $0.key.hasPrefix("HYPHA_") }
         var name = [UInt8](repeating: 0, count: 65)  // HOST_NAME_MAX and its terminator
         if name.withUnsafeMutableBytes({ gethostname($0.baseAddress!, $0.count - 1) }) == 0, name[0] != 0 {
             found.hostName = String(decoding: name.prefix { $0 != 0 }, as: UTF8.self)
         }
         found.readFile = readSettings
         return found
+    }
+
+    /// All environment variables of this process.
+    package static var variables: [String: String] {
+        var (found, entry) = ([String: String](), environ)
+        while let text = entry.pointee {
+            let parts = String(cString: text).split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)
+            if parts.count == 2 { found[String(parts[0])] = String(parts[1]) }
+            entry += 1
+        }
+        return found
+    }
+
+    /// Removes the variables from `/proc/PID/environ`, and denies other processes of the same user access to this
+    /// process's memory (proc(5), ptrace(2)). `getenv` still finds them. Call it before any thread starts.
+    package static func hideVariables() {
+        _ = cepoll_prctl(PR_SET_DUMPABLE, 0)
+        var entry = environ
+        while let original = entry.pointee, let copy = strdup(original) {
+            entry.pointee = copy
+            memset(original, 0, strlen(copy))
+            entry += 1
+        }
     }
 
     /// Like `readFile`, with an error that names the file.

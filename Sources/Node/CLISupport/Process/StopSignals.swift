@@ -15,9 +15,10 @@ package struct StopSignals: ~Copyable {
 
     deinit { close(descriptor) }
 
-    /// Returns true if a signal arrives before the timeout.
+    /// Returns true if a signal arrives before the timeout. Each signal is reported once.
     package func wait(milliseconds: Int32) -> Bool {
         var entry = pollfd(fd: descriptor, events: Int16(POLLIN), revents: 0)
-        return poll(&entry, 1, milliseconds) > 0
+        var info = signalfd_siginfo()
+        return poll(&entry, 1, milliseconds) > 0 && read(descriptor, &info, MemoryLayout<signalfd_siginfo>.size) > 0
     }
 }

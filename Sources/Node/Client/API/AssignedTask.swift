@@ -40,11 +40,14 @@ public final class AssignedTask: Sendable {
     func report(
         _ verb: String, _ fields: KeyValuePairs<String, JSONValue?>, retry: Client.Request.Retry = .idempotent
     ) async throws {
+        try await report(verb, members: fields.compactMap { name, value in value.map { (name, $0) } }, retry: retry)
+    }
+
+    package func report(_ verb: String, members: [(key: String, value: JSONValue)], retry: Client.Request.Retry)
+        async throws
+    {
         try await client.report(verb, onTask: id, retry: retry) {
-            let identity = [
-                ("agent_id", JSONValue.string(client.agentID)), ("token", JSONValue(token.withLock { $0 })),
-            ]
-            return .object(identity + fields.compactMap { name, value in value.map { (name, $0) } })
+            .object([("agent_id", .string(client.agentID)), ("token", JSONValue(token.withLock { $0 }))] + members)
         }
     }
 

@@ -118,10 +118,10 @@ public actor Worker {
     private func execute(_ task: AssignedTask) async {
         let outcome = await Self.run(handler, on: task) { await self.stop(task) }
         var report: Result<JSONValue, TaskFailure>? = outcome
-        if case .failure = outcome, Task.isCancelled {
+        if case .failure(let failure) = outcome, Task.isCancelled {
             // Do not report cancellation as a failure. Return the task if the worker is stopping, and send nothing if
             // the cluster withdrew it.
-            report = session == nil ? .failure(.lost("the worker has stopped")) : nil
+            report = session == nil ? .failure(failure.isLost ? failure : .lost("the worker has stopped")) : nil
         }
         if case .failure? = report { reporting.insert(task.id) }
         // A separate task delivers the report even if this one was cancelled.
@@ -154,7 +154,7 @@ public actor Worker {
             case .success(let result):
                 do {
                     try await task.report("complete", ["result": result])
-                } catch let error as APIError where [400, 413, 422].contains(error.status) {
+                } catch let error as APIError where [400, 413, 422, 507].contains(error.status) {
                     // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
                     let failure = TaskFailure("the node rejected the result: \(error.message)", isRetryable: false)
                     await report(.failure(failure), for: task)

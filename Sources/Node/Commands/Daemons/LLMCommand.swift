@@ -35,7 +35,9 @@ struct LLMCommand: Command {
     }
 
     func run() throws {
+        ProcessEnvironment.hideVariables()
         let text: String
+
         do { text = try ProcessEnvironment.current.readFile(file) } catch {
             throw Problem(
                 "\(file): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)"

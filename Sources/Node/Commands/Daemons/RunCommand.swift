@@ -1,37 +1,49 @@
-import HyphaClient
 import CLISupport
+import HyphaClient
 import Runner
 
-struct RunCommand: Command {
-    var folder = "."
-    var nodes = [NodeURL.local]
-    var gateway = ""
+package struct RunCommand: Command {
+    var options = RunnerOptions()
 
-    static let page = HelpPage(
-        name: "run", summary: "Run every program of a folder as an agent, until Ctrl-C.",
+    package init() {}
+
+    package static let page = HelpPage(
+        name: "run", summary: "Run the agents and workflows of a folder, until Ctrl-C.",
         detail: """
-            A program reads its task as JSON from standard input and writes the result to standard output. Put
-            settings in a comment near the top: `# hypha: capabilities=writing max=2 timeout=60s mode=serve`. Python
-            files with a class that has `execute`, NAME.mcp.json, NAME.a2a.json and NAME.workflow.json are also
-            loaded. Changed files are reloaded. If the folder has an llm.json, a model gateway is started too (hypha
-            llm).
+            The folder can contain Python files with agents and workflows, programs in any language, .mcp.json,
+            NAME.a2a.json, NAME.workflow.json and the llm.json of a model gateway. Changed files are reloaded, and
+            processes that exit are restarted. On SIGTERM or Ctrl-C, running tasks can finish; a second signal stops them.
             """,
         examples: [
             ("run agents", "connect to the local node"),
             ("run agents --node http://10.0.0.5:5000,http://10.0.0.6:5000", "with failover between two nodes"),
+            ("run agents --env DATABASE_URL", "pass a variable on to the agents"),
         ])
-    static var operands: [Operand<Self>] { [Operand("DIR", \.folder, "The folder", isOptional: true)] }
-    static var flags: [Flag<Self>] {
+    package static var operands: [Operand<Self>] { [Operand("DIR", \.options.folder, "The folder", isOptional: true)] }
+    package static var flags: [Flag<Self>] {
         [
-            nodesFlag(\.nodes, "Nodes to connect to, tried in this order"),
+            nodesFlag(\.options.nodes, "Nodes to connect to, tried in this order"),
             .value(
-                "gateway", "URL", \.gateway, "The model gateway for the agents; see hypha llm", default: "none",
-                Read.url),
+                "gateway", "URL", \.options.gateway, "The model gateway for the agents; see hypha llm",
+                default: "that of llm.json", Read.url),
+            .list(
+                "env", "NAME,…", \.options.variables, "Environment variables to pass on to the agents", variable: false,
+                Read.text),
+            .value(
+                "python", "PROGRAM", \.options.python, "The interpreter for Python files",
+                default: "python3 beside hypha, or in PATH", variable: false, Read.text),
+            .value(
+                "drain", "DURATION", \.options.drainMs, "How long running tasks may take on shutdown", default: "30s",
+                Read.duration(0...86_400_000)),
         ]
     }
 
-    func run() throws {
-        var agents = try RunningFolder(folder, nodes: nodes, gatewayURL: gateway)
-        throw ExitCode(try agents.run())
+    /// Does not return if `hypha run` has started this process to supervise a program.
+    package static func superviseIfRequested() { Supervisor.runIfRequested() }
+
+    package func run() throws {
+        ProcessEnvironment.hideVariables()
+        var runner = try FolderRunner(options)
+        try runner.run()
     }
 }

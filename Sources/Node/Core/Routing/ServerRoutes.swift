@@ -14,7 +14,7 @@ package enum ServerRoute: Sendable {
     case ticket
     /// The certificates of the cluster's authorities.
     case authority
-    case console, openAPI, referencePage, pythonClient, javaScriptClient
+    case console, openAPI, referencePage, javaScriptClient, typeDeclarations
 
     /// The query of `/ws`. Browsers cannot send headers with a WebSocket.
     package struct SocketQuery: JSONRecord {
@@ -121,11 +121,14 @@ package enum ServerRoute: Sendable {
                     output: JSONValue.self), .openAPI
             ),
             (file("/docs", "Open this reference as a web page", "text/html"), .referencePage),
-            (file("/clients/hypha.py", "Download the single-file Python client", "text/x-python"), .pythonClient),
             (
                 file(
                     "/clients/hypha.mjs", "Download the single-file client for browsers and Node.js", "text/javascript"),
                 .javaScriptClient
+            ),
+            (
+                file("/clients/hypha.d.mts", "Download the TypeScript declarations of that client", "text/plain"),
+                .typeDeclarations
             ),
         ]
         return routes.map { ($0, .server($1)) }

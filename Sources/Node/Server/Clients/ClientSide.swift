@@ -296,8 +296,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         case .console: document = .console
         case .openAPI: document = .openAPI
         case .referencePage: document = .reference
-        case .pythonClient: document = .python
         case .javaScriptClient: document = .javaScript
+        case .typeDeclarations: document = .typeDeclarations
         }
         // Redirect a path with a trailing slash, because it would break the document's relative links.
         let path = bytes.text(head.path.range)

@@ -11,8 +11,9 @@ struct Document: Sendable {
     var headers = HTTPHeaderLines()
     let body: [UInt8]
 
-    static let python = Document(contentType: "text/x-python", body: ClientLibraries.python)
     static let javaScript = Document(contentType: "text/javascript", body: ClientLibraries.javaScript)
+    static let typeDeclarations = Document(
+        contentType: "text/plain; charset=utf-8", body: ClientLibraries.typeDeclarations)
     static let openAPI = Document(contentType: "application/json", body: Router.standard.reference.openAPI.encoded())
     static let reference = page(
         Array(Router.standard.reference.page.utf8),

@@ -130,7 +130,7 @@ extension Workflows {
         }
         guard !new.isEmpty else { return }
         try checkMayStart(new.count, callsOf: execution, tx)
-        try tx.atomically { (tx) throws(NodeError) in
+        _ = try tx.atomically { tx in
             for (key, call, terms) in new {
                 let (field, value) = (Call.prefix + key, call.encoded())
                 try tx.meter.require(steps: 1_000, for: "starting these calls (start fewer in one request)")
@@ -138,6 +138,7 @@ extension Workflows {
                 try begin(Self.child(forCall: key, of: execution.id), terms, &tx)
                 try tx.put(DocumentKind.execution.name(execution.id), [.set(field: field, value: value)])
             }
+            return new.count
         }
     }
 

@@ -1,0 +1,79 @@
+"""Attributes log records, printed lines and model calls to the task whose code causes them."""
+
+import contextlib
+import functools
+import importlib
+import logging
+import re
+import threading
+from typing import Any, TextIO
+
+from ._task import current_task
+
+#: The API keys that `hypha run` and the documentation give to OpenAI's clients (docs/guides/models.md).
+_MODEL_KEY = re.compile(r"Bearer (\S+\+)?hypha:\S+")
+_LEVELS = [(logging.ERROR, "error"), (logging.WARNING, "warn"), (logging.INFO, "info"), (logging.NOTSET, "debug")]
+_NETWORK_LOGGERS = ("hypha_cluster", "httpx", "httpcore", "websockets")
+
+
+class _TaskLogHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        task = current_task()
+        try:
+            if task is not None and not record.name.startswith(_NETWORK_LOGGERS):
+                level = next(name for number, name in _LEVELS if record.levelno >= number)
+                task._attempt.log(self.format(record), level)
+        except Exception:
+            self.handleError(record)
+        # Python prints warnings only while no handler is installed.
+        if logging.root.handlers == [self] and logging.lastResort and record.levelno >= logging.lastResort.level:
+            logging.lastResort.handle(record)
+
+
+class TaskStream:
+    """Replaces `sys.stdout` or `sys.stderr`, and copies the lines that a task prints into its log."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self._local = threading.local()
+
+    def write(self, text: str) -> int:
+        if (task := current_task()) is not None:
+            if task._attempt.is_muted:
+                return len(text)
+            # print() writes its arguments, separators and the newline one by one.
+            lines, _, rest = (getattr(self._local, "rest", "") + text).rpartition("\n")
+            self._local.rest = rest[-10_000:]
+            task._attempt.log(lines, "info")
+        return self._stream.write(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def _with_task_key(send: Any) -> Any:
+    # For an async client, `send` returns the coroutine.
+    @functools.wraps(send)
+    def wrapper(client: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
+        task = current_task()
+        if task is not None and (key := _MODEL_KEY.fullmatch(request.headers.get("Authorization", ""))):
+            # A token goes only to a server that was already going to receive one.
+            request.headers["Authorization"] = f"Bearer {task._model_key(with_token=bool(key[1]))}"
+        return send(client, request, *args, **kwargs)
+
+    return wrapper
+
+
+@functools.cache
+def install() -> None:
+    """Adds a log handler, and instruments httpx as tracing libraries do.
+
+    A client for OpenAI's API usually lives longer than a task, so its key cannot name the task. Only requests with a
+    key for Hypha's gateway are changed. OpenAI's SDK uses httpx2 since its version 3.
+    """
+    logging.root.addHandler(_TaskLogHandler())
+    for name in ("httpx", "httpx2"):
+        with contextlib.suppress(ImportError):
+            module = importlib.import_module(name)
+            for client in (module.Client, module.AsyncClient):
+                client.send = _with_task_key(client.send)

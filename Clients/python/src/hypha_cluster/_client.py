@@ -1,0 +1,577 @@
+"""The async client."""
+
+from __future__ import annotations
+
+import os
+import time
+import uuid
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Literal, TypeVar, overload
+
+from ._agent import Definition, Target
+from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
+from ._transport import POLL, RESPONSE_TIMEOUT, Nodes, Transport, logger
+from ._values import Duration, milliseconds, present, seconds, segment, to_json
+from .errors import ExecutionFailed, NotFound
+from .models import (
+    Approval,
+    Chat,
+    ChatMessage,
+    ContextEntry,
+    Event,
+    Execution,
+    ExecutionStatus,
+    LogLine,
+    Manifest,
+    Message,
+    Part,
+    QueueGroup,
+    Signal,
+    Speaker,
+    TaskInfo,
+    TaskStatus,
+)
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+
+def _new_id() -> str:
+    return str(uuid.uuid4())
+
+
+def _polls(timeout: Duration | None) -> Iterator[int]:
+    """Divides a wait into long polls, and yields the `wait_ms` of each. There is at least one."""
+    deadline = time.monotonic() + (float("inf") if timeout is None else seconds(timeout))
+    while True:
+        yield int(max(0, min(POLL, deadline - time.monotonic())) * 1000)
+        if time.monotonic() >= deadline:
+            return
+
+
+class AsyncClient:
+    """A client of a Hypha cluster. `Client` is its blocking form.
+
+    It uses one node until that fails, and then the next. It reads its own writes at any node, and never repeats a
+    request that could take effect twice. Methods raise a subclass of `APIError`, or `ClusterUnreachable`. Durations are
+    seconds or timedeltas.
+
+    Args:
+        nodes: URLs of nodes; by default those in HYPHA_NODES, or http://127.0.0.1:5000.
+        agent: The name under which the client acts; by default HYPHA_AGENT.
+        token: By default HYPHA_TOKEN. An empty string sends none.
+        ack: The acknowledgement level of writes. With `peer`, they survive the loss of the node.
+        retry_timeout: How long to retry a request while no node can handle it.
+    """
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        agent: str | None = None,
+        token: str | None = None,
+        ack: str = "peer",
+        retry_timeout: Duration = 60,
+    ) -> None:
+        gateway = os.environ.get("HYPHA_GATEWAY") if nodes is None else None
+        nodes = (os.environ.get("HYPHA_NODES") or "http://127.0.0.1:5000") if nodes is None else nodes
+        self._transport = Transport(
+            Nodes(nodes.split(",") if isinstance(nodes, str) else nodes, gateway),
+            agent or os.environ.get("HYPHA_AGENT"),
+            os.environ.get("HYPHA_TOKEN") if token is None else token,
+            ack,
+            seconds(retry_timeout),
+        )
+        self._subscriptions: set[Subscription] = set()
+        #: Whether this client runs on the I/O loop, where a handler must not block.
+        self._isolates_handlers = False
+
+    @staticmethod
+    def _using(transport: Transport) -> AsyncClient:
+        client = AsyncClient(transport.nodes.urls)
+        client._transport = transport
+        return client
+
+    @property
+    def _name(self) -> str:
+        if not self._transport.agent:
+            raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')
+        return self._transport.agent
+
+    @property
+    def _source(self) -> str:
+        return self._transport.agent or "python"
+
+    async def aclose(self) -> None:
+        """Ends the client's subscriptions and closes its connections."""
+        for subscription in list(self._subscriptions):
+            subscription.close()
+        await self._transport.nodes.close()
+
+    async def __aenter__(self) -> AsyncClient:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    # Any route
+
+    async def request(
+        self,
+        method: Literal["GET", "POST", "PUT", "PATCH", "DELETE"],
+        path: str,
+        body: Any = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        idempotent: bool | None = None,
+        timeout: Duration = 90,
+    ) -> Any:
+        """Sends a request to any route, and returns its JSON. By default, only a POST is not `idempotent`."""
+        idempotent = method != "POST" if idempotent is None else idempotent
+        response = await self._transport.send(method, path, body, params, idempotent=idempotent, timeout=seconds(timeout))
+        return response.json() if response.content else None
+
+    async def paginate(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
+        """Yields the items on all pages of any list."""
+        async for item in self._transport.pages(path, **params):
+            yield item
+
+    # Events
+
+    def _event(self, topic: str, type: str, data: Any, id: str | None, correlation_id: str | None) -> dict[str, Any]:
+        event = {"id": id or _new_id(), "topic": topic, "type": type, "source": self._source, "data": data}
+        return event | present(correlation_id=correlation_id)
+
+    async def publish(
+        self, topic: str, type: str, data: Any = None, *, id: str | None = None, correlation_id: str | None = None
+    ) -> Event:
+        """Publishes an event. Events with the same `id`, a UUID, count as one."""
+        event = self._event(topic, type, data, id, correlation_id)
+        return Event.model_validate(await self._transport.json("POST", "/api/events", event))
+
+    async def request_reply(self, topic: str, type: str, data: Any = None, *, timeout: Duration = 30) -> Event:
+        """Publishes an event and returns the first `reply` to it. Raises `NoReply` after the timeout."""
+        response = await self._transport.send(
+            "POST",
+            "/api/request",
+            self._event(topic, type, data, None, None),
+            {"timeout_ms": milliseconds(timeout)},
+            timeout=seconds(timeout) + RESPONSE_TIMEOUT,
+        )
+        return Event.model_validate(response.json())
+
+    async def reply(self, request: Event, data: Any = None) -> Event:
+        """Answers the event of a `request_reply`."""
+        if request.response_topic is None:
+            raise ValueError(f"event {request.id} expects no reply, because it has no response_topic")
+        type = request.response_event or "reply"
+        return await self.publish(request.response_topic, type, data, correlation_id=request.correlation_id)
+
+    async def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> AsyncEventStream:
+        """Subscribes to a topic or a pattern such as `jobs.>`, and returns an iterator.
+
+        It starts now, after the `cursor` of an earlier event, or with `cursor="earliest"` at the oldest stored event.
+        """
+        return await AsyncEventStream(self._transport, present(topic=topic, types=types), cursor)._open()
+
+    async def subscribe(
+        self, topic: str, handler: Handler, *, types: Sequence[str] | None = None, cursor: str = ""
+    ) -> Subscription:
+        """Like `events`, but calls a handler for one event after another, in the background."""
+        stream = await self.events(topic, types=types, cursor=cursor)
+        return Subscription(follow(stream, runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
+
+    async def history(self, topic: str) -> AsyncIterator[Event]:
+        """Yields the stored events on a topic or pattern, newest first."""
+        async for event in self._transport.pages("/api/events", topic=topic):
+            yield Event.model_validate(event | {"cursor": None, "attempt": None})
+
+    # Queue groups
+
+    async def consume(
+        self,
+        group: str,
+        topic: str,
+        handler: Handler,
+        *,
+        concurrency: int = 1,
+        ack_deadline: Duration | None = None,
+        max_attempts: int | None = None,
+        retry_delay: Duration = 1,
+        sharing: Literal["nearest", "even", "related"] | None = None,
+    ) -> Subscription:
+        """Joins a queue group, which gives each event to one of its consumers.
+
+        An event is acknowledged when the handler returns. It is delivered again `retry_delay` after an exception, or
+        when `ack_deadline` (30 seconds) has passed. After `max_attempts` (5) it becomes a dead letter.
+        """
+        command = {"type": "subscribe", "group": group, "filter": {"topic": topic}, "max_in_flight": concurrency}
+        options = present(ack_deadline_ms=milliseconds(ack_deadline), max_attempts=max_attempts, sharing=sharing)
+        consumer = Consumer(self._transport, command | options, milliseconds(retry_delay))
+        await consumer.session.open()
+        return Subscription(consumer.run(runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
+
+    async def queue_group(self, name: str) -> QueueGroup:
+        """Returns the status of a queue group."""
+        return QueueGroup.model_validate(await self._transport.json("GET", f"/api/groups/{segment(name)}"))
+
+    # Signals
+
+    async def reward(self, scope: str, pattern: str, value: float = 1) -> None:
+        """Strengthens a signal."""
+        await self._reinforce("reward", scope, pattern, value)
+
+    async def penalize(self, scope: str, pattern: str, value: float = 1) -> None:
+        """Weakens a signal."""
+        await self._reinforce("penalty", scope, pattern, value)
+
+    async def _reinforce(self, type: str, scope: str, pattern: str, value: float) -> None:
+        id = _new_id()
+        event = {"id": id, "trace_id": id, "type": type, "scope": scope, "agent_id": self._source}
+        await self._transport.json("POST", "/api/events", event | {"payload": {"pattern": pattern, "value": value}})
+
+    async def signals(
+        self, scope: str | None = None, *, pattern: str | None = None, min_strength: float | None = None
+    ) -> list[Signal]:
+        """Returns the matching signals that have not decayed away."""
+        found = await self._transport.json("GET", "/api/signals", scope=scope, pattern=pattern, min_strength=min_strength)
+        return [Signal.model_validate(signal) for signal in found]
+
+    # Agents and direct messages
+
+    async def register(self, *, capabilities: Sequence[str] = (), description: str | None = None) -> Manifest:
+        """Registers the client's agent. A `Worker` does that for its agents."""
+        manifest = present(capabilities=capabilities, description=description)
+        return Manifest.model_validate(await self._transport.json("PUT", f"/api/agents/{segment(self._name)}", manifest))
+
+    async def agents(self, *, capability: str | None = None, alive: bool | None = None) -> AsyncIterator[Manifest]:
+        """Yields the registered agents."""
+        async for manifest in self._transport.pages("/api/agents", capability=capability, alive=alive):
+            yield Manifest.model_validate(manifest)
+
+    async def send(
+        self,
+        to: str,
+        content: Any,
+        *,
+        message_type: str = "notification",
+        correlation_id: str | None = None,
+        run_id: str | None = None,
+        priority: int | None = None,
+    ) -> Message:
+        """Puts a message into an agent's mailbox, or with `to="broadcast"` into all mailboxes."""
+        message = {"id": _new_id(), "sender": self._source, "receiver": to, "content": content}
+        message |= present(message_type=message_type, correlation_id=correlation_id, run_id=run_id, priority=priority)
+        return Message.model_validate(await self._transport.json("POST", "/api/bus/messages", message))
+
+    async def receive(self, *, wait: Duration = 0, limit: int | None = None) -> list[Message]:
+        """Takes messages from the agent's mailbox, and waits for the first one if it is empty.
+
+        If the node fails meanwhile, this raises `ClusterUnreachable`. Taken messages are then in /api/bus/history.
+        """
+        path = f"/api/bus/mailbox/{segment(self._name)}/take"
+        for wait_ms in _polls(wait):
+            response = await self._transport.send(
+                "POST",
+                path,
+                params={"wait_ms": wait_ms, "max": limit},
+                idempotent=False,
+                headers={"Hypha-Ack": "local"},
+                timeout=POLL + RESPONSE_TIMEOUT,
+            )
+            if messages := response.json():
+                return [Message.model_validate(message) for message in messages]
+        return []
+
+    # Chats
+
+    async def create_chat(
+        self, participants: Sequence[str] = (), *, id: str | None = None, topic: str | None = None, open: bool = False
+    ) -> Chat:
+        """Creates a group chat. Any agent may join one that is `open`."""
+        chat = {"id": id or _new_id(), "chat_type": "group", "participants": participants}
+        chat |= present(created_by=self._name, topic=topic, join="open" if open else "invite")
+        return Chat.model_validate(await self._transport.json("POST", "/api/chats", chat))
+
+    async def chats(self) -> AsyncIterator[Chat]:
+        """Yields the agent's chats, newest first."""
+        async for chat in self._transport.pages("/api/chats", agent_id=self._name):
+            yield Chat.model_validate(chat)
+
+    async def join_chat(self, chat: str, *, agent: str | None = None) -> None:
+        """Joins a chat, or adds another agent to it."""
+        await self._transport.json("PUT", f"/api/chats/{segment(chat)}/members/{segment(agent or self._name)}", {})
+
+    async def leave_chat(self, chat: str, *, agent: str | None = None) -> None:
+        """Leaves a chat, or removes another agent from it."""
+        await self._transport.json("DELETE", f"/api/chats/{segment(chat)}/members/{segment(agent or self._name)}")
+
+    async def send_to_chat(
+        self, chat: str, content: Any, *, private_to: str | None = None, turn: int | None = None
+    ) -> ChatMessage:
+        """Sends a message to a chat. With the token of a `turn`, it raises `Conflict` if that turn has ended."""
+        message = {"id": _new_id(), "from": self._name, "content": content}
+        message |= present(to=private_to, is_private=private_to is not None, token=turn)
+        return ChatMessage.model_validate(
+            await self._transport.json("POST", f"/api/chats/{segment(chat)}/messages", message)
+        )
+
+    async def chat_messages(self, chat: str, *, after: str | None = None) -> AsyncIterator[ChatMessage]:
+        """Yields a chat's messages, oldest first. New ones are also events on the topic `Messages`."""
+        async for message in self._transport.pages(f"/api/chats/{segment(chat)}/messages", after=after):
+            yield ChatMessage.model_validate(message)
+
+    async def request_turn(self, chat: str) -> Speaker:
+        """Takes the turn to speak in a chat, or queues for it."""
+        return Speaker.model_validate(await self._transport.json("POST", f"/api/chats/{segment(chat)}/speaker/request", {}))
+
+    async def release_turn(self, chat: str, turn: int) -> Speaker:
+        """Passes the turn with this token to the next agent."""
+        path = f"/api/chats/{segment(chat)}/speaker/release"
+        return Speaker.model_validate(await self._transport.json("POST", path, {"token": turn}))
+
+    # Shared context
+
+    async def get_context(self, key: str, *, namespace: str = "global") -> ContextEntry | None:
+        """Returns an entry of the shared context, or None."""
+        try:
+            response = await self._transport.send("GET", f"/api/context/{segment(namespace)}/{segment(key)}")
+        except NotFound:
+            return None
+        return ContextEntry.model_validate(response.json() | {"etag": response.headers.get("ETag")})
+
+    async def set_context(
+        self,
+        key: str,
+        value: Any,
+        *,
+        namespace: str = "global",
+        ttl: Duration | None = None,
+        if_match: str | None = None,
+        if_absent: bool = False,
+    ) -> ContextEntry:
+        """Sets a key. With the `etag` of an entry in `if_match`, or with `if_absent`, it may raise `PreconditionFailed`."""
+        conditions = present(**{"If-Match": if_match, "If-None-Match": "*" if if_absent else None})
+        response = await self._transport.send(
+            "PUT",
+            f"/api/context/{segment(namespace)}/{segment(key)}",
+            {"value": value} | present(ttl_ms=milliseconds(ttl)),
+            # The retry of a successful conditional write would fail, and the caller would apply its change again.
+            idempotent=not conditions,
+            headers=conditions,
+        )
+        return ContextEntry.model_validate(response.json() | {"etag": response.headers.get("ETag")})
+
+    async def delete_context(self, key: str, *, namespace: str = "global") -> None:
+        """Deletes a key, if it exists."""
+        try:
+            await self._transport.json("DELETE", f"/api/context/{segment(namespace)}/{segment(key)}")
+        except NotFound:
+            return
+
+    async def list_context(self, *, namespace: str = "global", search: str | None = None) -> AsyncIterator[ContextEntry]:
+        """Yields the entries of a namespace, or those that match a full-text `search`, best first."""
+        async for entry in self._transport.pages(f"/api/context/{segment(namespace)}", q=search):
+            yield ContextEntry.model_validate(entry)
+
+    # Tasks
+
+    async def post_task(
+        self,
+        description: str,
+        input: Any = None,
+        *,
+        to: str | None = None,
+        capability: str | None = None,
+        id: str | None = None,
+        parts: Sequence[Part] | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        attempts: int | None = None,
+        timeout: Duration | None = None,
+        deadline: datetime | None = None,
+        priority: int | None = None,
+        strict: bool | None = None,
+    ) -> TaskInfo:
+        """Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`."""
+        task = present(
+            id=id or _new_id(),
+            created_by=self._source,
+            description=description,
+            input=input,
+            assigned_to=to,
+            skills_required=None if capability is None else [capability],
+            parts=None if parts is None else [part.model_dump(exclude_none=True) for part in parts],
+            metadata=metadata,
+            max_attempts=attempts,
+            timeout_ms=milliseconds(timeout),
+            deadline_at=None if deadline is None else int(deadline.timestamp() * 1000),
+            priority=priority,
+            strict=strict,
+        )
+        return TaskInfo.model_validate(await self._transport.json("POST", "/api/tasks", task))
+
+    async def task(self, id: str) -> TaskInfo:
+        """Returns a posted task, or the step `EXECUTION:STEP`."""
+        return TaskInfo.model_validate(await self._transport.json("GET", f"/api/tasks/{segment(id)}"))
+
+    async def tasks(self, *, status: TaskStatus | None = None, agent: str | None = None) -> AsyncIterator[TaskInfo]:
+        """Yields the posted tasks, newest first."""
+        async for task in self._transport.pages("/api/tasks", status=status, agent_id=agent):
+            yield TaskInfo.model_validate(task)
+
+    async def wait_for_task(self, id: str, *, timeout: Duration | None = None) -> TaskInfo:
+        """Returns a task when it has ended or its agent has a `question`. Raises TimeoutError, and the task continues."""
+        for wait_ms in _polls(timeout):
+            task = TaskInfo.model_validate(await self._transport.json("GET", f"/api/tasks/{segment(id)}", wait_ms=wait_ms))
+            if task.has_ended or task.question is not None:
+                return task
+        raise TimeoutError(f"task {id} is still {task.status}")
+
+    async def task_output(self, id: str) -> AsyncIterator[Any]:
+        """Yields the output of a task's attempts, from its beginning until the task ends. Adjacent texts may be joined."""
+        cursor, wait_ms = None, 0
+        while True:
+            page = await self._transport.json("GET", f"/api/tasks/{segment(id)}/events", cursor=cursor, wait_ms=wait_ms)
+            for chunk in (event["data"] for event in page["events"] if event["type"] == "chunk"):
+                for piece in [chunk["text"]] if "text" in chunk else chunk["data"]:
+                    yield piece
+            if not page["more"] and TaskInfo.model_validate(page["task"]).has_ended:
+                return
+            # The end of a step is not among its events, so the polls are short.
+            cursor, wait_ms = page["cursor"], 1000
+
+    async def answer(self, task: str, answer: Any) -> None:
+        """Answers the question of a task's agent."""
+        body = {"text" if isinstance(answer, str) else "data": answer}
+        await self._transport.send("POST", f"/api/tasks/{segment(task)}/input", body, idempotent=False)
+
+    async def cancel_task(self, id: str) -> TaskInfo:
+        """Cancels a task, and interrupts its agent."""
+        return TaskInfo.model_validate(await self._transport.json("DELETE", f"/api/tasks/{segment(id)}"))
+
+    # Workflows
+
+    async def define_workflow(self, name: str, steps: Sequence[Mapping[str, Any]]) -> None:
+        """Stores a workflow of declarative steps (docs/reference/workflows.md)."""
+        await self._transport.json("PUT", f"/api/workflows/{segment(name)}", {"steps": steps})
+
+    async def start(
+        self,
+        target: Target[In, Any] | str,
+        input: In,
+        *,
+        id: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> Execution:
+        """Starts a workflow or an agent. A string names a stored workflow.
+
+        Starting the same `id` again returns the existing execution. After `timeout`, the execution fails.
+        """
+        body = {"id": id or _new_id(), "input": to_json(input)} | present(labels=labels, timeout_ms=milliseconds(timeout))
+        target = Target("workflow", target) if isinstance(target, str) else target
+        # With its definition in the request, an execution can start before its worker has.
+        stored = target._stored_workflow() if isinstance(target, Definition) else None
+        if stored is not None:
+            path, body = "/api/executions", body | stored | {"name": target.name}
+        elif target._kind == "workflow":
+            path = f"/api/workflows/{segment(target.name)}/execute"
+        else:
+            path, body = "/api/executions", body | {"steps": [{"id": "run"} | target._step()]}
+        return Execution.model_validate(await self._transport.json("POST", path, body, wait_ms=0))
+
+    async def execute(
+        self,
+        target: Target[In, Out] | str,
+        input: In,
+        *,
+        id: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> Out:
+        """Like `start`, and then waits for the output. Raises `ExecutionFailed`."""
+        execution = await self.start(target, input, id=id, labels=labels, timeout=timeout)
+        output: Out = await self.result(execution.id)
+        return output if isinstance(target, str) else target._output(output)
+
+    @overload
+    async def result(self, id: str, of: Target[Any, Out], *, timeout: Duration | None = None) -> Out: ...
+    @overload
+    async def result(self, id: str, *, timeout: Duration | None = None) -> Any: ...
+    async def result(self, id: str, of: Target[Any, Any] | None = None, *, timeout: Duration | None = None) -> Any:
+        """Waits for the output of an execution, and converts it to the return type `of` a workflow or agent.
+
+        Raises `ExecutionFailed`, or TimeoutError while the execution continues.
+        """
+        reasons = ""
+        for wait_ms in _polls(timeout):
+            found = await self._transport.json("GET", f"/api/executions/{segment(id)}", wait_ms=wait_ms)
+            execution = Execution.model_validate(found)
+            if execution.status == "completed":
+                return execution.output if of is None else of._output(execution.output)
+            if execution.has_ended:
+                raise ExecutionFailed(execution)
+            previous, reasons = reasons, "; ".join(wait.why for wait in execution.waiting)
+            if reasons != previous and "no agent" in reasons:
+                logger.warning("execution %s waits: %s", id, reasons)
+        raise TimeoutError(f"execution {id} is still {execution.status}: {reasons}")
+
+    async def execution(self, id: str) -> Execution:
+        """Returns an execution, with the reasons for which it is `waiting`."""
+        return Execution.model_validate(await self._transport.json("GET", f"/api/executions/{segment(id)}"))
+
+    async def executions(
+        self,
+        *,
+        workflow: str | None = None,
+        status: ExecutionStatus | None = None,
+        label: str | None = None,
+        parent: str | None = None,
+    ) -> AsyncIterator[Execution]:
+        """Yields executions, newest first. `label` is `KEY` or `KEY=VALUE`. With `parent`, these are its calls."""
+        query = {"workflow": workflow, "status": status, "label": label, "parent_id": parent}
+        async for execution in self._transport.pages("/api/executions", **query):
+            yield Execution.model_validate(execution)
+
+    async def _control(self, id: str, verb: str) -> Execution:
+        return Execution.model_validate(await self._transport.json("POST", f"/api/executions/{segment(id)}/{verb}"))
+
+    async def cancel(self, id: str) -> Execution:
+        """Cancels an execution and its running calls."""
+        return await self._control(id, "cancel")
+
+    async def pause(self, id: str) -> Execution:
+        """Lets an execution start no further steps or calls."""
+        return await self._control(id, "pause")
+
+    async def resume(self, id: str) -> Execution:
+        """Continues a paused execution."""
+        return await self._control(id, "resume")
+
+    async def logs(self, execution: str | None = None, *, agent: str | None = None) -> AsyncIterator[LogLine]:
+        """Yields the log lines of agents, newest first. Those of an execution include those of its calls."""
+        async for line in self._transport.pages("/api/logs", execution_id=execution, agent_id=agent):
+            yield LogLine.model_validate(line)
+
+    # Approvals
+
+    async def approvals(self, execution: str | None = None, *, workflow: str | None = None) -> AsyncIterator[Approval]:
+        """Yields the pending approvals, of all executions or of one."""
+        async for item in self._transport.pages("/api/approvals", workflow=workflow):
+            questions = item.pop("approvals")
+            if execution in (None, item["execution_id"], item.get("parent_id")):
+                for question in questions:
+                    yield Approval.model_validate(item | question)
+
+    async def approve(self, approval: Approval, data: Any = None) -> None:
+        """Approves as the client's agent. The workflow receives `data`."""
+        await self._decide(approval, True, data)
+
+    async def reject(self, approval: Approval, data: Any = None) -> None:
+        """Rejects as the client's agent. The workflow receives `data`."""
+        await self._decide(approval, False, data)
+
+    async def _decide(self, approval: Approval, approved: bool, data: Any) -> None:
+        path = f"/api/executions/{segment(approval.execution_id)}/steps/{segment(approval.step)}/answer"
+        await self._transport.json("POST", path, {"approved": approved, "data": data})

@@ -1,0 +1,199 @@
+"""Subscriptions to topics and queue groups."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from ._loop import block, call_soon
+from ._transport import Session, Transport, logger
+from ._values import present, segment
+from .errors import APIError, ClusterUnreachable, EventsMissed, NotFound
+from .models import Event
+
+#: A plain function runs in a thread, and an async function on the client's event loop.
+Handler = Callable[[Event], object]
+
+
+class AsyncEventStream:
+    """An endless iterator over events. After the loss of a node it resumes at another, without gaps or duplicates.
+
+    Raises `EventsMissed` if retention has deleted unread events. You can continue to iterate afterwards.
+    """
+
+    def __init__(self, transport: Transport, selection: dict[str, Any], cursor: str) -> None:
+        #: The position after the last returned event.
+        self.cursor = cursor
+        self._selection = selection
+        self._session = Session(transport, self._greeting)
+        self._is_closed = False
+
+    async def _greeting(self) -> list[dict[str, Any]]:
+        return [{"type": "subscribe", "filter": self._selection, "cursor": self.cursor}]
+
+    async def _open(self) -> AsyncEventStream:
+        confirmation = await self._session.open()
+        self.cursor = self.cursor or confirmation["cursor"]
+        return self
+
+    def __aiter__(self) -> AsyncEventStream:
+        return self
+
+    async def __anext__(self) -> Event:
+        while not self._is_closed:
+            message = await self._session.receive()
+            self.cursor = message.get("cursor") or self.cursor
+            if message["type"] == "event":
+                return Event.model_validate(message["data"] | {"cursor": self.cursor, "attempt": None})
+            if message["type"] == "resumed" and not message["recovered"]:
+                raise EventsMissed(f"events on {self._selection['topic']} may be missing: {message['gaps']}")
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        await self._session.aclose()
+
+    async def __aenter__(self) -> AsyncEventStream:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+class EventStream:
+    """The blocking form of `AsyncEventStream`."""
+
+    def __init__(self, stream: AsyncEventStream) -> None:
+        self._stream = stream
+
+    @property
+    def cursor(self) -> str:
+        """The position after the last returned event."""
+        return self._stream.cursor
+
+    def __iter__(self) -> EventStream:
+        return self
+
+    def __next__(self) -> Event:
+        try:
+            return block(self._stream.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        block(self._stream.aclose())
+
+    def __enter__(self) -> EventStream:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Subscription:
+    """Calls a handler for events until it is closed. An exception in the handler is logged, and does not end it."""
+
+    def __init__(self, work: Coroutine[Any, Any, None], subscriptions: set[Subscription]) -> None:
+        #: The error that has ended the subscription, such as the revocation of its token.
+        self.error: BaseException | None = None
+        self._task = asyncio.ensure_future(work)
+        self._subscriptions = subscriptions
+        self._task.add_done_callback(self._end)
+        subscriptions.add(self)
+
+    def _end(self, task: asyncio.Future[None]) -> None:
+        self._subscriptions.discard(self)
+        self.error = None if task.cancelled() else task.exception()
+        if self.error is not None:
+            logger.error("a subscription has ended", exc_info=self.error)
+
+    def close(self) -> None:
+        """Ends the subscription. Any thread may call this, and a running handler may still finish."""
+        call_soon(self._task.get_loop(), self._task.cancel)
+
+    def __enter__(self) -> Subscription:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def runner(handler: Handler, *, isolated: bool) -> Callable[[Event], Awaitable[bool]]:
+    """Wraps a handler so that it returns whether it has succeeded. With `isolated`, it never runs on the caller's loop."""
+
+    def in_thread(event: Event) -> object:
+        result = handler(event)
+        return asyncio.run(result) if isolated and inspect.iscoroutine(result) else result
+
+    async def run(event: Event) -> bool:
+        try:
+            is_inline = inspect.iscoroutinefunction(handler) and not isolated
+            result = handler(event) if is_inline else await asyncio.to_thread(in_thread, event)
+            if inspect.isawaitable(result):
+                await result
+        except (Exception, SystemExit):
+            logger.exception("the handler has failed for event %s on %s", event.id, event.topic)
+            return False
+        return True
+
+    return run
+
+
+async def follow(stream: AsyncEventStream, handle: Callable[[Event], Awaitable[bool]]) -> None:
+    async with stream:
+        while True:
+            try:
+                await handle(await anext(stream))
+            except EventsMissed as error:
+                logger.error("%s", error)
+
+
+class Consumer:
+    """A member of a queue group. It acknowledges an event when its handler returns."""
+
+    def __init__(self, transport: Transport, command: dict[str, Any], retry_ms: int | None) -> None:
+        self._transport, self._command, self._retry_ms = transport, command, retry_ms
+        self.session = Session(transport, self._greeting)
+
+    async def _greeting(self) -> list[dict[str, Any]]:
+        return [{"type": "unsubscribe"}, self._command]
+
+    async def run(self, handle: Callable[[Event], Awaitable[bool]]) -> None:
+        # After a missed deadline or a reconnection, the node sends further events while handlers still run.
+        slots = asyncio.Semaphore(self._command["max_in_flight"])
+        running: set[str] = set()
+        jobs: set[asyncio.Future[None]] = set()
+
+        async def process(event: Event) -> None:
+            try:
+                has_succeeded = await handle(event)
+            finally:
+                # The next delivery can arrive before the response to a nack.
+                running.remove(event.id)
+                slots.release()
+            await self._settle(event, has_succeeded)
+
+        try:
+            while (message := await self.session.receive())["type"] != "left":
+                if message["type"] != "event" or message["data"]["id"] in running:
+                    continue
+                event = Event.model_validate(message["data"] | {"cursor": None, "attempt": message["attempt"]})
+                await slots.acquire()
+                running.add(event.id)
+                jobs.add(job := asyncio.ensure_future(process(event)))
+                job.add_done_callback(jobs.discard)
+            raise NotFound(f"the queue group {self._command['group']} was deleted")
+        finally:
+            for job in jobs:
+                job.cancel()
+            await self.session.aclose()
+
+    async def _settle(self, event: Event, has_succeeded: bool) -> None:
+        body = present(id=event.id, delay_ms=None if has_succeeded else self._retry_ms)
+        path = f"/api/groups/{segment(self._command['group'])}/{'ack' if has_succeeded else 'nack'}"
+        # Without a response, the event is delivered again after its deadline.
+        with contextlib.suppress(APIError, ClusterUnreachable):
+            await self._transport.json("POST", path, body)

@@ -1,0 +1,61 @@
+"""The event loop that runs the network I/O of blocking clients and of workers.
+
+It has a thread of its own, so that heartbeats continue while an agent blocks its own thread or loop.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+# A signal handler may ask for the loop while its thread holds the lock.
+_lock = threading.RLock()
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+def io_loop() -> asyncio.AbstractEventLoop:
+    with _lock:
+        # A forked process has no threads, and needs a new loop.
+        if os.getpid() not in _loops:
+            loop = _loops[os.getpid()] = asyncio.new_event_loop()
+            threading.Thread(target=loop.run_forever, name="hypha-io", daemon=True).start()
+        return _loops[os.getpid()]
+
+
+def submit(coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    # An empty context keeps the log records of I/O libraries out of the current task's log.
+    return contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, io_loop())
+
+
+def block(coroutine: Coroutine[Any, Any, T], check: Callable[[], None] = lambda: None) -> T:
+    """Runs a coroutine on the I/O loop and waits for it. An interruption, or an exception from `check`, cancels it."""
+    future = submit(coroutine)
+    try:
+        # An exception from another thread is only raised between waits.
+        while not concurrent.futures.wait([future], timeout=0.2).done:
+            check()
+        check()
+        return future.result()
+    finally:
+        future.cancel()
+
+
+def call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    """Schedules a callback from any thread, unless the loop is closed."""
+    with contextlib.suppress(RuntimeError):
+        loop.call_soon_threadsafe(callback, context=contextvars.Context())
+
+
+async def wait_until_set(event: asyncio.Event, timeout: float) -> bool:
+    waiter = asyncio.ensure_future(event.wait())
+    try:
+        await asyncio.wait([waiter], timeout=timeout)
+    finally:
+        waiter.cancel()
+    return event.is_set()

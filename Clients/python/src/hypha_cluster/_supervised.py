@@ -1,0 +1,125 @@
+"""The process that `hypha run` starts for a Python file. Sources/Node/Runner/PythonFile.swift describes the protocol."""
+
+from __future__ import annotations
+
+import faulthandler
+import importlib.util
+import json
+import os
+import sys
+import sysconfig
+import threading
+import time
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from . import compat
+from ._agent import Agent, Definition
+from ._attempt import Attempt
+from ._process import configure_logging, serve
+from ._worker import Observer, Worker
+
+
+class _Runner(Observer):
+    """The channel to `hypha run`. It takes over standard input and output, so that the agents cannot disturb it."""
+
+    def __init__(self) -> None:
+        self.input, self._output = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(2, 1)
+        self._lock = threading.Lock()
+
+    def send(self, **message: Any) -> None:
+        with self._lock:
+            try:
+                print(json.dumps(message), file=self._output, flush=True)
+            except OSError:
+                return  # The runner was killed, and the supervisor is about to stop this process.
+
+    def began(self, agent: str, attempt: Attempt) -> None:
+        self.send(began=attempt.id, agent=agent, token=attempt.token)
+
+    def ended(self, agent: str, attempt: Attempt) -> None:
+        self.send(ended=attempt.id, agent=agent)
+
+    def stuck(self, attempt: Attempt) -> None:
+        self.send(stuck=attempt.id)
+
+
+def _imported_files() -> list[str]:
+    """The source files of all loaded modules, except those of the standard library and installed packages."""
+    library = sysconfig.get_path("stdlib") + os.sep
+    # getattr would trigger the imports of lazy modules.
+    modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
+    paths = [vars(module).get("__file__") for module in modules]
+    return [
+        path
+        for path in paths
+        if isinstance(path, str) and path.endswith(".py") and not path.startswith(library) and "-packages/" not in path
+    ]
+
+
+def _report_imports(runner: _Runner) -> None:
+    count = 0
+    while True:
+        if count != (count := len(sys.modules)):
+            runner.send(files=_imported_files())
+        time.sleep(1)
+
+
+def _load(path: Path) -> list[Definition[Any, Any]]:
+    """Imports a file, and returns the agents and workflows that it defines, without those that it imports."""
+    sys.path.insert(0, str(path.parent))
+    compat._alias_powerhouse_modules(path.read_bytes())
+    # Under its own name, the module is the same for the files that import it in turn.
+    name = path.stem if path.stem not in sys.modules else f"hypha_file_{path.stem}"
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise ImportError(f"{path} is not a Python file; its name must end in .py")
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    values = {id(value): value for value in vars(module).values()}.values()
+    definitions = [value for value in values if isinstance(value, Definition) and value._module == name]
+    return definitions or compat._agents_of(module, os.environ["HYPHA_AGENT"])
+
+
+def main() -> None:
+    path, settings, runner = Path(sys.argv[1]), json.loads(sys.argv[2]), _Runner()
+    sys.argv = [str(path)]
+    faulthandler.enable()
+    try:
+        definitions = _load(path)
+    except BaseException:
+        # A module whose import has failed is not listed as loaded.
+        runner.send(files=[*_imported_files(), *map(str, path.parent.glob("*.py"))])
+        raise
+    runner.send(files=_imported_files())
+    if not definitions:
+        print("defines no agents or workflows", file=sys.stderr, flush=True)
+        os._exit(0)
+    for definition in definitions:
+        definition.concurrency = settings["concurrency"] or definition.concurrency
+        if isinstance(definition, Agent):
+            definition.timeout_ms = settings["timeout_ms"] or definition.timeout_ms
+    # The runner limits the time for draining.
+    worker = Worker(*definitions, drain_timeout=float("inf"))
+    runner.send(agents=[definition.name for definition in definitions])
+    if not (line := runner.input.readline()):
+        os._exit(0)
+    worker._tokens, worker._observer = json.loads(line)["tokens"], runner
+
+    def drain_at_end_of_input() -> None:
+        runner.input.read()
+        worker.stop()
+
+    threading.Thread(target=drain_at_end_of_input, daemon=True).start()
+    threading.Thread(target=_report_imports, args=(runner,), daemon=True).start()
+    configure_logging("%(message)s")
+    try:
+        serve(worker, drains_on_signal=False)
+    finally:
+        # Threads of the application must not keep a replaced version alive.
+        exit_timer = threading.Timer(2, os._exit, [0])
+        exit_timer.daemon = True
+        exit_timer.start()

@@ -1,0 +1,135 @@
+"""The blocking client. It runs an `AsyncClient` on the I/O loop, so that both have one implementation."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from typing import Any, Concatenate, ParamSpec, TypeVar, overload
+
+from ._agent import Target
+from ._client import AsyncClient
+from ._events import EventStream
+from ._loop import block
+from ._transport import Transport
+from ._values import Duration
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _blocking(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Client, P], T]:
+    @functools.wraps(method)
+    def wrapper(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return block(method(self._async, *args, **kwargs))
+
+    return wrapper
+
+
+def _iterating(
+    method: Callable[Concatenate[AsyncClient, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Client, P], Iterator[T]]:
+    async def step(items: AsyncIterator[T]) -> list[T]:
+        async for item in items:
+            return [item]
+        return []
+
+    @functools.wraps(method)
+    def wrapper(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        items = method(self._async, *args, **kwargs)
+        while found := block(step(items)):
+            yield found[0]
+
+    return wrapper
+
+
+class Client:
+    """The blocking form of `AsyncClient`, with the same arguments and methods. Any number of threads may share one."""
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        agent: str | None = None,
+        token: str | None = None,
+        ack: str = "peer",
+        retry_timeout: Duration = 60,
+    ) -> None:
+        self._async = AsyncClient(nodes, agent=agent, token=token, ack=ack, retry_timeout=retry_timeout)
+        self._async._isolates_handlers = True
+
+    @staticmethod
+    def _using(transport: Transport) -> Client:
+        client = Client(transport.nodes.urls)
+        client._async._transport = transport
+        return client
+
+    close = _blocking(AsyncClient.aclose)
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> EventStream:
+        """See `AsyncClient.events`."""
+        return EventStream(block(self._async.events(topic, types=types, cursor=cursor)))
+
+    @overload
+    def result(self, id: str, of: Target[Any, T], *, timeout: Duration | None = None) -> T: ...
+    @overload
+    def result(self, id: str, *, timeout: Duration | None = None) -> Any: ...
+    def result(self, id: str, of: Target[Any, Any] | None = None, *, timeout: Duration | None = None) -> Any:
+        """See `AsyncClient.result`."""
+        output = block(self._async.result(id, timeout=timeout))
+        return output if of is None else of._output(output)
+
+    request = _blocking(AsyncClient.request)
+    paginate = _iterating(AsyncClient.paginate)
+    publish = _blocking(AsyncClient.publish)
+    request_reply = _blocking(AsyncClient.request_reply)
+    reply = _blocking(AsyncClient.reply)
+    subscribe = _blocking(AsyncClient.subscribe)
+    history = _iterating(AsyncClient.history)
+    consume = _blocking(AsyncClient.consume)
+    queue_group = _blocking(AsyncClient.queue_group)
+    reward = _blocking(AsyncClient.reward)
+    penalize = _blocking(AsyncClient.penalize)
+    signals = _blocking(AsyncClient.signals)
+    register = _blocking(AsyncClient.register)
+    agents = _iterating(AsyncClient.agents)
+    send = _blocking(AsyncClient.send)
+    receive = _blocking(AsyncClient.receive)
+    create_chat = _blocking(AsyncClient.create_chat)
+    chats = _iterating(AsyncClient.chats)
+    join_chat = _blocking(AsyncClient.join_chat)
+    leave_chat = _blocking(AsyncClient.leave_chat)
+    send_to_chat = _blocking(AsyncClient.send_to_chat)
+    chat_messages = _iterating(AsyncClient.chat_messages)
+    request_turn = _blocking(AsyncClient.request_turn)
+    release_turn = _blocking(AsyncClient.release_turn)
+    get_context = _blocking(AsyncClient.get_context)
+    set_context = _blocking(AsyncClient.set_context)
+    delete_context = _blocking(AsyncClient.delete_context)
+    list_context = _iterating(AsyncClient.list_context)
+    post_task = _blocking(AsyncClient.post_task)
+    task = _blocking(AsyncClient.task)
+    tasks = _iterating(AsyncClient.tasks)
+    wait_for_task = _blocking(AsyncClient.wait_for_task)
+    task_output = _iterating(AsyncClient.task_output)
+    answer = _blocking(AsyncClient.answer)
+    cancel_task = _blocking(AsyncClient.cancel_task)
+    define_workflow = _blocking(AsyncClient.define_workflow)
+    start = _blocking(AsyncClient.start)
+    execute = _blocking(AsyncClient.execute)
+    execution = _blocking(AsyncClient.execution)
+    executions = _iterating(AsyncClient.executions)
+    cancel = _blocking(AsyncClient.cancel)
+    pause = _blocking(AsyncClient.pause)
+    resume = _blocking(AsyncClient.resume)
+    logs = _iterating(AsyncClient.logs)
+    approvals = _iterating(AsyncClient.approvals)
+    approve = _blocking(AsyncClient.approve)
+    reject = _blocking(AsyncClient.reject)

@@ -1,0 +1,190 @@
+"""The task object that an agent's function receives."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import json
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any, Literal, TypeVar
+
+import httpx
+
+from ._attempt import Attempt
+from ._client import AsyncClient
+from ._loop import block, submit
+from ._sync import Client
+from ._values import Duration, encode, present, seconds, to_json
+from .errors import ClusterUnreachable, ModelError, TaskCancelled
+from .models import Part
+
+T = TypeVar("T")
+Prompt = str | Sequence[Mapping[str, Any]]
+
+_MODEL_TIMEOUT = 600.0
+
+current: contextvars.ContextVar[Task | AsyncTask] = contextvars.ContextVar("hypha_cluster.task")
+
+
+def current_task() -> Task | AsyncTask | None:
+    """Returns the task that the calling code works on. Like a context variable, it does not pass to a new thread."""
+    return current.get(None)
+
+
+class BaseTask:
+    """The members that `Task` and `AsyncTask` share. None of them blocks."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        given = attempt.assignment
+        #: The same in all attempts, so it can serve as an idempotency key.
+        self.id: str = given["id"]
+        #: Starts at 1.
+        self.attempt: int = given["attempt"]
+        self.description: str = given["description"]
+        #: None for a posted task. For a call, it is the execution of the calling workflow.
+        self.execution_id: str | None = given.get("execution_id")
+        #: The capability for which the agent was chosen.
+        self.capability: str | None = given["capability"]
+        self.parts = [Part.model_validate(part) for part in given.get("parts", [])]
+        self.metadata: dict[str, Any] = given.get("metadata", {})
+        self.conversation_id: str | None = given.get("conversation_id")
+        #: The parent for the agent's spans (W3C Trace Context).
+        self.traceparent: str | None = given.get("traceparent")
+        #: The latest checkpoint of this or an earlier attempt, as JSON; None if there is none.
+        self.last_checkpoint: Any = given["checkpoint"]
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the task is no longer needed, has timed out, or the worker is stopping.
+
+        Once this has been true, the function's return value is discarded.
+        """
+        self._attempt.has_noticed_cancellation = self._attempt.cancelled.is_set()
+        return self._attempt.has_noticed_cancellation
+
+    def log(self, message: object, level: Literal["debug", "info", "warn", "error"] = "info") -> None:
+        """Adds a line to the task's log. So does the `logging` module."""
+        if level not in ("debug", "info", "warn", "error"):
+            raise ValueError(f"level: expected debug, info, warn or error, found {level!r}")
+        self._attempt.log(str(message), level)
+
+    def output(self, piece: Any) -> None:
+        """Streams a text or other partial result to the clients that follow the task. It is not part of the result."""
+        if piece is None:
+            raise ValueError("output must not be None")
+        self._attempt.output(to_json(piece))
+
+    def attach(self, part: Part) -> None:
+        """Adds a file or another part to the result."""
+        self._attempt.parts.append(part.model_dump(exclude_none=True))
+
+    def record_usage(self, model: str, prompt_tokens: int, completion_tokens: int) -> None:
+        """Counts a model call that did not pass through a gateway."""
+        for call in self._attempt.usage:
+            if call["model"] == model:
+                call["prompt_tokens"] += prompt_tokens
+                call["completion_tokens"] += completion_tokens
+                return
+        self._attempt.usage.append(present(model=model, prompt_tokens=prompt_tokens, completion_tokens=completion_tokens))
+
+    def _model_key(self, *, with_token: bool = True) -> str:
+        """The API key with which a gateway counts calls for this attempt."""
+        transport = self._attempt.transport
+        prefix = f"{transport.token}+" if transport.token and with_token else ""
+        return f"{prefix}hypha:{transport.agent}:{self.id}@{self.attempt}"
+
+    async def _model_options(self) -> dict[str, Any]:
+        transport = self._attempt.transport
+        if transport.nodes.gateway is not None:
+            return {"base_url": f"{transport.nodes.gateway.rstrip('/')}/v1", "api_key": self._model_key()}
+        response = await transport.send("GET", "/v1/models", retry_timeout=5)
+        return {"base_url": response.headers["Location"].removesuffix("/models"), "api_key": self._model_key()}
+
+    async def _chat(self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any]) -> str:
+        if parameters.get("stream") or parameters.get("tools") or parameters.get("n", 1) != 1:
+            raise ValueError("chat() returns one text; for streams, tools and n, pass model_options() to OpenAI's SDK")
+        messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
+        messages = [{"role": "system", "content": system}, *messages] if system else messages
+        body = encode({"model": model, "messages": messages} | parameters)
+        options = await self._model_options()
+        url = f"{options['base_url']}/chat/completions"
+        headers = {"Authorization": f"Bearer {options['api_key']}", "Content-Type": "application/json"}
+        try:
+            response = await self._attempt.transport.nodes.send("POST", url, headers, body, _MODEL_TIMEOUT)
+        except httpx.RequestError as error:
+            raise ClusterUnreachable(f"cannot reach the model gateway at {url}: {str(error) or 'timeout'}") from error
+        if not response.is_success:
+            raise ModelError(f"{model}: HTTP {response.status_code}: {response.text[:500]}", response.status_code)
+        message = json.loads(response.content)["choices"][0]["message"]
+        if not isinstance(text := message.get("content"), str):
+            raise ModelError(f"{model} has returned no text: {message}")
+        return text
+
+    def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:
+        self.last_checkpoint = to_json(value)
+        return self._attempt.report("checkpoint", {"value": self.last_checkpoint})
+
+    def _ask(self, question: Any, timeout: Duration | None) -> Coroutine[Any, Any, Any]:
+        return self._attempt.ask(to_json(question), None if timeout is None else seconds(timeout))
+
+
+class AsyncTask(BaseTask):
+    """The task of an async function, which is cancelled like any asyncio task."""
+
+    @functools.cached_property
+    def client(self) -> AsyncClient:
+        """A client that acts as this agent."""
+        return AsyncClient._using(self._attempt.transport)
+
+    async def checkpoint(self, value: Any) -> None:
+        """Saves progress. The next attempt finds it in `last_checkpoint`."""
+        await asyncio.wrap_future(submit(self._checkpoint(value)))
+
+    async def ask(self, question: Any, *, timeout: Duration | None = None) -> Any:
+        """Asks the task's poster or another person, and returns the answer. The question is a text or an object.
+
+        The wait counts toward the attempt's timeout. For longer waits, use `approve` in a workflow.
+        """
+        return await asyncio.wrap_future(submit(self._ask(question, timeout)))
+
+    async def chat(self, prompt: Prompt, *, model: str = "default", system: str | None = None, **parameters: Any) -> str:
+        """Sends a prompt or a list of messages to the model gateway, and returns the reply. Raises `ModelError`."""
+        return await asyncio.wrap_future(submit(self._chat(prompt, model, system, parameters)))
+
+    async def model_options(self) -> dict[str, Any]:
+        """The `base_url` and `api_key` with which any client for OpenAI's API uses the gateway for this task."""
+        return await asyncio.wrap_future(submit(self._model_options()))
+
+
+class Task(BaseTask):
+    """The task of a plain function, which runs in a thread of its own. See `AsyncTask` for its methods.
+
+    After a cancellation, the blocking methods raise `TaskCancelled`. Two seconds later, that is raised wherever the
+    function is.
+    """
+
+    @functools.cached_property
+    def client(self) -> Client:
+        """A client that acts as this agent."""
+        return Client._using(self._attempt.transport)
+
+    def checkpoint(self, value: Any) -> None:
+        self._block(self._checkpoint(value))
+
+    def ask(self, question: Any, *, timeout: Duration | None = None) -> Any:
+        return self._block(self._ask(question, timeout))
+
+    def chat(self, prompt: Prompt, *, model: str = "default", system: str | None = None, **parameters: Any) -> str:
+        return self._block(self._chat(prompt, model, system, parameters))
+
+    def model_options(self) -> dict[str, Any]:
+        return self._block(self._model_options())
+
+    def _block(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        def check() -> None:
+            if self.cancelled:
+                raise TaskCancelled
+
+        return block(coroutine, check)

@@ -1,0 +1,318 @@
+"""HTTP requests and WebSockets that fail over between the nodes of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import functools
+import json
+import logging
+import random
+import ssl
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+from urllib.parse import quote, urlencode
+
+import httpx
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import InvalidStatus, WebSocketException
+
+from ._values import encode
+from .errors import APIError, ClusterUnreachable
+
+T = TypeVar("T")
+
+logger = logging.getLogger("hypha_cluster")
+
+#: The longest wait in one request, in seconds. A long poll and a frozen node look the same until it ends.
+POLL = 5.0
+#: A healthy node responds within its --clock-wait and its --ack-timeout, which are 7 seconds together by default.
+RESPONSE_TIMEOUT = 10.0
+_CONNECT_TIMEOUT = 3.0
+#: Half of a node's limit for the Hypha-Clock header.
+_MAX_CLOCK_BYTES = 4096
+#: With these codes, a node has not executed the request.
+_DECLINED = {"unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout"}
+
+
+@functools.cache
+def _tls() -> ssl.SSLContext:
+    """Trusts the system's authorities, or those in SSL_CERT_FILE."""
+    return ssl.create_default_context()
+
+
+def _error(status: int, body: bytes) -> APIError:
+    with contextlib.suppress(ValueError):
+        if isinstance(fields := json.loads(body), dict):
+            return APIError.from_body(fields, status)
+    return APIError(f"HTTP {status}: {body[:200].decode(errors='replace')}", status)
+
+
+class Nodes:
+    """The state that clients of one cluster share across threads: the current node, causal tokens and connections."""
+
+    def __init__(self, urls: Sequence[str], gateway: str | None) -> None:
+        self.urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in map(str.strip, urls)]
+        parsed = [httpx.URL(url) for url in self.urls]
+        if not parsed or not all(url.host and url.scheme in ("http", "https") for url in parsed):
+            raise ValueError(f"nodes: expected URLs such as http://127.0.0.1:5000, found {list(urls)!r}")
+        self.current = self.urls[0]
+        #: The URL of a model gateway, if one is configured.
+        self.gateway = gateway
+        self._lock = threading.Lock()
+        #: The node that issued each Hypha-Clock token, oldest first.
+        self._clocks: dict[str, str] = {}
+        self._pools: dict[asyncio.AbstractEventLoop, httpx.AsyncHTTPTransport] = {}
+
+    def leave(self, node: str) -> None:
+        """Moves to the next node, unless a concurrent request has already left `node`."""
+        with self._lock:
+            if self.current == node:
+                self.current = self.urls[(self.urls.index(node) + 1) % len(self.urls)]
+
+    def clocks(self) -> list[str]:
+        with self._lock:
+            return list(self._clocks)
+
+    def observe(self, response: httpx.Response, node: str, sent: list[str], is_read: bool) -> None:
+        """Keeps the token of a response. That of a read covers all sent ones, and that of a write those of its node."""
+        if (token := response.headers.get("Hypha-Clock")) is None:
+            return
+        with self._lock:
+            if "Hypha-Clock-Behind" not in response.headers:
+                for old in sent:
+                    if is_read or self._clocks.get(old) == node:
+                        self._clocks.pop(old, None)
+            self._clocks[token] = node
+            while len(self._clocks) > 1 and sum(map(len, self._clocks)) > _MAX_CLOCK_BYTES:
+                del self._clocks[next(iter(self._clocks))]
+
+    async def send(
+        self, method: str, url: str, headers: Mapping[str, str], content: bytes | None, timeout: float
+    ) -> httpx.Response:
+        """Sends one request. httpx's transport follows no redirect and uses no proxy, so tokens reach only `url`."""
+        limits = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
+        request = httpx.Request(method, url, headers=headers, content=content, extensions={"timeout": limits})
+        response = await self._pool().handle_async_request(request)
+        try:
+            await response.aread()
+        finally:
+            await response.aclose()
+        return response
+
+    def _pool(self) -> httpx.AsyncHTTPTransport:
+        # A connection belongs to the event loop that has opened it.
+        loop = asyncio.get_running_loop()
+        with self._lock:
+            if loop not in self._pools:
+                self._pools = {other: pool for other, pool in self._pools.items() if not other.is_closed()}
+                limits = httpx.Limits(max_connections=None, max_keepalive_connections=32)
+                self._pools[loop] = httpx.AsyncHTTPTransport(verify=_tls(), limits=limits)
+            return self._pools[loop]
+
+    async def close(self) -> None:
+        """Closes the connections of the current event loop."""
+        with self._lock:
+            pool = self._pools.pop(asyncio.get_running_loop(), None)
+        if pool is not None:
+            await pool.aclose()
+
+
+class Transport:
+    """Sends requests as one caller."""
+
+    def __init__(self, nodes: Nodes, agent: str | None, token: str | None, ack: str, retry_timeout: float) -> None:
+        self.nodes, self.agent, self.token = nodes, agent, token
+        self.ack, self.retry_timeout = ack, retry_timeout
+
+    def acting_as(self, agent: str, token: str | None) -> Transport:
+        return Transport(self.nodes, agent, token or self.token, self.ack, self.retry_timeout)
+
+    def headers(self) -> dict[str, str]:
+        headers = {"Hypha-Agent": quote(self.agent, safe="")} if self.agent else {}
+        return headers | ({"Authorization": f"Bearer {self.token}"} if self.token else {})
+
+    async def failover(
+        self, attempt: Callable[[str], Awaitable[T]], *, idempotent: bool = True, retry_timeout: float | None = None
+    ) -> T:
+        """Tries one node after another, and pauses when all have failed in turn.
+
+        A request that is not idempotent is repeated only if no node can have executed it.
+        """
+        deadline = time.monotonic() + (self.retry_timeout if retry_timeout is None else retry_timeout)
+        failures, pause, maybe_executed = 0, 0.05, False
+        while True:
+            node = self.nodes.current
+            try:
+                return await attempt(node)
+            except ClusterUnreachable as error:
+                maybe_executed = error.maybe_executed = maybe_executed or error.maybe_executed
+                failure: Exception = error
+            except APIError as error:
+                if error.code not in {*_DECLINED, "rate_limited", "ack_timeout"} and error.status not in (502, 503):
+                    raise
+                maybe_executed = maybe_executed or error.code not in {*_DECLINED, "rate_limited"}
+                failure = error
+            # The node is healthy if it waits for others or limits the caller's rate.
+            is_healthy = isinstance(failure, APIError) and failure.code in ("rate_limited", "ack_timeout")
+            if not is_healthy:
+                self.nodes.leave(node)
+                failures += 1
+            has_tried_all = is_healthy or failures >= len(self.nodes.urls)
+            if (maybe_executed and not idempotent) or (has_tried_all and time.monotonic() >= deadline):
+                raise failure
+            if is_healthy or failures % len(self.nodes.urls) == 0:
+                if pause < 1 <= pause * 2:
+                    logger.warning("%s; retrying", failure)
+                await asyncio.sleep(pause * random.uniform(0.5, 1))
+                pause = min(pause * 2, 1.6)
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        params: Mapping[str, Any] | None = None,
+        *,
+        idempotent: bool = True,
+        headers: Mapping[str, str] | None = None,
+        timeout: float = RESPONSE_TIMEOUT,
+        retry_timeout: float | None = None,
+    ) -> httpx.Response:
+        """Returns a response with a status of 2xx, or 307."""
+        if not path.startswith("/"):
+            raise ValueError(f"path: expected a path such as /api/agents, found {path!r}")
+        given = {name: str(it).lower() if isinstance(it, bool) else it for name, it in (params or {}).items()}
+        if query := urlencode({name: it for name, it in given.items() if it is not None}):
+            path += ("&" if "?" in path else "?") + query
+        content = None if body is None else encode(body)
+        common = self.headers() | {"Hypha-Ack": self.ack} | dict(headers or {})
+        if content is not None:
+            common["Content-Type"] = "application/json"
+
+        async def attempt(node: str) -> httpx.Response:
+            clocks = self.nodes.clocks()
+            sent = common | ({"Hypha-Clock": ",".join(clocks)} if clocks else {})
+            try:
+                response = await self.nodes.send(method, node + path, sent, content, timeout)
+            except httpx.RequestError as error:
+                was_sent = not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
+                raise ClusterUnreachable(f"cannot reach {node}: {str(error) or 'timeout'}", was_sent) from error
+            self.nodes.observe(response, node, clocks, is_read=method == "GET")
+            if not response.is_success and not (response.status_code == 307 and path.startswith("/v1/")):
+                raise _error(response.status_code, response.content)
+            return response
+
+        return await self.failover(attempt, idempotent=idempotent, retry_timeout=retry_timeout)
+
+    async def json(self, method: str, path: str, body: Any = None, /, **params: Any) -> Any:
+        """Sends an idempotent request, and returns the JSON of its response."""
+        wait_ms = params.get("wait_ms") or 0
+        response = await self.send(method, path, body, params, timeout=RESPONSE_TIMEOUT + wait_ms / 1000)
+        return response.json() if response.content else None
+
+    async def pages(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
+        """Yields the items of a list, following its Link headers."""
+        while True:
+            response = await self.send("GET", path, params=params)
+            for item in response.json():
+                yield item
+            if "next" not in response.links:
+                return
+            path, params = response.links["next"]["url"], {}
+
+
+class _Connect(connect):
+    def process_redirect(self, exc: Exception) -> Exception:
+        """Refuses redirects, which would send the token to another host."""
+        return exc
+
+
+class Session:
+    """A WebSocket that reconnects to another node, and repeats its subscription there.
+
+    `greeting` returns the commands for a new connection, which is ready when the node has confirmed the last one.
+    """
+
+    def __init__(self, transport: Transport, greeting: Callable[[], Awaitable[list[dict[str, Any]]]]) -> None:
+        self._transport, self._greeting = transport, greeting
+        self._socket: ClientConnection | None = None
+        self._is_closed = False
+        self._received: collections.deque[dict[str, Any]] = collections.deque()
+
+    async def open(self, retry_timeout: float | None = None) -> dict[str, Any]:
+        """Connects, and returns the confirmation. `receive` returns that too."""
+        return await self._transport.failover(self._connect, retry_timeout=retry_timeout)
+
+    async def _connect(self, node: str) -> dict[str, Any]:
+        commands = await self._greeting()
+        agent = self._transport.agent
+        try:
+            self._socket = await _Connect(
+                f"ws{node.removeprefix('http')}/ws" + (f"?{urlencode({'agent': agent})}" if agent else ""),
+                additional_headers=self._transport.headers(),
+                ssl=_tls() if node.startswith("https") else None,
+                proxy=None,
+                compression=None,
+                max_size=16 << 20,
+                open_timeout=_CONNECT_TIMEOUT,
+                # A worker must reconnect within the 12 seconds of its lease.
+                ping_interval=2,
+                ping_timeout=5,
+                close_timeout=1,
+            )
+            return await asyncio.wait_for(self._greet(self._socket, commands), RESPONSE_TIMEOUT)
+        except InvalidStatus as error:
+            raise _error(error.response.status_code, bytes(error.response.body)) from None
+        except BaseException as error:
+            await self._disconnect()
+            if isinstance(error, OSError | EOFError | WebSocketException | asyncio.TimeoutError):
+                raise ClusterUnreachable(f"cannot reach {node}: {str(error) or 'timeout'}") from error
+            raise
+
+    async def _greet(self, socket: ClientConnection, commands: list[dict[str, Any]]) -> dict[str, Any]:
+        for command in [*commands[:-1], commands[-1] | {"ref": "greeting"}]:
+            await socket.send(encode(command).decode())
+        while True:
+            message: dict[str, Any] = json.loads(await socket.recv())
+            if message["type"] == "error":
+                raise APIError.from_body(message)
+            # Until its first subscription, a connection receives the events that change signals.
+            if message["type"] != "event" or "group" in message or "cursor" in message:
+                self._received.append(message)
+            if message.get("ref") == "greeting":
+                return message
+
+    async def receive(self) -> dict[str, Any]:
+        """Returns the next message. It waits for as long as the cluster is unreachable."""
+        while not self._received:
+            if self._is_closed:
+                return {"type": "closed"}
+            if self._socket is None:
+                await self.open(retry_timeout=float("inf"))
+                continue
+            try:
+                self._received.append(json.loads(await self._socket.recv()))
+            except WebSocketException as error:
+                logger.info("the connection to the cluster was lost (%s); reconnecting", error)
+                self._socket = None
+                await asyncio.sleep(0.05)
+        return self._received.popleft()
+
+    async def send(self, message: dict[str, Any]) -> None:
+        """Sends a message if there is a connection. Anything that must survive one belongs in the greeting."""
+        if self._socket is not None:
+            with contextlib.suppress(WebSocketException):
+                await self._socket.send(encode(message).decode())
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        socket, self._socket = self._socket, None
+        if socket is not None:
+            await socket.close()

@@ -1,0 +1,286 @@
+"""The exceptions of this package. Each error code of the API (docs/reference/api.md) has its own class."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar
+
+if TYPE_CHECKING:
+    from .models import Execution
+
+
+class HyphaError(Exception):
+    """The base class of this package's errors."""
+
+
+class ClusterUnreachable(HyphaError, ConnectionError):
+    """No node has responded in time. If `maybe_executed` is true, a node may have executed the request."""
+
+    def __init__(self, message: str, maybe_executed: bool = True) -> None:
+        super().__init__(message)
+        self.maybe_executed = maybe_executed
+
+
+class NonRetryableError(HyphaError):
+    """Raise this in an agent to fail its task without further attempts."""
+
+
+class TaskCancelled(BaseException):
+    """Interrupts an agent's plain function when its task is no longer needed.
+
+    Like `asyncio.CancelledError`, which an async function receives instead, it passes through `except Exception`.
+    """
+
+
+class ModelError(HyphaError):
+    """The model gateway or its provider has refused a request."""
+
+    def __init__(self, message: str, status: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class EventsMissed(HyphaError):
+    """Events were deleted before a subscriber had received them. The subscription continues after the gap."""
+
+
+class ExecutionFailed(HyphaError):
+    """An execution has failed or was cancelled."""
+
+    def __init__(self, execution: Execution) -> None:
+        super().__init__(f"execution {execution.id} of {execution.workflow} is {execution.status}: {execution.error}")
+        self.execution = execution
+
+
+class CallFailed(HyphaError):
+    """A call of a workflow has failed after all its attempts, or was cancelled."""
+
+    def __init__(self, description: str, reason: str, execution_id: str) -> None:
+        super().__init__(f"{description}: {reason}")
+        self.reason = reason
+        self.execution_id = execution_id
+
+
+class ReplayDiverged(NonRetryableError):
+    """A workflow's function has not repeated the calls that it made before. The function cannot catch this."""
+
+
+class APIError(HyphaError):
+    """An error response of a node. `field` names the invalid field, parameter or header, if there is one."""
+
+    code: str = "unknown"
+    _classes: ClassVar[dict[str, type[APIError]]] = {}
+
+    def __init__(self, message: str, status: int | None = None, field: str | None = None) -> None:
+        super().__init__(message)
+        self.message = message
+        #: None for an error on a WebSocket.
+        self.status = status
+        self.field = field
+
+    def __init_subclass__(cls) -> None:
+        APIError._classes.setdefault(cls.code, cls)
+
+    @staticmethod
+    def from_body(body: dict[str, Any], status: int | None = None) -> APIError:
+        code = str(body.get("code", APIError.code))
+        error = APIError._classes.get(code, APIError)(str(body.get("message", body)), status, body.get("field"))
+        error.code = code
+        return error
+
+
+class InvalidRequest(APIError):
+    """A value is missing, has the wrong type or is out of range."""
+
+    code = "invalid_request"
+
+
+class InvalidJSON(APIError):
+    """The body is not JSON."""
+
+    code = "invalid_json"
+
+
+class UnknownField(APIError):
+    """The route has no such field or query parameter."""
+
+    code = "unknown_field"
+
+
+class Unauthenticated(APIError):
+    """The token is missing, invalid or revoked."""
+
+    code = "unauthenticated"
+
+
+class Forbidden(APIError):
+    """The caller lacks a grant."""
+
+    code = "forbidden"
+
+
+class NotFound(APIError):
+    """This node does not know the resource."""
+
+    code = "not_found"
+
+
+class UnknownRoute(APIError):
+    """There is no such path."""
+
+    code = "unknown_route"
+
+
+class MethodNotAllowed(APIError):
+    """The path does not support this method."""
+
+    code = "method_not_allowed"
+
+
+class RequestTimeout(APIError):
+    """The request arrived too slowly."""
+
+    code = "request_timeout"
+
+
+class Conflict(APIError):
+    """The request contradicts the current state."""
+
+    code = "conflict"
+
+
+class Gone(APIError):
+    """The position is no longer available."""
+
+    code = "gone"
+
+
+class PreconditionFailed(APIError):
+    """`If-Match` or `If-None-Match` does not hold."""
+
+    code = "precondition_failed"
+
+
+class TooLarge(APIError):
+    """The request or the resulting write is too large."""
+
+    code = "too_large"
+
+
+class UnsupportedMediaType(APIError):
+    """The body is not sent as plain JSON."""
+
+    code = "unsupported_media_type"
+
+
+class ExpectationFailed(APIError):
+    """`Expect` has an unknown value."""
+
+    code = "expectation_failed"
+
+
+class Misdirected(APIError):
+    """The node does not serve this `Host`."""
+
+    code = "misdirected"
+
+
+class TooMuchWork(APIError):
+    """The request needs more work than one request may use."""
+
+    code = "too_much_work"
+
+
+class UpgradeRequired(APIError):
+    """The path accepts only WebSocket connections."""
+
+    code = "upgrade_required"
+
+
+class RateLimited(APIError):
+    """The caller has exceeded its rate limit."""
+
+    code = "rate_limited"
+
+
+class HeadersTooLarge(APIError):
+    """The URL and the headers exceed 16 KiB."""
+
+    code = "headers_too_large"
+
+
+class InternalError(APIError):
+    """A bug; please report it."""
+
+    code = "internal_error"
+
+
+class UnreadableValue(APIError):
+    """A stored value does not have its declared shape; please report it."""
+
+    code = "unreadable_value"
+
+
+class NotSupported(APIError):
+    """The route does not support this header or transport."""
+
+    code = "not_implemented"
+
+
+class Unavailable(APIError):
+    """This node cannot handle the request now."""
+
+    code = "unavailable"
+
+
+class CatchingUp(APIError):
+    """This node is still reading its peers' data."""
+
+    code = "catching_up"
+
+
+class ClockNotReached(APIError):
+    """This node lacks writes that `Hypha-Clock` names."""
+
+    code = "clock_not_reached"
+
+
+class NoMajority(APIError):
+    """A strict request was sent to the minority side of a partition."""
+
+    code = "no_majority"
+
+
+class AckTimeout(APIError):
+    """The write is stored here, but too few nodes have confirmed it."""
+
+    code = "ack_timeout"
+
+
+class NoReply(APIError):
+    """The request event is published, and no reply has arrived in time."""
+
+    code = "no_reply"
+
+
+class UnsupportedVersion(APIError):
+    """The request is not HTTP/1.0 or HTTP/1.1."""
+
+    code = "unsupported_version"
+
+
+class LimitReached(APIError):
+    """A limit on stored data is reached."""
+
+    code = "limit_reached"
+
+
+class DiskFull(APIError):
+    """This node's disk is full."""
+
+    code = "disk_full"
+
+
+class BacklogFull(APIError):
+    """A consumer of the event is too far behind."""
+
+    code = "backlog_full"

@@ -1,0 +1,206 @@
+"""The resources that the client returns. They keep fields of newer nodes, which `model_extra` lists."""
+
+from datetime import datetime
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+
+TaskStatus = Literal["open", "claimed", "waiting", "completed", "failed", "expired", "cancelled"]
+ExecutionStatus = Literal["running", "paused", "completed", "failed", "cancelled"]
+
+
+class _Model(BaseModel):
+    model_config = ConfigDict(extra="allow", defer_build=True)
+
+
+class Event(_Model):
+    """An event on a topic."""
+
+    id: str
+    topic: str
+    type: str
+    source: str
+    data: Any = None
+    correlation_id: Any = None
+    response_topic: Any = None
+    response_event: Any = None
+    timestamp: datetime
+    #: In a subscription: the position after this event, at which any node can resume.
+    cursor: str | None = None
+    #: In a queue group: greater than 1 if the event may have been delivered before.
+    attempt: int | None = None
+
+
+class Signal(_Model):
+    """A score that rewards raise, penalties lower, and time decays."""
+
+    scope: str
+    pattern: str
+    strength: float
+
+
+class QueueGroup(_Model):
+    """The status of a queue group. `pending` and `dead_lettered` cover only the responding node."""
+
+    group: str
+    consumers: int
+    open: int
+    pending: int
+    dead_lettered: int
+    dropped: int
+
+
+class Message(_Model):
+    """A direct message."""
+
+    id: str
+    sender: str
+    receiver: str
+    message_type: str
+    content: Any
+    correlation_id: str | None = None
+    metadata: dict[str, Any]
+    timestamp: datetime
+
+
+class Chat(_Model):
+    id: str
+    created_by: str
+    participants: list[str]
+    topic: str | None
+
+
+class ChatMessage(_Model):
+    id: str
+    chat_id: str
+    sender: str = Field(alias="from")
+    to: str | None = None
+    content: Any
+    is_private: bool
+    timestamp: datetime
+
+
+class Speaker(_Model):
+    """The turn in a chat. `granted` says whether a request has received it."""
+
+    current_speaker: str | None
+    token: int | None
+    queue: list[str]
+    granted: bool | None = None
+
+
+class ContextEntry(_Model):
+    key: str
+    value: Any = None
+    agent_id: str | None
+    updated_at: datetime
+    expires_at: datetime | None = None
+    #: For a conditional write. Entries of a list have none.
+    etag: str | None = None
+
+
+class Manifest(_Model):
+    """A registered agent."""
+
+    agent_id: str
+    status: str
+    description: str | None
+    capabilities: list[Annotated[str, BeforeValidator(lambda it: it["name"] if isinstance(it, dict) else it)]]
+    online_status: Literal["online", "offline"]
+    metadata: dict[str, Any]
+
+
+class Part(_Model):
+    """A text, JSON data, a small file or a link that accompanies a task or its result. Set one of the first four."""
+
+    text: str | None = None
+    data: Any = None
+    base64: str | None = None
+    url: str | None = None
+    filename: str | None = None
+    media_type: str | None = None
+    metadata: dict[str, Any] | None = None
+
+
+class TokenUsage(_Model):
+    prompt_tokens: int
+    completion_tokens: int
+    total_tokens: int
+
+
+class Attempt(_Model):
+    attempt: int
+    agent_id: str
+    started_at: datetime
+    ended_at: datetime | None
+    error: str | None
+    token_usage: TokenUsage | None = None
+    #: In dollars.
+    cost: float | None = None
+
+
+class TaskInfo(_Model):
+    """The state of a posted task or of a workflow's step."""
+
+    id: str
+    description: str
+    status: TaskStatus
+    input: Any = None
+    result: Any
+    result_parts: list[Part] = Field(default_factory=list)
+    #: Why its last attempt has failed.
+    reason: str | None
+    #: The question that its agent waits on.
+    question: Any
+    attempts: list[Attempt]
+
+    @property
+    def has_ended(self) -> bool:
+        return self.status not in ("open", "claimed", "waiting")
+
+
+class Wait(_Model):
+    step: str
+    why: str
+
+
+class Execution(_Model):
+    """One run of a workflow. In a list it lacks `input`, `waiting` and `token_usage`."""
+
+    id: str
+    workflow: str
+    status: ExecutionStatus
+    input: Any = None
+    output: Any
+    error: Annotated[str | None, BeforeValidator(lambda it: it["message"] if isinstance(it, dict) else it)]
+    parent_id: str | None = None
+    labels: dict[str, str] = Field(default_factory=dict)
+    started_at: datetime
+    completed_at: datetime | None
+    token_usage: TokenUsage | None = None
+    waiting: list[Wait] = Field(default_factory=list)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.status not in ("running", "paused")
+
+
+class Approval(_Model):
+    """A question that waits for a person. For a workflow as code, `parent_id` is the execution that asks."""
+
+    execution_id: str
+    parent_id: str | None = None
+    workflow: str
+    step: str
+    question: Any
+    by: list[str]
+    asked_at: datetime
+    deadline_at: datetime | None
+
+
+class LogLine(_Model):
+    created_at: datetime
+    level: str
+    message: str
+    agent_id: str
+    execution_id: str | None

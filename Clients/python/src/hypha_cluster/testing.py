@@ -1,0 +1,317 @@
+"""Real nodes for tests. With pytest, use the fixtures `hypha_node` and `hypha_cluster`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.server
+import json
+import os
+import random
+import shutil
+import socket
+import subprocess
+import sysconfig
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from ._agent import Agent, Definition, Target
+from ._sync import Client
+from ._task import Task
+from ._worker import Worker
+from .errors import ExecutionFailed, HyphaError
+from .models import Approval
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+T = TypeVar("T")
+
+_PATIENCE = 30.0
+
+
+def find_binary() -> str:
+    """The `hypha` binary: that in HYPHA_BIN, that of the platform wheel, or that in PATH."""
+    search = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", "")])
+    if found := os.environ.get("HYPHA_BIN") or shutil.which("hypha", path=search):
+        return found
+    raise FileNotFoundError("the hypha binary was not found; install the wheel for Linux, or set HYPHA_BIN")
+
+
+def eventually(condition: Callable[[], T | None], description: str, timeout: float = _PATIENCE) -> T:
+    """Polls until `condition` returns a true value, and returns that. Errors of the cluster count as false."""
+    deadline, problem = time.monotonic() + timeout, ""
+    while time.monotonic() < deadline:
+        try:
+            if value := condition():
+                return value
+        except HyphaError as error:
+            problem = f": {error}"
+        time.sleep(0.02)
+    raise TimeoutError(f"waited {timeout:g} seconds until {description}{problem}")
+
+
+@contextlib.contextmanager
+def serving(*definitions: Definition[Any, Any], client: Client) -> Iterator[Worker]:
+    """Runs a worker in a thread, for any cluster. It takes tasks when the `with` block begins."""
+    worker, started, errors = Worker(*definitions, client=client), threading.Event(), list[Exception]()
+
+    async def main() -> None:
+        ready = asyncio.ensure_future(worker.ready())
+        ready.add_done_callback(lambda _: started.set())
+        try:
+            await worker.serve()
+        except Exception as error:
+            errors.append(error)
+        ready.cancel()
+
+    thread = threading.Thread(target=lambda: asyncio.run(main()), daemon=True)
+    thread.start()
+    try:
+        if not started.wait(_PATIENCE) or errors:
+            raise errors[0] if errors else TimeoutError("the worker has not connected")
+        yield worker
+    finally:
+        worker.stop(drain=False)
+        thread.join(_PATIENCE)
+
+
+_ports: set[int] = set()
+
+
+def _free_port() -> int:
+    """A port below the ephemeral range, so that no outgoing connection takes it while its node restarts."""
+    while True:
+        port = random.SystemRandom().randrange(10_000, 20_000)
+        with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+            tcp.bind(("127.0.0.1", port))
+            udp.bind(("127.0.0.1", port))
+            if port not in _ports:
+                _ports.add(port)
+                return port
+
+
+def _start(arguments: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("HYPHA_")}
+    with log.open("ab") as output:
+        command = [find_binary(), *arguments]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment)
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    process.wait()
+    if process.stdin is not None:
+        with contextlib.suppress(OSError):
+            process.stdin.close()
+
+
+class Node:
+    """One process with a data directory. It exits with the test process."""
+
+    def __init__(self, cluster: LocalCluster, name: str) -> None:
+        self._cluster, self.name = cluster, name
+        self.url, self._gossip = f"http://127.0.0.1:{_free_port()}", f"127.0.0.1:{_free_port()}"
+        self.log = cluster.directory / f"{name}.log"
+        self._process: subprocess.Popen[bytes] | None = None
+        self._unreachable: list[Node] = []
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None
+
+    def client(self, agent: str | None = None, *, retry_timeout: float = _PATIENCE) -> Client:
+        """A client that uses only this node."""
+        return self._cluster._client([self], agent, retry_timeout)
+
+    def kill(self) -> None:
+        """Ends the node with SIGKILL."""
+        process, self._process = self._process, None
+        if process is not None:
+            _kill(process)
+
+    def restart(self) -> None:
+        """Starts the node again with its data, and waits until it has rejoined."""
+        self.kill()
+        self._launch()
+        self._cluster._settle()
+
+    def _launch(self) -> None:
+        peers = ",".join(node._gossip for node in self._cluster.nodes if node is not self)
+        arguments = ["serve", "--name", self.name, "--http", self.url.removeprefix("http://"), "--gossip", self._gossip]
+        arguments += ["--data", str(self._cluster.directory / self.name), "--profile", "fast", "--obey-stdin"]
+        self._process = _start([*arguments, *(["--join", peers] if peers else []), *self._cluster._flags], self.log)
+        self._cut_off(self._unreachable)
+
+    def _cut_off(self, others: list[Node]) -> None:
+        self._unreachable = others
+        if self._process is not None and self._process.stdin is not None:
+            with contextlib.suppress(BrokenPipeError):
+                self._process.stdin.write(f"cut-off {' '.join(node._gossip for node in others)}\n".encode())
+                self._process.stdin.flush()
+
+    def _wait_for_peers(self) -> None:
+        expected = sum(node.is_running and node not in self._unreachable for node in self._cluster.nodes)
+
+        def is_ready() -> bool:
+            if self._process is not None and self._process.poll() is not None:
+                raise RuntimeError(f"{self.name} has exited:\n{self.log.read_text()[-2000:]}")
+            client.request("GET", "/health")
+            return bool(client.request("GET", "/api/cluster")["reachable"] == expected)
+
+        with Client(self.url, token="", retry_timeout=0) as client:
+            eventually(is_ready, f"{self.name} reaches {expected} nodes")
+
+
+@dataclass
+class Stub(Generic[In]):
+    #: The input of each attempt, in order.
+    inputs: list[In] = field(default_factory=list)
+
+
+class LocalCluster:
+    """Nodes on free ports of this machine, with workers in this process. Use it as a context manager.
+
+    Args:
+        directory: Holds the nodes' data and logs.
+        flags: Further flags for `hypha serve`.
+    """
+
+    def __init__(self, directory: Path, size: int = 3, flags: Sequence[str] = ()) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self.directory, self._flags = directory, flags
+        self._cleanup = contextlib.ExitStack()
+        self._served: set[str] = set()
+        self.nodes = [Node(self, f"node-{number + 1}") for number in range(size)]
+        #: A client that fails over between all nodes.
+        self.client = self._client(self.nodes, None, _PATIENCE)
+
+    def __enter__(self) -> LocalCluster:
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self._cleanup.close)
+            for node in self.nodes:
+                self._cleanup.callback(node.kill)
+                node._launch()
+            self._settle()
+            on_failure.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cleanup.close()
+
+    @property
+    def urls(self) -> list[str]:
+        return [node.url for node in self.nodes]
+
+    def _client(self, nodes: Sequence[Node], agent: str | None, retry_timeout: float) -> Client:
+        urls = [node.url for node in nodes]
+        return self._cleanup.enter_context(Client(urls, agent=agent, token="", retry_timeout=retry_timeout))
+
+    def client_as(self, agent: str) -> Client:
+        """A client that acts as an agent or a person."""
+        return self._client(self.nodes, agent, _PATIENCE)
+
+    def _settle(self) -> None:
+        for node in self.nodes:
+            if node.is_running:
+                node._wait_for_peers()
+
+    def partition(self, *sides: Sequence[Node]) -> None:
+        """Cuts the links between groups of nodes, and waits until they notice. Unlisted nodes form one more side."""
+        for node in self.nodes:
+            own = [node in side for side in sides]
+            node._cut_off([other for other in self.nodes if [other in side for side in sides] != own])
+        self._settle()
+
+    def heal(self) -> None:
+        """Ends a partition, and waits until the nodes reach each other."""
+        self.partition()
+
+    def serve(self, *definitions: Definition[Any, Any], at: Node | None = None) -> Worker:
+        """Runs agents and workflows until the test ends, or until the worker's `stop`. With `at`, only at that node."""
+        client = self._client([at] if at else self.nodes, None, _PATIENCE)
+        worker = self._cleanup.enter_context(serving(*definitions, client=client))
+        self._served.update(definition.name for definition in definitions)
+        return worker
+
+    def stub(self, target: Target[In, Out] | str, result: Out | BaseException | Callable[[In], Out]) -> Stub[In]:
+        """Runs a replacement for an agent. It returns `result`, raises it, or calls it with the input."""
+        target = Target("agent_id", target) if isinstance(target, str) else target
+        if target.name in self._served:
+            raise ValueError(f"{target.name} is already served, and would share its tasks with the stub")
+        stub = Stub[In]()
+
+        def replacement(value: Any, task: Task) -> Any:
+            stub.inputs.append(input := target._input(value) if isinstance(target, Definition) else value)
+            if isinstance(result, BaseException):
+                raise result
+            return result(input) if callable(result) else result
+
+        capabilities = target.capabilities if isinstance(target, Definition) else [target.name]
+        self.serve(Agent(replacement, target.name, capabilities))
+        if target._kind == "workflow":
+            self.client.define_workflow(target.name, [{"id": "run", "agent_id": target.name, "input": "{{input}}"}])
+        return stub
+
+    def stub_model(self, reply: str | Callable[[list[dict[str, Any]]], str]) -> Stub[dict[str, Any]]:
+        """Starts a real gateway whose models all return `reply`, or the result of calling it with the messages.
+
+        The stub lists the requests. Each counts as 10 prompt tokens and 10 completion tokens.
+        """
+        stub = Stub[dict[str, Any]]()
+
+        class Provider(http.server.BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                stub.inputs.append(request := json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+                message = {
+                    "role": "assistant",
+                    "content": reply if isinstance(reply, str) else reply(request["messages"]),
+                }
+                body = {"id": "stub", "created": 0, "model": request["model"]}
+                body["usage"] = {"prompt_tokens": 10, "completion_tokens": 10, "total_tokens": 20}
+                body["object"] = "chat.completion.chunk" if request.get("stream") else "chat.completion"
+                key = "delta" if request.get("stream") else "message"
+                text = json.dumps(body | {"choices": [{"index": 0, key: message, "finish_reason": "stop"}]})
+                content = (f"data: {text}\n\ndata: [DONE]\n\n" if request.get("stream") else text).encode()
+                self.send_response(200)
+                self.send_header("Content-Type", "text/event-stream" if request.get("stream") else "application/json")
+                self.send_header("Content-Length", str(len(content)))
+                self.end_headers()
+                self.wfile.write(content)
+
+            def log_message(self, *_: Any) -> None:
+                pass
+
+        server = self._cleanup.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider))
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        self._cleanup.callback(server.shutdown)
+        configuration = self.directory / "llm.json"
+        provider = {"url": f"http://127.0.0.1:{server.server_port}/v1"}
+        configuration.write_text(json.dumps({"providers": {"stub": provider}, "models": {"*": ["stub/*"]}}))
+        arguments = [
+            "--config",
+            str(configuration),
+            "--http",
+            f"127.0.0.1:{_free_port()}",
+            "--node",
+            ",".join(self.urls),
+        ]
+        self._cleanup.callback(_kill, _start(["llm", *arguments], self.directory / "llm.log"))
+        eventually(lambda: list(self.client.agents(capability="llm")), "the gateway has connected")
+        return stub
+
+    def wait_for_approval(self, execution: str) -> Approval:
+        """Waits until an execution asks for an approval. Raises if it ends first."""
+        found: list[Approval] = []
+
+        def has_news() -> bool:
+            found.extend(self.client.approvals(execution))
+            return bool(found) or self.client.execution(execution).has_ended
+
+        eventually(has_news, f"execution {execution} asks for an approval")
+        if not found:
+            raise ExecutionFailed(self.client.execution(execution))
+        return found[0]

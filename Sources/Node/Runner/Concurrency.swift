@@ -1,0 +1,50 @@
+import Synchronization
+
+/// A value that is set once, and that any number of tasks can wait for.
+final class Promise<Value: Sendable>: Sendable {
+    private let state = Mutex<(value: Value?, waiters: [AsyncStream<Value>.Continuation])>((nil, []))
+
+    var isFulfilled: Bool { state.withLock { $0.value != nil } }
+
+    /// Only the first value counts.
+    func fulfill(_ value: Value) {
+        state.withLock { state in
+            guard state.value == nil else { return }
+            for waiter in state.waiters { waiter.yield(value) }
+            state = (value, [])
+        }
+    }
+
+    /// - Throws: `CancellationError`.
+    func value() async throws -> Value {
+        let (values, waiter) = AsyncStream<Value>.makeStream()
+        state.withLock { state in
+            if let value = state.value { waiter.yield(value) } else { state.waiters.append(waiter) }
+        }
+        for await value in values { return value }
+        throw CancellationError()
+    }
+}
+
+/// Returns the outcome of the operation that ends first, after the other one has been cancelled and has ended too.
+func race<Value: Sendable>(
+    _ first: @escaping @Sendable () async throws -> Value, _ second: @escaping @Sendable () async throws -> Value
+) async throws -> Value {
+    try await withThrowingTaskGroup(of: Value.self) { group in
+        group.addTask(operation: first)
+        group.addTask(operation: second)
+        defer { group.cancelAll() }
+        guard let value = try await group.next() else { throw CancellationError() }
+        return value
+    }
+}
+
+/// Cancels an operation that takes too long, and throws `error`.
+func withTimeout<Value: Sendable>(
+    ms: Int, throwing error: any Error, _ operation: @escaping @Sendable () async throws -> Value
+) async throws -> Value {
+    try await race(operation) {
+        try await Task.sleep(for: .milliseconds(ms))
+        throw error
+    }
+}

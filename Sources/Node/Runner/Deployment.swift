@@ -1,0 +1,145 @@
+import CLISupport
+import HyphaClient
+import JSON
+import Synchronization
+import Transport
+
+/// One version of an agent, a Python file, a workflow or the gateway.
+///
+/// It ends in two stages. After `drain` it takes no new tasks, and ends once its tasks have finished. After `abort` its
+/// programs are stopped, and their tasks go to other workers.
+final class Deployment: Sendable {
+    let program: AgentProgram
+    let context: RunnerContext
+    let draining = Promise<Void>()
+    /// Whether it should be replaced by a new deployment of the same program.
+    let isStale = Atomic(false)
+    private let ended = Promise<Void>()
+    private let task = Mutex<Task<Void, Never>?>(nil)
+
+    private static let longestPauseMs = 30_000
+
+    init(_ program: AgentProgram, _ context: RunnerContext) {
+        (self.program, self.context) = (program, context)
+        let started = Task {
+            await run()
+            ended.fulfill(())
+        }
+        task.withLock { $0 = started }
+    }
+
+    var hasEnded: Bool { ended.isFulfilled }
+    func drain() { draining.fulfill(()) }
+
+    func abort() {
+        drain()
+        task.withLock { $0 }?.cancel()
+    }
+
+    @Sendable func log(_ text: String) { RunnerContext.log(program.name, text) }
+
+    private func run() async {
+        switch program.kind {
+        case .once: await keepServing { try await self.work(handler: TaskProcess(self).perform) }
+        case .serve: await keepServing { try await ServingProgram(self).run() }
+        case .mcp(let server): await keepServing { try await MCPAgent(self, server).run() }
+        case .remote(let url): await keepServing { try await self.work(handler: RemoteAgent(url: url).perform) }
+        case .python: await PythonFile(self).run()
+        case .workflow(let definition): await keepRunning { try await self.define(definition) }
+        case .gateway(let address): await keepRunning { try await self.runGateway(at: address) }
+        }
+    }
+
+    /// Repeats `body` until it returns. After an error it pauses for 1, 2, 4 … 30 seconds.
+    func keepRunning(onFailure: (String) async -> Void = { _ in }, _ body: () async throws -> Void) async {
+        var pauseMs = 1_000
+        while !draining.isFulfilled {
+            let began = ContinuousClock.now
+            do { return try await body() } catch {
+                guard !draining.isFulfilled else { return }
+                log(describe(error))
+                await onFailure(describe(error))
+            }
+            if .now - began > .seconds(60) { pauseMs = 1_000 }
+            try? await withTimeout(ms: pauseMs, throwing: CancellationError(), draining.value)
+            pauseMs = min(2 * pauseMs, Self.longestPauseMs)
+        }
+    }
+
+    private func keepServing(_ body: () async throws -> Void) async {
+        await keepRunning {
+            try context.reserve(program.name, for: program.path)
+            do { try await body() } catch {
+                if !draining.isFulfilled { await report(problem: describe(error)) }
+                throw error
+            }
+        }
+    }
+
+    func report(problem: String) async {
+        try? await context.register(
+            program.name, capabilities: program.capabilities, description: program.description, problem: problem)
+    }
+
+    /// Takes the agent's tasks until the deployment has drained.
+    ///
+    /// - Parameter register: Replaces the registration with the program's settings.
+    /// - Parameter onInput: Receives the input that clients send to a running task.
+    func work(
+        register: (@Sendable () async throws -> Void)? = nil,
+        onInput: @escaping @Sendable (JSONValue) -> Void = { _ in },
+        handler: @escaping Worker.Handler
+    ) async throws {
+        var client = context.cluster
+        client.agent = program.name
+        client.onError = { [self] in log(describe($0)) }
+        let timeoutMs = program.timeoutMs ?? AgentProgram.defaultTimeoutMs
+        let timeout = TaskFailure("it took longer than \(durationText(UInt64(timeoutMs)))")
+        let worker = Worker(client: client, concurrency: program.maximum ?? 1) { [self] task in
+            do { return try await withTimeout(ms: timeoutMs, throwing: timeout) { try await handler(task) } } catch {
+                let failure = error as? TaskFailure ?? TaskFailure(describe(error))
+                if !Task.isCancelled { log("\(task.id): \(failure.reason)") }
+                throw failure
+            }
+        }
+        try await race { [self] in
+            try await worker.run(
+                register: register ?? { [self] in
+                    try await context.register(
+                        program.name, capabilities: program.capabilities, description: program.description)
+                },
+                onConnect: { [self] node in log("takes tasks at \(node)") },
+                onMessage: { message in
+                    if message["type"] == "input" { onInput(message) }
+                    return nil
+                })
+        } _: { [self] in
+            try await draining.value()
+            await worker.setConcurrency(0)
+            // The first pause lets assignments arrive that were already on their way.
+            repeat { try await Task.sleep(for: .milliseconds(100)) } while await !worker.isIdle
+        }
+    }
+
+    private func define(_ definition: JSONValue) async throws {
+        try await race(draining.value) { [self] in
+            do {
+                let response = try await context.cluster.request(
+                    .put, "/api/workflows/\(program.name)", body: definition)
+                log(response["message"]?.plain ?? "")
+            } catch let error as APIError where error.status == 400 {
+                log(describe(error))
+            }
+        }
+    }
+
+    /// The gateway is the only child that inherits all variables, including the providers' keys.
+    private func runGateway(at address: String) async throws {
+        let nodes = context.cluster.nodes.map(\.description).joined(separator: ",")
+        let command = ["/proc/self/exe", "llm", "--config", program.path, "--http", address, "--node", nodes]
+        let process = try Subprocess(command, in: context.directory, environment: ProcessEnvironment.variables)
+        try await race(draining.value) { [self] in
+            throw Problem("the gateway \(await process.wait(onOutput: { _ in }, onError: log))")
+        }
+    }
+}

@@ -1,0 +1,125 @@
+import CLISupport
+import Glibc
+import HyphaClient
+import Synchronization
+import Transport
+
+/// `hypha run`: keeps a `Deployment` for everything in a folder, and replaces it when its file changes.
+package struct FolderRunner {
+    private let options: RunnerOptions
+    private let context: RunnerContext
+    private var folder: AgentFolder
+    /// By file name.
+    private var current: [String: [Deployment]] = [:]
+    /// Replaced versions that are finishing their tasks.
+    private var draining: [Deployment] = []
+    /// The address of the folder's gateway. It stays the same, because running agents have it in their environment.
+    private var gatewayAddress: String?
+
+    package init(_ options: RunnerOptions) throws(Problem) {
+        (self.options, context) = (options, try RunnerContext(options))
+        folder = AgentFolder(context.directory)
+    }
+
+    /// Runs until a signal arrives, and then shuts down.
+    package mutating func run() throws(Problem) {
+        let signals = StopSignals()
+        signal(SIGPIPE, SIG_IGN)
+        let renewal = Task { [tokens = context.tokens] in try await tokens?.keepRenewing() }
+        defer {
+            shutDown(signals)
+            renewal.cancel()
+            _ = try? blockingWait { [tokens = context.tokens] in
+                try await withTimeout(ms: 2_000, throwing: CancellationError()) { await tokens?.expire() }
+            }
+        }
+        repeat {
+            let changes = try folder.changes()
+            // The gateway comes first, so that agents start with its address.
+            let (gateway, others) = (
+                changes.filter { $0.file == AgentFolder.gatewayFile },
+                changes.filter { $0.file != AgentFolder.gatewayFile }
+            )
+            for (file, _) in changes { retire(file) }
+            for (file, version) in gateway + others { deploy(file, version) }
+            for (file, deployments) in current
+            where deployments.contains(where: { $0.isStale.load(ordering: .relaxed) }) {
+                retire(file)
+                current[file] = deployments.map { Deployment($0.program, context) }
+            }
+            draining.removeAll(where: \.hasEnded)
+        } while !signals.wait(milliseconds: 300)
+    }
+
+    private mutating func retire(_ file: String) {
+        context.releaseNames(of: "\(folder.path)/\(file)")
+        for deployment in current.removeValue(forKey: file) ?? [] {
+            deployment.drain()
+            draining.append(deployment)
+            // The next gateway needs the port.
+            while file == AgentFolder.gatewayFile, !deployment.hasEnded { poll(nil, 0, 10) }
+        }
+    }
+
+    private mutating func deploy(_ file: String, _ version: FileVersion?) {
+        guard let version else { return RunnerContext.log(file, "was deleted") }
+        let path = "\(folder.path)/\(file)"
+        do throws(Problem) {
+            guard file != AgentFolder.gatewayFile else {
+                return current[file] = [Deployment(try gateway(at: path), context)]
+            }
+            // Programs may be larger, and only their first lines matter.
+            let text = try readFile(path, enough: 1 << 20)
+            // An MCP server must not receive the runner's token, even if its file asks for it.
+            let variables = ProcessEnvironment.variables.filter { $0.key != "HYPHA_TOKEN" && $0.key != "HYPHA_KEY" }
+                .merging(["workspaceFolder": folder.path]) { $1 }
+            for program in try AgentProgram.all(
+                in: path, text, isExecutable: version.isExecutable, variables: variables)
+            {
+                switch program {
+                case .success(let program): current[file, default: []].append(Deployment(program, context))
+                case .failure(let problem): RunnerContext.log(file, "\(problem)")
+                }
+            }
+        } catch {
+            RunnerContext.log(file, "\(error)")
+        }
+    }
+
+    private mutating func gateway(at path: String) throws(Problem) -> AgentProgram {
+        guard options.gateway.isEmpty else { throw Problem("is not used, because --gateway names another gateway") }
+        let address = if let gatewayAddress { gatewayAddress } else { try Self.freeAddress() }
+        gatewayAddress = address
+        context.gateway.withLock { $0 = "http://\(address)" }
+        return AgentProgram(name: "llm", path: path, kind: .gateway(address))
+    }
+
+    /// Lets the system choose a port on loopback, so that several runners can share a machine.
+    private static func freeAddress() throws(Problem) -> String {
+        let probe = socket(AF_INET, Int32(SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue), 0)
+        defer { close(probe) }
+        var (address, length) = (sockaddr_in(), socklen_t(MemoryLayout<sockaddr_in>.size))
+        (address.sin_family, address.sin_addr.s_addr) = (sa_family_t(AF_INET), UInt32(0x7f00_0001).bigEndian)
+        let isBound = withUnsafeMutablePointer(to: &address) {
+            $0.withMemoryRebound(to: sockaddr.self, capacity: 1) {
+                bind(probe, $0, length) == 0 && getsockname(probe, $0, &length) == 0
+            }
+        }
+        guard isBound else { throw Problem("cannot find a port for the gateway: \(systemMessage(errno))") }
+        return "127.0.0.1:\(UInt16(bigEndian: address.sin_port))"
+    }
+
+    /// Lets running tasks finish, and then stops the remaining ones. The gateway serves them until the end.
+    private mutating func shutDown(_ signals: borrowing StopSignals) {
+        for file in current.keys where file != AgentFolder.gatewayFile { retire(file) }
+        let deadline = Deadline(milliseconds: Int(options.drainMs))
+        RunnerContext.log(
+            "hypha", "draining for up to \(durationText(options.drainMs)); press Ctrl-C again to stop running tasks")
+        while !draining.allSatisfy(\.hasEnded), deadline.remainingMs > 0, !signals.wait(milliseconds: 20) {}
+        draining += current.values.joined()
+        for deployment in draining { deployment.abort() }
+        // Returning a task needs a node. If none responds, the task's lease ends instead.
+        let limit = Deadline(milliseconds: Supervisor.graceMs + 3_000)
+        while !draining.allSatisfy(\.hasEnded), limit.remainingMs > 0 { poll(nil, 0, 20) }
+    }
+}

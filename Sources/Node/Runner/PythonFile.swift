@@ -1,0 +1,144 @@
+import CLISupport
+import HyphaClient
+import JSON
+import Synchronization
+import Transport
+
+/// Supervises the process that serves the agents and workflows of one Python file.
+///
+/// The process takes its tasks from the cluster itself, with the same worker as a script that is started by hand. It
+/// exchanges JSON lines with the runner (`hypha_cluster/_supervised.py` is the other side):
+///
+/// | message | sender | meaning |
+/// |---|---|---|
+/// | `{"files": […]}` | process | It has imported these files. |
+/// | `{"agents": […]}` | process | The file defines these agents. |
+/// | `{"tokens": {AGENT: TOKEN}}` | runner | It may start to take tasks. |
+/// | `{"began": ID, "agent": …, "token": …}`, `{"ended": ID, "agent": …}` | process | It holds a task, or no longer does. |
+/// | `{"stuck": ID}` | process | A cancelled function does not stop, so the process should be replaced. |
+/// | the end of standard input | runner | It should drain and exit. |
+final class PythonFile: Sendable {
+    /// The folder is not searched until the package is loaded, so that a file such as `email.py` cannot replace a module.
+    private static let bootstrap = """
+        import sys
+        if sys.path[:1] == [""]: del sys.path[0]
+        try: from hypha_cluster._supervised import main
+        except ImportError as error: sys.exit(f"{error}: install hypha-cluster for {sys.executable}, or choose another with --python")
+        main()
+        """
+
+    private struct State {
+        /// The version of each imported file when it was first reported.
+        var imports: [String: FileVersion?] = [:]
+        var startedNs = 0
+        /// The `began` messages, by agent and task.
+        var heldTasks: [[String]: JSONValue] = [:]
+    }
+
+    private let deployment: Deployment
+    private let state = Mutex(State())
+
+    init(_ deployment: Deployment) { self.deployment = deployment }
+
+    func run() async {
+        let watcher = Task { try await watchImports() }
+        defer { watcher.cancel() }
+        await deployment.keepRunning(onFailure: deployment.report) { try await runProcess() }
+    }
+
+    private func runProcess() async throws {
+        let (program, context) = (deployment.program, deployment.context)
+        let settings: JSONValue = [
+            "concurrency": program.maximum.map { .number($0) } ?? .null,
+            "timeout_ms": program.timeoutMs.map { .number($0) } ?? .null,
+        ]
+        let environment = try await context.environment(for: program.name)
+        state.withLock { $0.startedNs = Self.nowNs }
+        // Without -B, a cached module could hide a change within the same second.
+        let process = try Subprocess(
+            [context.python, "-B", "-c", Self.bootstrap, program.path, settings.plain], in: context.directory,
+            environment: environment)
+        let agents = Promise<[String]>()
+        try await race { [self] in
+            let exit = await process.wait(onMessage: { [self] in handle($0, agents) }, onError: deployment.log)
+            await Task { await returnHeldTasks(reason: "the process \(exit)") }.value
+            // A module without agents exits at once.
+            guard exit.status == .exited(0), !agents.isFulfilled else { throw Problem("the process \(exit)") }
+            await removeProblem()
+            try await deployment.draining.value()
+        } _: { [self] in
+            try await race(deployment.draining.value) { [self] in
+                try await admit(agents.value(), to: process)
+                try await deployment.draining.value()
+            }
+            process.closeInput()
+            try await Promise<Void>().value()
+        }
+    }
+
+    private func admit(_ agents: [String], to process: Subprocess) async throws {
+        let (program, context) = (deployment.program, deployment.context)
+        var tokens: [(key: String, value: JSONValue)] = []
+        for agent in agents {
+            try context.reserve(agent, for: program.path)
+            if let token = try await context.tokens?.token(for: agent, verifies: true) {
+                tokens.append((agent, .string(token)))
+            }
+        }
+        process.send(["tokens": .object(tokens)])
+        if !agents.contains(program.name) { await removeProblem() }
+    }
+
+    /// A file that fails to load is shown as a failed agent with the file's name, until it loads.
+    private func removeProblem() async {
+        var client = deployment.context.cluster
+        (client.agent, client.retryTimeout) = (deployment.program.name, .zero)
+        let path: Client.Path = "/api/agents/\(deployment.program.name)"
+        guard (try? await client.request(.get, path))?["metadata"]?["problem"]?.string != nil else { return }
+        _ = try? await client.request(.delete, path)
+    }
+
+    private func handle(_ message: JSONValue, _ agents: Promise<[String]>) {
+        if let names = message["agents"]?.elements { agents.fulfill(names.compactMap(\.string)) }
+        if let task = message["stuck"]?.string { replace(because: "\(task) does not stop") }
+        state.withLock { state in
+            let agent = message["agent"]?.string ?? ""
+            if let task = message["began"]?.string { state.heldTasks[[agent, task]] = message }
+            if let task = message["ended"]?.string { state.heldTasks[[agent, task]] = nil }
+            for path in message["files"]?.elements?.compactMap(\.string) ?? [] where state.imports[path] == nil {
+                // A file that has changed since the start may have been imported before that.
+                let version = FileVersion(path).flatMap {
+                    (state.startedNs...max(state.startedNs, Self.nowNs)).contains($0.changedNs) ? nil : $0
+                }
+                state.imports[path] = .some(version)
+            }
+        }
+    }
+
+    private static var nowNs: Int { Int(WallClock.milliseconds() + 1) * 1_000_000 }
+
+    private func watchImports() async throws {
+        while true {
+            try await Task.sleep(for: .milliseconds(300))
+            if let changed = state.withLock({ $0.imports }).first(where: { FileVersion($0.key) != $0.value }) {
+                return replace(because: "\(changed.key) has changed")
+            }
+        }
+    }
+
+    private func replace(because reason: String) {
+        guard !deployment.draining.isFulfilled else { return }
+        deployment.log("restarting, because \(reason)")
+        deployment.isStale.store(true, ordering: .relaxed)
+    }
+
+    /// Returns the tasks of a process that has died, so that they need not wait for their leases to end.
+    private func returnHeldTasks(reason: String) async {
+        for (key, message) in state.withLock({ exchange(&$0.heldTasks, with: [:]) }) {
+            var client = deployment.context.cluster
+            (client.agent, client.retryTimeout) = (key[0], .zero)
+            let body: JSONValue = ["token": message["token"] ?? .null, "lost": .bool(true), "reason": .string(reason)]
+            _ = try? await client.request(.post, "/api/tasks/\(key[1])/fail", body: body, retry: .idempotent)
+        }
+    }
+}

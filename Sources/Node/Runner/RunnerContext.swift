@@ -1,0 +1,130 @@
+import CLISupport
+import Glibc
+import HyphaClient
+import JSON
+import Synchronization
+import Transport
+
+/// The settings of `hypha run`.
+package struct RunnerOptions: Sendable {
+    package var folder = "."
+    package var nodes = [NodeURL.local]
+    /// The URL of a model gateway; empty for that of the folder's `llm.json`, if there is one.
+    package var gateway = ""
+    /// The names of further environment variables that agents receive.
+    package var variables: [String] = []
+    /// The interpreter; empty for the default.
+    package var python = ""
+    package var drainMs: UInt64 = 30_000
+
+    package init() {}
+}
+
+/// The state that all agents of one `hypha run` share.
+final class RunnerContext: Sendable {
+    /// The variables that every program inherits, besides those for the locale. None of them holds a secret.
+    private static let inheritedVariables: Set = [
+        "HOME", "LANG", "LOGNAME", "PATH", "PYTHONPATH", "SHELL", "SSL_CERT_DIR", "SSL_CERT_FILE", "TERM", "TMPDIR",
+        "TZ",
+        "USER", "VIRTUAL_ENV",
+    ]
+
+    let cluster: Client
+    /// The absolute path of the folder, which is the programs' working directory.
+    let directory: String
+    let python: String
+    /// Nil if the runner has no token, or shares its own.
+    let tokens: AgentTokens?
+    /// The environment of an MCP server, which may be a stranger's code.
+    let minimalEnvironment: [String: String]
+    let gateway: Mutex<String?>
+    private let passedVariables: [String: String]
+    /// The file that defines each agent.
+    private let owners = Mutex<[String: String]>([:])
+
+    init(_ options: RunnerOptions) throws(Problem) {
+        guard let directory = Self.resolve(options.folder) else {
+            throw Problem("\(options.folder): \(systemMessage(errno))")
+        }
+        let (variables, token) = (ProcessEnvironment.variables, Login.token(for: options.nodes))
+        var passed: [String: String] = [:]
+        for name in options.variables {
+            guard let value = name == "HYPHA_TOKEN" ? token : variables[name] else {
+                throw Problem(
+                    "--env \(name): there is no such environment variable; export it first, and pass only its name")
+            }
+            passed[name] = value
+        }
+        if variables["SSL_CERT_FILE"] == nil, access(Login.bundle, R_OK) == 0 { passed["SSL_CERT_FILE"] = Login.bundle }
+        (self.directory, passedVariables, cluster) = (directory, passed, .forUser(options.nodes))
+        minimalEnvironment = variables.filter { Self.inheritedVariables.contains($0.key) || $0.key.hasPrefix("LC_") }
+        tokens = token == nil || passed["HYPHA_TOKEN"] != nil ? nil : AgentTokens(cluster, log: Self.log)
+        gateway = Mutex(options.gateway.isEmpty ? nil : options.gateway)
+        python = Self.interpreter(options.python)
+    }
+
+    private static func resolve(_ path: String) -> String? {
+        guard let absolute = realpath(path, nil) else { return nil }
+        defer { free(absolute) }
+        return String(cString: absolute)
+    }
+
+    /// A wheel installs the binary beside the interpreter of its virtual environment. That is a symbolic link, which must
+    /// not be resolved.
+    private static func interpreter(_ given: String) -> String {
+        if given.contains("/"), !given.hasPrefix("/"), let current = resolve(".") { return "\(current)/\(given)" }
+        guard given.isEmpty else { return given }
+        guard let binary = resolve("/proc/self/exe"), let slash = binary.lastIndex(of: "/"),
+            access(binary[..<slash] + "/../pyvenv.cfg", F_OK) == 0
+        else { return "python3" }
+        return binary[..<slash] + "/python3"
+    }
+
+    @Sendable static func log(_ source: String, _ text: String) {
+        writeAll(Array("\(source)  \(printable(text))\n".utf8), to: STDERR_FILENO)
+    }
+
+    /// The environment of an agent's program. With `task`, the gateway counts its model calls for that attempt.
+    func environment(for agent: String, task: AssignedTask? = nil) async throws -> [String: String] {
+        var variables = minimalEnvironment.merging(passedVariables) { $1 }
+        variables["PYTHONUNBUFFERED"] = "1"
+        variables["HYPHA_NODES"] = cluster.nodes.map(\.description).joined(separator: ",")
+        (variables["HYPHA_AGENT"], variables["HYPHA_TASK"]) = (agent, task?.id)
+        if let tokens { variables["HYPHA_TOKEN"] = try await tokens.token(for: agent, verifies: task == nil) }
+        guard let url = gateway.withLock({ $0 }) else { return variables }
+        variables["HYPHA_GATEWAY"] = url
+        // Variables that the user passes on are never replaced.
+        guard variables["OPENAI_BASE_URL"] == nil, variables["OPENAI_API_KEY"] == nil else { return variables }
+        variables["OPENAI_BASE_URL"] = "\(url)/v1"
+        variables["OPENAI_API_KEY"] =
+            (variables["HYPHA_TOKEN"].map { "\($0)+" } ?? "") + "hypha:\(agent)"
+            + (task.map { ":\($0.id)@\($0.attempt)" } ?? "")
+        return variables
+    }
+
+    /// Refuses a name that another file uses.
+    func reserve(_ agent: String, for file: String) throws(Problem) {
+        let owner = owners.withLock { owners in
+            owners[agent] = owners[agent] ?? file
+            return owners[agent] ?? file
+        }
+        guard owner == file else { throw Problem("\(owner) already defines the agent \(agent); rename one of them") }
+    }
+
+    func releaseNames(of file: String) { owners.withLock { $0 = $0.filter { $0.value != file } } }
+
+    /// Registers an agent. A problem shows in its manifest.
+    func register(_ agent: String, capabilities: [String] = [], description: String = "", problem: String? = nil)
+        async throws
+    {
+        var client = cluster
+        client.agent = agent
+        if problem != nil { client.retryTimeout = .zero }
+        try await client.request(
+            .put, "/api/agents/\(agent)",
+            body: [
+                "status": problem == nil ? "active" : "failed", "capabilities": .texts(capabilities),
+                "description": .string(description), "metadata": ["problem": .optional(problem)],
+            ])
+    }
+}

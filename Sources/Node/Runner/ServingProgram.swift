@@ -1,0 +1,112 @@
+import CLISupport
+import HyphaClient
+import JSON
+import Synchronization
+
+/// A program that does many tasks. It speaks JSON-RPC 2.0 on its standard streams (docs/reference/runner.md).
+final class ServingProgram: Sendable {
+    private let deployment: Deployment
+    private let running = Mutex<[String: (task: AssignedTask, log: TaskLog)]>([:])
+    private let manifest: Mutex<(capabilities: [String], description: String)>
+    private let exit = Promise<Subprocess.Exit>()
+
+    init(_ deployment: Deployment) {
+        self.deployment = deployment
+        manifest = Mutex((deployment.program.capabilities, deployment.program.description))
+    }
+
+    /// Returns when the deployment has drained, and throws if the program exits.
+    func run() async throws {
+        let (program, context) = (deployment.program, deployment.context)
+        let process = try Subprocess(
+            [program.path], in: context.directory, environment: try await context.environment(for: program.name))
+        let connection = RPCConnection(send: { process.send($0) }, onNotification: handle)
+        try await connection.serve(from: process, exit: exit, log: deployment.log) { [self] in
+            try await deployment.work(
+                register: register,
+                onInput: {
+                    process.send([
+                        "jsonrpc": "2.0", "method": "input",
+                        "params": ["task": $0["task"] ?? .null, "data": $0["data"] ?? .null],
+                    ])
+                },
+                handler: { [self] in try await perform($0, connection, process) })
+        }
+    }
+
+    @Sendable private func register() async throws {
+        let (capabilities, description) = manifest.withLock { $0 }
+        try await deployment.context.register(
+            deployment.program.name, capabilities: capabilities, description: description)
+    }
+
+    private func perform(_ task: AssignedTask, _ connection: RPCConnection, _ process: Subprocess) async throws
+        -> JSONValue
+    {
+        try await TaskLog.record(for: task, onError: deployment.log) { log in
+            running.withLock { $0[task.id] = (task, log) }
+            defer { running.withLock { $0[task.id] = nil } }
+            do {
+                return try await connection.call("execute", task.json) { [self] _, response in
+                    await cancel(task, response, connection, process)
+                }
+            } catch  where exit.isFulfilled {
+                throw TaskFailure.lost("the program \(try await Task { [exit] in try await exit.value() }.value)")
+            }
+        }
+    }
+
+    /// Waits until the program has given up a task, so that two attempts never overlap. If it does not, it is restarted.
+    private func cancel(
+        _ task: AssignedTask, _ response: Promise<JSONValue>, _ connection: RPCConnection, _ process: Subprocess
+    ) async {
+        try? await connection.notify("cancel", ["task": .string(task.id), "token": task.json["token"] ?? .null])
+        do {
+            try await withTimeout(ms: Supervisor.graceMs, throwing: CancellationError()) { [exit] in
+                try await race {
+                    _ = try await response.value()
+                } _: {
+                    _ = try await exit.value()
+                }
+            }
+        } catch {
+            deployment.log("\(task.id): the program has not responded to `cancel`, and is stopped")
+            process.stop()
+            _ = try? await exit.value()
+        }
+    }
+
+    /// Blocks the thread that reads the program's output. That keeps the order of its reports, and applies backpressure.
+    @Sendable private func handle(_ method: String, _ params: JSONValue) {
+        do {
+            switch method {
+            case "ready":
+                manifest.withLock {
+                    $0 = (
+                        params["capabilities"]?.elements?.compactMap(\.string) ?? $0.capabilities,
+                        params["description"]?.string ?? $0.description
+                    )
+                }
+                try blockingWait(register)
+            case "log", "output", "checkpoint", "ask": try forward(method, params)
+            default: throw Problem("unknown notification; the known ones are ready, log, output, checkpoint and ask")
+            }
+        } catch {
+            deployment.log("\(method): \(describe(error))")
+        }
+    }
+
+    private func forward(_ verb: String, _ params: JSONValue) throws {
+        guard case .object(let members) = params,
+            let (task, log) = running.withLock({ $0[params["task"]?.string ?? ""] }),
+            params["token"].map({ $0 == task.json["token"] }) ?? true
+        else { throw Problem("`task` and `token` name no running attempt") }
+        guard verb != "log" else {
+            return log.add(params["message"]?.plain ?? "", level: params["level"]?.string ?? "info")
+        }
+        let fields = members.filter { $0.key != "task" && $0.key != "token" }
+        try blockingWait {
+            try await task.report(verb, members: fields, retry: verb == "output" ? .ifNotExecuted : .idempotent)
+        }
+    }
+}
