@@ -44,8 +44,9 @@ validation:
 
 nav:
   - Home: README.md
-  - Tutorial:
+  - Tutorials:
       - tutorials/first-cluster.md
+      - tutorials/refund-desk.md
   - How-to guides:
       - Set up:
           - guides/install.md
@@ -75,7 +76,8 @@ nav:
           - guides/run.md
           - guides/models.md
       - Clients and integrations:
-          - guides/clients.md
+          - guides/python.md
+          - guides/javascript.md
           - guides/swift-client.md
           - guides/swift-libraries.md
           - guides/mcp.md
@@ -123,6 +125,8 @@ nav:
           - reference/retention.md
           - reference/tasks.md
           - reference/workflows.md
+          - reference/python.md
+          - reference/runner.md
           - reference/conflicts.md
           - reference/metrics.md
       - Soorma:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds a Debian package and an archive for other Linux systems, in .build/packages or the folder given as argument.
-# The build is reproducible for the same commit, compiler and machine. Needs Swift, dpkg-deb and xz.
+# Builds a Debian package, an archive for other Linux systems and a Python wheel, in .build/packages or the folder given
+# as argument. The build is reproducible for the same commit, compiler and machine. Needs Swift, dpkg-deb, xz and pip.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 packages="${1:-.build/packages}"
@@ -20,7 +20,7 @@ put() { install -D -m "$1" "$2" "$3"; }
 # squeeze FILE TO: compresses a file, without a timestamp.
 squeeze() { mkdir -p "$(dirname "$2")" && gzip -9 -n <"$1" >"$2"; }
 
-# The files that both packages contain.
+# The files that the packages share.
 strip -o "$work/hypha" "$program"
 "$program" man >"$work/hypha.1"
 for shell in bash zsh fish; do "$program" completions "$shell" >"$work/hypha.$shell"; done
@@ -80,4 +80,6 @@ chmod -R u=rwX,go=rX "$root"
 find "$root" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
 dpkg-deb --root-owner-group -Zxz -b "$root" "$packages/hypha_$version-1_$architecture.deb" >/dev/null
 
-(cd "$packages" && sha256sum "$name.tar.xz" "hypha_$version-1_$architecture.deb")
+HYPHA_WHEEL_BINARY="$work/hypha" python3 -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$packages" Clients/python
+
+(cd "$packages" && sha256sum "$name.tar.xz" "hypha_$version-1_$architecture.deb" hypha_cluster-*.whl)

@@ -141,7 +141,9 @@ class Machine:
         (home / "docs").symlink_to(ROOT / "docs")
         binaries = f"{Path(hypha_binary()).parent}:{Path(sys.executable).parent}"
         self.environment = {name: value for name, value in clean_environment().items() if "proxy" not in name.lower()}
-        self.environment |= {"HOME": str(home), "PWD": str(home), "PATH": f"{binaries}:{os.environ['PATH']}",
+        # `python` is the one beside the binary if a wheel has installed that, and otherwise the one of the tests.
+        path = f"{binaries}:{Path(hypha_binary()).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.environment |= {"HOME": str(home), "PWD": str(home), "PATH": path,
                              "XDG_CONFIG_HOME": str(home / ".config"), "PYTHONUNBUFFERED": "1"}
         if address:
             self.join_network(address)

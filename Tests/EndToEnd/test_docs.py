@@ -48,9 +48,9 @@ from cluster import ROOT, clean_environment, hypha_binary
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
                if ".build" not in path.parts)
-# The guides to tasks, workflows, the runner, the gateway and the adapters are being rewritten with their features.
+# The guides to the market, the gateway and the adapters are being rewritten with their features.
 UNCHECKED = {f"docs/guides/{name}.md" for name in
-             ["market", "run", "models", "clients", "mcp", "a2a", "nats", "soorma", "aethermind"]}
+             ["market", "models", "mcp", "a2a", "nats", "soorma", "aethermind"]}
 UNCHECKED |= {page for page in PAGES if page.startswith("docs/reference/soorma-")}
 
 
@@ -105,7 +105,7 @@ def test_links_from_outside_the_site_resolve():
     """Links in the top-level pages, and every path under docs that a page or a source file mentions."""
     links = [(page, link) for page in PAGES if "/" not in page
              for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)"]+)', (ROOT / page).read_text())]
-    sources = [path for folder in ["Sources", "Simulations", "Tests", "Packaging", ".ci"]
+    sources = [path for folder in ["Sources", "Clients", "Simulations", "Tests", "Packaging", ".ci"]
                for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
     for path in [*sources, ROOT / "Package.swift", *(ROOT / page for page in PAGES)]:
         found = re.findall(r"(?<![\w-])(?<!\w/)docs/[\w/-]+\.\w+(?:#[\w-]+)?", path.read_text(errors="replace"))

@@ -6,12 +6,14 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import tarfile
 
 import pytest
 import requests
 import yaml
 
+import pages
 from cluster import LOOPBACK, ROOT, clean_environment, free_ports, hypha_binary, poll
 
 MONITORING = ROOT / "Packaging" / "monitoring"
@@ -20,6 +22,10 @@ MONITORING = ROOT / "Packaging" / "monitoring"
 BUILD = "bash Packaging/build.sh"
 UNPACK_AND_START = """tar xf hypha-0.2.0-dev-linux-x86_64.tar.xz
 ./hypha-0.2.0-dev-linux-x86_64/hypha cluster"""
+
+INSTALL_WHEEL = """python3 -m venv .venv
+. .venv/bin/activate
+pip install hypha_cluster-*.whl pytest"""
 
 
 def run(*command, **options) -> subprocess.CompletedProcess:
@@ -37,7 +43,7 @@ def passed(*command, **options) -> str:
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):
-    """The folder with both packages."""
+    """The folder with all packages."""
     made = tmp_path_factory.mktemp("packages")
     passed(*BUILD.split(), made, cwd=ROOT)
     return made
@@ -80,6 +86,14 @@ def test_the_archive_runs_as_the_guide_says(packages):
         assert "<title>Hypha" in requests.get(f"http://127.0.0.1:{http}/", timeout=5).text
         cluster.send_signal(signal.SIGINT)
     assert cluster.returncode == 0
+
+
+def test_the_wheel_is_enough_for_the_tutorial(packages):
+    passed("bash", "-ec", INSTALL_WHEEL, cwd=packages, env=clean_environment(PATH="/usr/bin:/bin"))
+    if problem := pages.sandbox_problem():
+        pytest.skip(problem)
+    environment = clean_environment(PATH="/usr/bin:/usr/sbin:/bin", HYPHA_BIN=str(packages / ".venv/bin/hypha"))
+    passed(sys.executable, pages.__file__, ROOT / "docs/tutorials/refund-desk.md", env=environment)
 
 
 def test_systemd_accepts_the_unit_and_rates_it_as_sandboxed(installed, tmp_path):

@@ -33,7 +33,8 @@ class Folder:
             self.add(name, text)
         self.log = path.parent / "run.log"
         self.process = subprocess.Popen(
-            [hypha_binary(), "run", str(path), "--node", ",".join(node.url for node in cluster), "--python", sys.executable, *more],
+            [hypha_binary(), "run", str(path), "--node", ",".join(node.url for node in cluster), *more,
+             *([] if "--python" in more else ["--python", sys.executable])],
             stdout=subprocess.DEVNULL, stderr=open(self.log, "w"), env=clean_environment(**variables))
 
     def lines(self, name: str) -> list[str]:

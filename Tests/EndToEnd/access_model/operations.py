@@ -224,12 +224,22 @@ def schedule_a_workflow(client: Client, draw: Inputs):
     client.http(Request("PUT", f"/api/schedules/{draw.workflow()}", schedule))
 
 
-@operation("workflows", "heartbeat", "checkpoint", "log", "output", "ask", "complete")
+@operation("workflows", "heartbeat", "checkpoint", "log", "output", "ask", "suspend", "complete")
 def take_a_step_and_send(client: Client, draw: Inputs, verb: str):
     response = client.http(Request("POST", "/api/tasks/claim", {"agent_id": draw.actor(), "wait_ms": 0}))
     for task in json.loads(response.body) if response.status == 200 else ():
         body = {field: value for field, value in WS_COMMANDS[verb](draw).items() if field != "task"}
         client.http(Request("POST", f"/api/tasks/{task['id']}/{verb}", body | {"token": task["token"]}))
+
+
+@operation("workflows", "agent", "event", "wait", "workflow")
+def take_a_step_and_call(client: Client, draw: Inputs, kind: str):
+    response = client.http(Request("POST", "/api/tasks/claim", {"agent_id": draw.actor(), "wait_ms": 0}))
+    for task in json.loads(response.body) if response.status == 200 else ():
+        call = {"name": "c", "steps": [draw.step(kind)], "input": draw.text()}
+        path = f"/api/tasks/{task['id']}/calls"
+        client.http(Request("POST", path, {"token": task["token"], "calls": [call], "until": ["c"], "wait_ms": 20}))
+        client.http(Request("GET", path))
 
 
 # WebSocket
@@ -262,6 +272,7 @@ WS_COMMANDS: dict[str, Callable[[Inputs], dict]] = {
     "log": lambda draw: report(draw, message=draw.text()),
     "output": lambda draw: report(draw, text=draw.text()),
     "ask": lambda draw: report(draw, question=draw.text()),
+    "suspend": report,
     "channels": lambda draw: {},
     "embedded": lambda draw: {"id": 1, "vectors": [[1, 0]]},
     "authenticate": lambda draw: {"token": "hyt_000000000000_" + "0" * 43},

@@ -3,7 +3,7 @@
 import socket
 
 from cluster import LOOPBACK, poll
-from probes.inputs import KIB, MIB, POST, PUT, introduce, name, sized, text
+from probes.inputs import GET, KIB, MIB, POST, PUT, introduce, name, sized, text
 from probes.table import Section
 from probes.target import PATIENCE_S
 from provider import Provider
@@ -126,3 +126,12 @@ def program_output(t):
         step = {"id": "s", "agent_id": f"a{size}", "retry": {"attempts": 1}}
         execution = t.send(POST("/api/executions?wait_ms=60000", {"steps": [step]}))
         assert execution["status"] == status, str(execution)[:500]
+
+
+@probe("log of one attempt, under `hypha run` or in the Python SDK")
+def program_log(t):
+    folder = Folder(t.directory / "agents", t.cluster, files={"a": "#!/bin/sh\nyes warning | head -c 2000000 >&2\n"})
+    t.cleanup.callback(folder.stop)
+    assert t.send(POST("/api/executions?wait_ms=60000", {"steps": [{"id": "s", "agent_id": "a"}]}))["status"] == "completed"
+    lines = [line["message"] for line in t.send(GET("/api/logs"))]
+    assert "dropped" in lines[0] and 250 * KIB < sum(map(len, lines)) < 260 * KIB

@@ -138,6 +138,26 @@ def nested_workflows(t):
         assert outcome(t, f"e{depth}") == status
 
 
+@probe("[calls](workflows.md#calls) of one execution; in one request", slow=True)
+def calls(t):
+    t.send(execute("e", [WORK | {"timeout_ms": HOUR}]))
+    [task] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by="bob"))
+
+    def request(first: int, count: int) -> bytes:
+        calls = [{"name": f"c{n}", "steps": [SKIPPED]} for n in range(first, first + count)]
+        return POST("/api/tasks/e:s/calls", {"token": task["token"], "calls": calls}, by="bob")
+
+    t.send(request(0, 101), 400)
+    for first in range(0, 10_000, 100):
+        t.send(request(first, 100))
+    t.send(request(10_000, 1), 413)
+    everything = {"token": task["token"], "until": [f"c{n}" for n in range(10_000)]}
+    assert t.send(POST("/api/tasks/e:s/calls", everything, by="bob"))["calls"]
+    t.send(POST("/api/tasks/e:s/suspend", everything, by="bob"))
+    t.read(f"/api/tasks/e:s/calls?{ALL}", "/api/executions/e", f"/api/executions?parent_id=e&{ALL}")
+    t.send(POST("/api/executions/e/cancel"))
+
+
 def tree_outcome(t, id: str, branches: int, leaves: int) -> str:
     once = {"id": "s", "retry": {"attempts": 1}}
     t.send(PUT("/api/workflows/leaf", {"steps": [SKIPPED]}))

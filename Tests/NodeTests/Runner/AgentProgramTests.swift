@@ -1,4 +1,5 @@
 import CLISupport
+import HyphaClient
 import JSON
 import Testing
 
@@ -9,7 +10,14 @@ private func json(_ text: String) -> JSONValue { try! JSONValue(Array(text.utf8)
 @Suite("Agents in a folder")
 struct AgentProgramTests {
     private func read(_ text: String, isExecutable: Bool = true) throws -> AgentProgram {
-        try AgentProgram(program: "/a/b.py", named: "b", Array(text.utf8), isExecutable: isExecutable)
+        try AgentProgram.program(at: "/a/b.py", Array(text.utf8), isExecutable: isExecutable)
+    }
+
+    private func read(file: String, _ text: String) throws -> [AgentProgram] {
+        let variables = ["HOME": "/home/ada", "EMPTY": ""]
+        return try AgentProgram.all(in: file, Array(text.utf8), isExecutable: false, variables: variables).map {
+            try $0.get()
+        }
     }
 
     @Test("declare their capabilities in a comment near the top of the file")
@@ -19,7 +27,7 @@ struct AgentProgramTests {
         #expect(
             found.capabilities == ["a", "b"] && found.maximum == 3 && found.timeoutMs == 2_000 && found.kind == .serve)
         #expect(found.description == "does this, and that")
-        #expect(try read("// hypha: max=2").maximum == 2 && read("x = 'see hypha: max=2'").maximum == 1)
+        #expect(try read("// hypha: max=2").maximum == 2 && read("x = 'see hypha: max=2'").maximum == nil)
         #expect(try read("", isExecutable: false).kind == .python && read("").kind == .once)
         #expect(throws: Problem.self) { try read("# hypha: max=0") }
         #expect(throws: Problem.self) { try read("# hypha: mod=serve") }
@@ -46,20 +54,25 @@ struct AgentProgramTests {
     @Test("may close their comment, and may have a variable called hypha")
     func notSettings() throws {
         #expect(try read("/* hypha: max=2 */").maximum == 2 && read("<!-- hypha: max=3 -->").maximum == 3)
-        #expect(try read("    hypha: Hypha = None").maximum == 1)
+        #expect(try read("    hypha: Hypha = None").maximum == nil)
     }
 
     @Test(
         "refuse unknown keys and wrong types in their files",
         arguments: [
-            ("mcp", #"{"command":"x","cwd":"/"}"#, "cwd: unknown field; the known ones are command, args, env, max"),
+            ("mcp", #"{"command":"x","dir":"/"}"#, "dir: unknown field"),
+            ("mcp", #"{"command":"x","headers":{"A":"b"}}"#, "command: excludes url and headers"),
+            ("mcp", #"{"url":"http://x","env":{"A":"b"}}"#, "url: excludes"),
+            ("mcp", #"{"mcpServers":{"a":{"command":"${NONE}"}}}"#, "a: the variable NONE is not set"),
+            ("mcp", #"{"mcpServers":{},"other":1}"#, "other: unknown field"), ("mcp", "{}", "command: required"),
+            ("a2a", "{}", "url: required"),
             ("mcp", #"{"command":"x","args":"-y"}"#, "args: expected an array"),
             ("mcp", #"{"command":"x","env":{"A":1}}"#, "env.A: expected a string"),
             ("a2a", #"{"name":"n","url":"http://x","timeout":5}"#, "timeout: unknown field"),
             ("a2a", #"{"url":"http://x","skills":[{"id":"s","tags":[]}],"max":0}"#, "max: expected a whole number"),
         ])
     func badFiles(type: String, file: String, message: String) {
-        #expect { try AgentProgram(file: "/x", named: "x", type: type, Array(file.utf8)) } throws: {
+        #expect { try read(file: "/x.\(type).json", file) } throws: {
             "\($0)".contains(message)
         }
     }
@@ -74,25 +87,36 @@ struct AgentProgramTests {
     }
 
     @Test("end with a result, or with a reason")
-    func ends() {
-        #expect(
-            TaskOutcome(exitCode: 0, output: Array("{\"a\":1}\n".utf8), lastError: "") == .result(json(#"{"a":1}"#)))
-        #expect(TaskOutcome(exitCode: 0, output: Array("two words\n".utf8), lastError: "x") == .result("two words"))
-        #expect(TaskOutcome(exitCode: 65, output: [], lastError: "no") == .failure("exit code 65: no", retry: false))
-        #expect(TaskOutcome(exitCode: 75, output: [], lastError: "") == .failure("exit code 75"))
+    func ends() throws {
+        func result(_ code: Int32, _ output: [UInt8]) throws(TaskFailure) -> JSONValue {
+            try TaskProcess.result(of: Subprocess.Exit(status: .exited(code), lastError: "no"), output: output)
+        }
+        #expect(try result(0, Array("{\"a\":1}\n".utf8)) == json(#"{"a":1}"#))
+        #expect(try result(0, Array("two words\n".utf8)) == "two words")
+        for (code, output, isRetryable) in [(75, [], true), (65, [], false), (0, [0xff], false)]
+            as [(Int32, [UInt8], Bool)]
+        {
+            let failure = #expect(throws: TaskFailure.self) { try result(code, output) }
+            #expect(failure?.isRetryable == isRetryable)
+        }
     }
 
     @Test("may be MCP servers or remote agents")
     func descriptions() throws {
-        func read(_ type: String, _ text: String) throws -> AgentProgram {
-            try AgentProgram(file: "/x", named: "x", type: type, Array(text.utf8))
+        func server(_ text: String) throws -> MCPServer? {
+            if case .mcp(let server) = try read(file: "/.mcp.json", text).first?.kind { server } else { nil }
         }
-        let tools = try read("mcp", #"{"command":"npx","args":["-y","files"],"env":{"A":"b"}}"#)
-        #expect(tools.kind == .mcp(["npx", "-y", "files"], environment: ["A": "b"]))
+        let published = #"""
+            {"mcpServers": {"files": {"command": "npx", "args": ["-y", "@modelcontextprotocol/server-filesystem", "${HOME}"]}}}
+            """#
+        #expect(try server(published)?.arguments.last == "/home/ada")
+        let remote = try server(
+            #"{"servers":{"a":{"url":"http://${EMPTY:-h}${NONE:-}/sse","headers":{"A":"${env:HOME} $x"}}},"inputs":[]}"#
+        )
+        #expect(remote?.url == "http://h/sse" && remote?.transport == .sse && remote?.headers == ["A": "/home/ada $x"])
         let card = try read(
-            "a2a", #"{"url":"http://old","supportedInterfaces":[{"url":"http://new/a"}],"skills":[{"id":"s"}]}"#)
-        #expect(card.kind == .remote("http://new/a") && card.capabilities == ["s"])
-        #expect(throws: Problem.self) { try read("mcp", "{}") }
-        #expect(throws: Problem.self) { try read("a2a", "{}") }
+            file: "/x.a2a.json",
+            #"{"url":"http://old","supportedInterfaces":[{"url":"http://new/a"}],"skills":[{"id":"s"}]}"#)
+        #expect(card.map(\.kind) == [.remote("http://new/a")] && card[0].capabilities == ["s"])
     }
 }

@@ -79,6 +79,38 @@ def serving(*definitions: Definition[Any, Any], client: Client) -> Iterator[Work
         thread.join(_PATIENCE)
 
 
+def model_server(respond: Callable[[dict[str, Any]], str], port: int = 0) -> http.server.ThreadingHTTPServer:
+    """A stand-in for a provider of OpenAI's chat completions on this machine. `respond` turns a request into a text.
+
+    Each response counts as 10 prompt tokens and 10 completion tokens.
+    """
+
+    class Provider(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            is_stream = request.get("stream")
+            message = {"delta" if is_stream else "message": {"role": "assistant", "content": respond(request)}}
+            body = {
+                "id": "stub",
+                "object": "chat.completion.chunk" if is_stream else "chat.completion",
+                "created": 0,
+                "model": request["model"],
+                "choices": [{"index": 0, "finish_reason": "stop"} | message],
+                "usage": {"prompt_tokens": 10, "completion_tokens": 10, "total_tokens": 20},
+            }
+            content = (f"data: {json.dumps(body)}\n\ndata: [DONE]\n\n" if is_stream else json.dumps(body)).encode()
+            self.send_response(200)
+            self.send_header("Content-Type", "text/event-stream" if is_stream else "application/json")
+            self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            self.wfile.write(content)
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    return http.server.ThreadingHTTPServer(("127.0.0.1", port), Provider)
+
+
 _ports: set[int] = set()
 
 
@@ -259,33 +291,15 @@ class LocalCluster:
     def stub_model(self, reply: str | Callable[[list[dict[str, Any]]], str]) -> Stub[dict[str, Any]]:
         """Starts a real gateway whose models all return `reply`, or the result of calling it with the messages.
 
-        The stub lists the requests. Each counts as 10 prompt tokens and 10 completion tokens.
+        The stub lists the requests.
         """
         stub = Stub[dict[str, Any]]()
 
-        class Provider(http.server.BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                stub.inputs.append(request := json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
-                message = {
-                    "role": "assistant",
-                    "content": reply if isinstance(reply, str) else reply(request["messages"]),
-                }
-                body = {"id": "stub", "created": 0, "model": request["model"]}
-                body["usage"] = {"prompt_tokens": 10, "completion_tokens": 10, "total_tokens": 20}
-                body["object"] = "chat.completion.chunk" if request.get("stream") else "chat.completion"
-                key = "delta" if request.get("stream") else "message"
-                text = json.dumps(body | {"choices": [{"index": 0, key: message, "finish_reason": "stop"}]})
-                content = (f"data: {text}\n\ndata: [DONE]\n\n" if request.get("stream") else text).encode()
-                self.send_response(200)
-                self.send_header("Content-Type", "text/event-stream" if request.get("stream") else "application/json")
-                self.send_header("Content-Length", str(len(content)))
-                self.end_headers()
-                self.wfile.write(content)
+        def respond(request: dict[str, Any]) -> str:
+            stub.inputs.append(request)
+            return reply if isinstance(reply, str) else reply(request["messages"])
 
-            def log_message(self, *_: Any) -> None:
-                pass
-
-        server = self._cleanup.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider))
+        server = self._cleanup.enter_context(model_server(respond))
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         self._cleanup.callback(server.shutdown)
         configuration = self.directory / "llm.json"

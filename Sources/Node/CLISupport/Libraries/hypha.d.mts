@@ -1,1 +1,298 @@
-export {};
+// Type declarations for hypha.mjs. Save both files in the same directory.
+//
+// Options are in camelCase, and durations are in milliseconds. Resources are the JSON of the HTTP API, so their fields are in
+// snake_case. Only their main fields are declared here; each node lists all of them at /docs.
+
+/**
+ * A client of a Hypha cluster. It uses one node until that fails, and then the next. It reads its own writes at any node, and
+ * never repeats a request that could take effect twice. Methods reject with `APIError` or `ClusterUnreachable`.
+ */
+export class Client {
+  /** `nodes` is a list of URLs, or a string with commas. The default is HYPHA_NODES, the page's origin or http://127.0.0.1:5000. */
+  constructor(nodes?: string | readonly string[], options?: ClientOptions);
+
+  /** Sends a request to any route, and returns its JSON. By default, only a POST is not `idempotent`, and `timeoutMs` is 90,000. */
+  request<T = unknown>(
+    method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE",
+    path: string,
+    body?: unknown,
+    options?: { params?: Params; idempotent?: boolean; timeoutMs?: number; signal?: AbortSignal },
+  ): Promise<T>;
+  /** Yields the items on all pages of any list. */
+  paginate<T = unknown>(path: string, params?: Params): AsyncIterableIterator<T>;
+
+  /** Publishes an event. Events with the same `id`, a UUID, count as one. */
+  publish<T = null>(topic: string, type: string, data?: T, options?: { id?: string; correlationId?: string }): Promise<BusEvent<T>>;
+  /**
+   * Subscribes to a topic, to a pattern such as `jobs.>`, or to the events that change the signals of a scope. After the loss of
+   * a node, the iterator resumes at another without gaps or duplicates. It ends with `break` or with the `signal`.
+   *
+   * It throws `EventsMissed` if unread events were deleted. You can continue to iterate afterwards.
+   */
+  events<T = unknown>(topic: string, options?: StreamOptions): Promise<AsyncIterableIterator<Streamed<BusEvent<T>>>>;
+  events(filter: { scope: string }, options?: StreamOptions): Promise<AsyncIterableIterator<Streamed<SignalEvent>>>;
+  /**
+   * Like `events`, but calls a handler for one event after another, in the background. Resolves once it is subscribed.
+   * Exceptions of the handler and gaps go to `onError`, and do not end the subscription.
+   */
+  subscribe<T = unknown>(topic: string, handler: (event: Streamed<BusEvent<T>>) => unknown, options?: StreamOptions): Promise<void>;
+  subscribe(filter: { scope: string }, handler: (event: Streamed<SignalEvent>) => unknown, options?: StreamOptions): Promise<void>;
+
+  /** Strengthens a signal, by default with the value 1. */
+  reward(scope: string, pattern: string, value?: number): Promise<void>;
+  /** Weakens a signal, by default with the value 1. */
+  penalize(scope: string, pattern: string, value?: number): Promise<void>;
+  /** Returns the matching signals that have not decayed away. */
+  signals(scope?: string, options?: { pattern?: string; minStrength?: number }): Promise<Signal[]>;
+
+  /** Puts a message into an agent's mailbox, or with "broadcast" into all mailboxes. */
+  send<T>(to: string, content: T, options?: { messageType?: string; correlationId?: string; priority?: number }): Promise<Message<T>>;
+  /**
+   * Takes messages from the agent's mailbox, and waits up to `waitMs` for the first one. If the node fails meanwhile, this
+   * rejects with `ClusterUnreachable`. Taken messages are then in /api/bus/history.
+   */
+  receive<T = unknown>(options?: { waitMs?: number; limit?: number }): Promise<Message<T>[]>;
+
+  /** Returns an entry of the shared context, or null. The default namespace is `global`. */
+  getContext<T = unknown>(key: string, options?: { namespace?: string }): Promise<ContextEntry<T> | null>;
+  setContext<T>(key: string, value: T, options?: { namespace?: string; ttlMs?: number }): Promise<ContextEntry<T>>;
+  /** Yields the entries of a namespace, or those that match a full-text `search`, best first. */
+  listContext<T = unknown>(options?: { namespace?: string; search?: string }): AsyncIterableIterator<ContextEntry<T>>;
+
+  /** Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`. */
+  postTask(description: string, input?: unknown, options?: TaskOptions): Promise<TaskInfo>;
+  /** Returns a task when it has ended or its agent has a `question`. After a `TimeoutError`, the task continues. */
+  waitForTask<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<TaskInfo<Out>>;
+  /** Answers the question of a task's agent. */
+  answer(id: string, answer: {}): Promise<void>;
+  /** Cancels a task, and interrupts its agent. */
+  cancelTask(id: string): Promise<TaskInfo>;
+  /**
+   * Registers the client's agent, and calls `handler` for posted tasks and workflow steps until `signal` is aborted. It waits
+   * for an unreachable cluster, but rejects if the cluster refuses the agent.
+   *
+   * The return value is the task's result, with null for undefined. An exception fails the attempt, and its stack goes to the
+   * task's log. A `NonRetryableError` or a result that cannot be stored fails the task without further attempts.
+   */
+  work<In = unknown>(handler: (input: In, task: Task) => unknown, options?: WorkOptions): Promise<void>;
+
+  /** Starts a stored workflow. Starting the same `id` again returns the existing execution. After `timeoutMs`, the execution fails. */
+  start(workflow: string, input?: unknown, options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number }): Promise<Execution>;
+  /** Waits for the output of an execution. Rejects with `ExecutionFailed`, or with a `TimeoutError` while the execution continues. */
+  result<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<Out>;
+  /** Yields the pending approvals, of all executions or of one. */
+  approvals(execution?: string, options?: { workflow?: string }): AsyncIterableIterator<Approval>;
+  /** Approves as the client's agent. The workflow receives `data`. */
+  approve(approval: Approval, data?: unknown): Promise<void>;
+  /** Rejects as the client's agent. The workflow receives `data`. */
+  reject(approval: Approval, data?: unknown): Promise<void>;
+}
+
+/** The task that a handler of `Client.work` receives. */
+export interface Task {
+  /** The same in all attempts, so it can serve as an idempotency key. */
+  readonly id: string;
+  /** Starts at 1. */
+  readonly attempt: number;
+  readonly description: string;
+  /** Null for a posted task. */
+  readonly executionId: string | null;
+  /** The capability for which the agent was chosen. */
+  readonly capability: string | null;
+  readonly parts: Part[];
+  readonly metadata: Record<string, unknown>;
+  readonly conversationId: string | null;
+  /** The parent for the agent's spans (W3C Trace Context). */
+  readonly traceparent: string | null;
+  /** The latest checkpoint of this or an earlier attempt, or null. */
+  readonly lastCheckpoint: unknown;
+  /**
+   * Aborted when the task is cancelled, or the attempt has timed out or lost its claim. From then on, the handler's return value
+   * cannot complete the task.
+   */
+  readonly signal: AbortSignal;
+
+  /** Adds a line to the task's log, in the background. */
+  log(message: string, level?: "debug" | "info" | "warn" | "error"): void;
+  /** Streams a text or other partial result to the task's followers, in the background. It is not part of the result. */
+  output(piece: {}): void;
+  /** Saves progress. The next attempt finds it in `lastCheckpoint`. */
+  checkpoint(value: unknown): Promise<void>;
+  /** Returns the answer of the poster or another person. Ask one question at a time. The wait counts toward the attempt's timeout. */
+  ask<T = unknown>(question: string | object, options?: { timeoutMs?: number }): Promise<T>;
+}
+
+/** An error response of a node. Branch on `code` (docs/reference/api.md). */
+export class APIError extends Error {
+  private constructor();
+  readonly status: number;
+  readonly code: string;
+  /** The invalid field, parameter or header. */
+  readonly field: string | undefined;
+  /** From the header Retry-After. */
+  readonly retryAfterMs: number | undefined;
+}
+
+/** No node has responded in time, or a request that is not idempotent has lost its connection. */
+export class ClusterUnreachable extends Error {
+  private constructor();
+  /** Whether a node may have executed the request. Always true in a browser. */
+  readonly maybeExecuted: boolean;
+}
+
+/** Events after the cursor are no longer available. They may or may not have matched the subscription. */
+export class EventsMissed extends Error {
+  private constructor();
+  readonly gaps: { replica: string; from: number; to: number | null }[];
+}
+
+/** An execution has failed or was cancelled. */
+export class ExecutionFailed extends Error {
+  private constructor();
+  readonly execution: Execution;
+}
+
+/** Throw this in a handler to fail its task without further attempts. */
+export class NonRetryableError extends Error {
+  constructor(message?: string);
+}
+
+export interface ClientOptions {
+  /** The name under which the client acts; by default HYPHA_AGENT. */
+  agent?: string;
+  /** By default HYPHA_TOKEN. An empty string sends none. */
+  token?: string;
+  /** The acknowledgement level of writes. With the default, `peer`, they survive the loss of the node. */
+  ack?: "local" | "peer" | "majority" | `${number}` | `mem:${number}`;
+  /** How long to retry a request while no node can handle it; by default 60,000. */
+  retryTimeoutMs?: number;
+  /** Receives the errors of subscriptions and workers, and must not throw. By default they go to `console.error`. */
+  onError?: (error: unknown) => void;
+}
+
+export interface StreamOptions {
+  types?: readonly string[];
+  /** The `cursor` of an earlier event, or "earliest" for the oldest stored event. By default the stream starts now. */
+  cursor?: string;
+  /** Ends the subscription. */
+  signal?: AbortSignal;
+}
+
+export interface TaskOptions {
+  id?: string;
+  to?: string;
+  capability?: string;
+  parts?: readonly Part[];
+  metadata?: Record<string, unknown>;
+  /** The maximum number of attempts; by default 3. */
+  attempts?: number;
+  /** The time limit of one attempt. */
+  timeoutMs?: number;
+  priority?: number;
+  strict?: boolean;
+}
+
+export interface WorkOptions {
+  capabilities?: readonly string[];
+  description?: string;
+  /** The number of tasks at a time; by default 1. */
+  concurrency?: number;
+  /** Makes the worker take no new tasks. `work` resolves when the running ones have ended. */
+  signal?: AbortSignal;
+}
+
+/** Query parameters. Null and undefined are left out. */
+export type Params = Record<string, string | number | boolean | null | undefined>;
+
+/** An event with the position after it, at which any node can resume. */
+export type Streamed<Event> = Event & { cursor: string };
+
+export interface BusEvent<T = unknown> {
+  id: string;
+  topic: string;
+  type: string;
+  source: string;
+  data: T;
+  correlation_id?: string;
+  timestamp: string;
+}
+
+export interface SignalEvent {
+  id: string;
+  scope: string;
+  type: string;
+  agent_id: string;
+  payload: Record<string, unknown>;
+  timestamp: string;
+}
+
+/** A score that rewards raise, penalties lower, and time decays. */
+export interface Signal {
+  scope: string;
+  pattern: string;
+  strength: number;
+}
+
+export interface Message<T = unknown> {
+  id: string;
+  sender: string;
+  receiver: string;
+  message_type: string;
+  content: T;
+  correlation_id?: string;
+  timestamp: string;
+}
+
+export interface ContextEntry<T = unknown> {
+  key: string;
+  value: T;
+  agent_id: string | null;
+  updated_at: string;
+  expires_at?: string | null;
+}
+
+/** A text, JSON data, a small file or a link that accompanies a task or its result. Set one of the first four fields. */
+export interface Part {
+  text?: string;
+  data?: unknown;
+  base64?: string;
+  url?: string;
+  filename?: string;
+  media_type?: string;
+  metadata?: Record<string, unknown>;
+}
+
+export interface TaskInfo<Out = unknown> {
+  id: string;
+  description: string;
+  status: "open" | "claimed" | "waiting" | "completed" | "failed" | "expired" | "cancelled";
+  result: Out | null;
+  result_parts?: Part[];
+  /** Why its last attempt has failed. */
+  reason: string | null;
+  /** The agent's open question, or null. */
+  question: unknown;
+  attempts: { attempt: number; agent_id: string; started_at: string; ended_at: string | null; error: string | null }[];
+}
+
+export interface Execution {
+  id: string;
+  workflow: string;
+  status: "running" | "paused" | "completed" | "failed" | "cancelled";
+  output: unknown;
+  error: { message: string } | null;
+  started_at: string;
+  completed_at: string | null;
+}
+
+export interface Approval {
+  execution_id: string;
+  /** For a workflow as code, the execution that asks. */
+  parent_id?: string | null;
+  workflow: string;
+  step: string;
+  question: unknown;
+  by: string[];
+  asked_at: string;
+  deadline_at: string | null;
+}

@@ -1,293 +1,475 @@
-// A client of a Hypha cluster, in one file without dependencies, for browsers and Node.js 20 or newer. Every node serves it at
-// /clients/hypha.mjs.
-//
-//     import { Hypha } from "./hypha.mjs";
-//
-//     const cluster = new Hypha(["http://127.0.0.1:5000", "http://127.0.0.1:5001"], { agent: "ada" });
-//     await cluster.publish("jobs.build", "requested", { target: "docs" });
-//     for await (const event of cluster.events("jobs.>")) console.log(event.type, event.data);
-//
-// When a node fails, the client retries at the next one, and event streams resume where they stopped. Events, tasks and
-// messages carry ids, so a retry does not create them twice.
+// A client of a Hypha cluster, in one file without dependencies, for browsers and Node.js 18 or newer. Every node serves it at
+// /clients/hypha.mjs. The type declarations at /clients/hypha.d.mts document each method.
 
-const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
-const encode = encodeURIComponent;
+/** The longest wait in one request. A long poll and a frozen node look the same until it ends. */
+const POLL_MS = 5_000;
+/** A healthy node responds within its --clock-wait and its --ack-timeout, which are 7 seconds together by default. */
+const RESPONSE_MS = 10_000;
+const HEARTBEAT_MS = 3_000;
+/** With these codes, a node has not executed the request. */
+const DECLINED = ["unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout", "rate_limited"];
+/** With these errors of Node.js, the request was not sent. Browsers do not reveal why a request has failed. */
+const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
 
-/** An error response from a node, with its HTTP status and the node's explanation. */
-export class Refused extends Error {
-  constructor(status, message) {
+class HyphaError extends Error {
+  constructor(message, fields) {
     super(message);
-    this.status = status;
+    Object.assign(this, { name: new.target.name }, fields);
   }
 }
+export class APIError extends HyphaError {}
+export class ClusterUnreachable extends HyphaError {}
+export class EventsMissed extends HyphaError {}
+export class ExecutionFailed extends HyphaError {}
+export class NonRetryableError extends HyphaError {}
 
-/** A client of a cluster. It uses one node until that node fails, and then moves to the next. */
-export class Hypha {
-  #clocks = [];
+const segment = encodeURIComponent;
+/** A handler can throw any value, even one without `toString`. */
+const describe = (error) => (error?.toString ? String(error) : "") || "unknown error";
+const hasEnded = (task) => !["open", "claimed", "waiting"].includes(task.status);
+const isTransient = (error) =>
+  error instanceof ClusterUnreachable || [...DECLINED, "ack_timeout"].includes(error.code) || [502, 503].includes(error.status);
 
-  constructor(nodes = globalThis.location?.origin ?? "http://127.0.0.1:5000", { agent, token, patienceMs = 60_000 } = {}) {
-    this.nodes = (typeof nodes === "string" ? nodes.split(",") : [...nodes]).map((node) => (node.includes("://") ? node : `http://${node}`));
-    Object.assign(this, { agent, token, patienceMs });
+/** Node.js 18 has no global `crypto`, and pages without HTTPS have no `randomUUID`. */
+const hexDigit = () => ((globalThis.crypto?.getRandomValues(new Uint8Array(1))[0] ?? Math.random() * 16) & 15).toString(16);
+const newId = () => "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, hexDigit);
+/** Cuts a text to a length in UTF-8, between two characters. */
+const truncate = (text, bytes) => new TextDecoder().decode(new TextEncoder().encode(text).subarray(0, bytes), { stream: true });
+/** Copies a value, and throws if JSON cannot represent it. */
+const toJSON = (value) => JSON.parse(JSON.stringify(value ?? null));
+
+/** Calls `callback` once, when `signal` is aborted. Returns a function that removes the listener. */
+function onAbort(signal, callback) {
+  if (signal?.aborted) callback();
+  else signal?.addEventListener("abort", callback, { once: true });
+  return () => signal?.removeEventListener("abort", callback);
+}
+
+/** Resolves after `ms`, or earlier when `signal` is aborted. */
+async function sleep(ms, signal) {
+  let timer, unlisten;
+  await new Promise((resolve) => ([timer, unlisten] = [setTimeout(resolve, ms), onAbort(signal, resolve)]));
+  clearTimeout(timer);
+  unlisten();
+}
+
+/** Divides a wait into long polls, and yields the `wait_ms` of each. There is at least one. */
+function* polls(timeoutMs = Infinity) {
+  const deadline = Date.now() + timeoutMs;
+  do yield Math.ceil(Math.max(0, Math.min(POLL_MS, deadline - Date.now())));
+  while (Date.now() < deadline);
+}
+
+function withQuery(path, params = {}) {
+  // Without the slash, a path such as "@example.org" would send the token to another host.
+  if (!path.startsWith("/")) throw new TypeError(`path: expected a path such as /api/agents, found ${path}`);
+  const query = String(new URLSearchParams(Object.entries(params).filter(([, value]) => value != null)));
+  return query ? path + (path.includes("?") ? "&" : "?") + query : path;
+}
+
+async function errorOf(response) {
+  const { status, headers } = response;
+  const { message = `HTTP ${status}`, code = "unknown", field } = (await response.json().catch(() => null)) ?? {};
+  return new APIError(message, { status, code, field, retryAfterMs: headers.get("Retry-After") * 1_000 || undefined });
+}
+
+/** Sends requests to one node until that fails, and then to the next. Its causal tokens make any node read the client's writes. */
+class Transport {
+  /** The node that issued each Hypha-Clock token, oldest first. */
+  #clocks = new Map();
+
+  constructor(nodes, settings) {
+    const urls = nodes.map((node) => node.trim().replace(/\/+$/, "")).map((node) => (node.includes("://") ? node : `http://${node}`));
+    Object.assign(this, { nodes: urls }, settings);
   }
 
-  /** Sends a request to any API path and returns the response's JSON. It may be retried, so it must be idempotent. */
-  async request(method, path, body, query = {}) {
-    const wanted = new URLSearchParams(Object.entries(query).filter(([, value]) => value != null));
-    const url = path + (wanted.size > 0 ? `?${wanted}` : "");
-    const end = Date.now() + this.patienceMs;
-    for (;;) {
-      const node = this.nodes[0];
-      try {
-        return await this.#ask(node, method, url, body, query.wait_ms ?? 60_000);
-      } catch (error) {
-        const isFinal = error instanceof Refused && (error.status < 500 || error.status === 507);
-        if (isFinal || Date.now() > end) throw error;
-      }
-      this.#leave(node);
-      await pause(100);
-    }
-  }
-
-  #name() {
-    if (!this.agent) throw new Error('who is this? Give a name: new Hypha(nodes, { agent: "ada" })');
-    return this.agent;
-  }
-
-  /** Switches to the next node, unless a concurrent request has already moved on from `node`. */
-  #leave(node) {
+  /** Moves to the next node, unless a concurrent request has already left `node`. */
+  leave(node) {
     if (this.nodes[0] === node) this.nodes.push(this.nodes.shift());
   }
 
-  #headers() {
-    const headers = { "Content-Type": "application/json" };
-    if (this.agent) headers["Hypha-Agent"] = encode(this.agent);
-    if (this.token) headers.Authorization = `Bearer ${this.token}`;
-    return headers;
-  }
-
-  async #ask(node, method, url, body, waitMs) {
-    const headers = this.#headers();
-    // Send the causal tokens of earlier responses, so that any node waits until it has the writes this client has seen.
-    const clocks = [...this.#clocks];
-    if (clocks.length > 0) headers["Hypha-Clock"] = clocks.join(",");
-    // Time out, because a node that vanished without closing the connection would never respond.
-    const signal = AbortSignal.timeout(waitMs + 30_000);
-    const reply = await fetch(node + url, { method, headers, signal, body: body === undefined ? undefined : JSON.stringify(body) });
-    const text = await reply.text();
-    if (!reply.ok) {
-      let message = text;
-      try {
-        message = JSON.parse(text).message ?? text;
-      } catch {}
-      throw new Refused(reply.status, message);
-    }
-    const clock = reply.headers.get("Hypha-Clock");
-    // Keep at most eight tokens. The token of a GET response covers those sent with the request, so it replaces them.
-    if (clock) this.#clocks = [...this.#clocks.filter((known) => method !== "GET" || !clocks.includes(known)).slice(-7), clock];
-    return text ? JSON.parse(text) : null;
-  }
-
-  async #find(path) {
-    try {
-      return await this.request("GET", path);
-    } catch (error) {
-      if (error.status === 404) return null;
-      throw error;
-    }
-  }
-
-  // Events and signals
-
-  /** Publishes an event on a topic, and returns the stored event. */
-  publish(topic, type, data = null, members = {}) {
-    const source = this.agent ?? "javascript";
-    return this.request("POST", "/api/events", { id: crypto.randomUUID(), topic, type, source, data, ...members });
-  }
-
-  /** Posts a SEMP event, which reinforces or weakens a signal (a score that decays over time). For example:
-   * { type: "reward", scope: "build", payload: { pattern: "cache", value: 1 } }. */
-  createEvent(event) {
-    const id = event.id ?? crypto.randomUUID();
-    return this.request("POST", "/api/events", { id, trace_id: id, agent_id: this.agent ?? "javascript", parent_ids: [], ...event });
-  }
-
-  /** Returns a signal, or null if it does not exist or has decayed away. */
-  getSignal(scope, pattern) {
-    return this.#find(`/api/signals/${encode(scope)}/${encode(pattern)}`);
-  }
-
-  getSignals(scope, minStrength) {
-    return this.request("GET", "/api/signals", undefined, { scope, min_strength: minStrength });
-  }
-
-  /**
-   * Yields events as they are published, selected by a topic pattern such as `jobs.>` or by `{ scope }`. If the node
-   * fails, the stream resumes at another one without losing or repeating events.
-   * `{ cursor: "earliest" }` starts at the oldest stored event.
-   */
-  async *events(topic, { cursor = "", signal, opened = () => {}, ...query } = {}) {
-    while (!signal?.aborted) {
+  /** Tries one node after another. A request that is not idempotent is repeated only if no node can have executed it. */
+  async failover(attempt, { idempotent = true, retryTimeoutMs = this.retryTimeoutMs, signal }) {
+    const deadline = Date.now() + retryTimeoutMs;
+    for (let failures = 0, pauseMs = 50, maybeExecuted = false; ; ) {
       const node = this.nodes[0];
       try {
-        for await (const [name, data, place] of this.#stream(node, { topic, cursor, ...query }, signal, opened)) {
-          cursor = place ?? data?.cursor ?? cursor;
-          if (name === "message") yield data;
+        return await attempt(node);
+      } catch (error) {
+        signal?.throwIfAborted();
+        if (!isTransient(error)) throw error;
+        maybeExecuted ||= error.maybeExecuted ?? !DECLINED.includes(error.code);
+        if (error instanceof ClusterUnreachable) error.maybeExecuted = maybeExecuted;
+        // The node is healthy if it waits for others or limits the caller's rate.
+        const isHealthy = ["rate_limited", "ack_timeout"].includes(error.code);
+        if (!isHealthy) this.leave(node);
+        const hasTriedAll = isHealthy || ++failures % this.nodes.length === 0;
+        if ((maybeExecuted && !idempotent) || (hasTriedAll && Date.now() >= deadline)) throw error;
+        if (!hasTriedAll) continue;
+        await sleep((isHealthy && error.retryAfterMs) || pauseMs * (0.5 + Math.random() / 2), signal);
+        pauseMs = Math.min(pauseMs * 2, 1_600);
+      }
+    }
+  }
+
+  /** Yields a successful response, and then the chunks of its text. Each must arrive within `timeoutMs`. */
+  async *#fetch(node, path, { headers = {}, signal, timeoutMs, ...options }) {
+    if (this.agent) headers["Hypha-Agent"] = segment(this.agent);
+    if (this.token) headers.Authorization = `Bearer ${this.token}`;
+    // Built before the `try`, so that an invalid token or method is not mistaken for a network error.
+    const request = new Request(node + path, { ...options, headers, redirect: "manual" });
+    const connection = new AbortController();
+    const unlisten = onAbort(signal, () => connection.abort());
+    const inTime = (promise) => {
+      const timer = setTimeout(() => connection.abort(new Error("timeout")), timeoutMs);
+      return promise.finally(() => clearTimeout(timer));
+    };
+    try {
+      const response = await inTime(fetch(request, { signal: connection.signal }));
+      if (!response.ok) throw await inTime(errorOf(response));
+      yield response;
+      const [reader, decoder] = [response.body?.getReader(), new TextDecoder()];
+      for (let chunk; reader && !(chunk = await inTime(reader.read())).done; ) yield decoder.decode(chunk.value, { stream: true });
+    } catch (error) {
+      if (error instanceof APIError) throw error;
+      const reason = error.cause?.code ?? error.message;
+      throw new ClusterUnreachable(`cannot reach ${node}: ${reason}`, { maybeExecuted: !NOT_SENT.includes(reason) });
+    } finally {
+      unlisten();
+      connection.abort();
+    }
+  }
+
+  /** Returns the JSON and the headers of a response. The request counts as idempotent by default. */
+  async send(method, path, json, { params, ack = this.ack, timeoutMs = RESPONSE_MS + (params?.wait_ms ?? 0), ...retry } = {}) {
+    const [target, body] = [withQuery(path, params), JSON.stringify(json)];
+    return this.failover(async (node) => {
+      const sent = [...this.#clocks.keys()];
+      const headers = { "Hypha-Ack": ack };
+      if (body) headers["Content-Type"] = "application/json";
+      if (sent.length) headers["Hypha-Clock"] = sent.join(",");
+      const chunks = this.#fetch(node, target, { method, headers, body, timeoutMs, signal: retry.signal });
+      const response = (await chunks.next()).value;
+      let text = "";
+      for await (const chunk of chunks) text += chunk;
+      this.#keepClock(response.headers, node, sent, method === "GET");
+      return { json: text ? JSON.parse(text) : null, headers: response.headers };
+    }, retry);
+  }
+
+  json = async (...request) => (await this.send(...request)).json;
+  get = (path, params, options) => this.json("GET", path, undefined, { params, ...options });
+  post = (path, body, options) => this.json("POST", path, body, options);
+
+  /** The token of a read covers all sent ones, and that of a write covers those of its node. */
+  #keepClock(headers, node, sent, isRead) {
+    const clocks = this.#clocks;
+    if (!headers.has("Hypha-Clock")) return;
+    for (const old of headers.has("Hypha-Clock-Behind") ? [] : sent) if (isRead || clocks.get(old) === node) clocks.delete(old);
+    clocks.set(headers.get("Hypha-Clock"), node);
+    // A node accepts twice this length.
+    while (clocks.size > 1 && [...clocks.keys()].join().length > 4_096) clocks.delete(clocks.keys().next().value);
+  }
+
+  /** Yields the Server-Sent Events of one connection. An idle node sends one every 15 seconds. */
+  async *#frames(node, params, signal) {
+    let text = "";
+    for await (const chunk of this.#fetch(node, withQuery("/api/stream", params), { signal, timeoutMs: 40_000 })) {
+      if (typeof chunk !== "string") continue;
+      const blocks = (text + chunk).split("\n\n");
+      text = blocks.pop();
+      for (const lines of blocks.map((block) => block.split("\n"))) {
+        const field = (name) => lines.find((line) => line.startsWith(`${name}: `))?.slice(name.length + 2);
+        if (field("event") === "unavailable") break;
+        yield { name: field("event"), id: field("id"), data: JSON.parse(field("data") ?? "null") };
+      }
+    }
+    throw new ClusterUnreachable(`${node} has closed the stream`, { maybeExecuted: true });
+  }
+
+  /** Yields null once it is subscribed, and then events, with an `EventsMissed` for each gap. It resumes at any node. */
+  async *follow(filter, cursor, signal) {
+    for (let isOpen = false; !signal?.aborted; await sleep(100, signal)) {
+      let node, frames;
+      try {
+        const connect = (next) => (frames = this.#frames((node = next), { ...filter, cursor }, signal)).next();
+        const first = await this.failover(connect, { signal, retryTimeoutMs: isOpen ? Infinity : undefined });
+        if (!isOpen) yield null;
+        isOpen = true;
+        for (let frame = first.value; !signal?.aborted; frame = (await frames.next()).value) {
+          const { name, id, data } = frame;
+          cursor = id ?? data?.cursor ?? cursor;
+          if (name === "message") yield { ...data, cursor };
+          if (name === "resumed" && !data.recovered) yield new EventsMissed("events may be missing", { gaps: data.gaps });
         }
       } catch (error) {
         if (signal?.aborted) return;
-        if (error instanceof Refused && error.status < 500) throw error;
+        if (!isOpen || !isTransient(error)) throw error;
+        this.leave(node);
+      } finally {
+        await frames?.return();
       }
-      this.#leave(node);
-      await pause(200);
+    }
+  }
+}
+
+/** Runs one attempt at a task: sends heartbeats, calls the handler and reports the outcome. It never rejects. */
+async function runTask(transport, work, handler) {
+  const [path, cancellation, done] = [`/api/tasks/${segment(work.id)}`, new AbortController(), new AbortController()];
+  const { signal } = cancellation;
+  const warn = (error) => error.status === 409 || transport.onError(error);
+  let [outbox, taskHasEnded] = [Promise.resolve(), false];
+
+  /** Retries a conflict, because the node may not have replicated the claim yet. */
+  const report = (verb, fields, options, pauseMs = 50) =>
+    transport.post(`${path}/${verb}`, { token: work.token, ...fields }, options).catch((error) => {
+      if (![404, 409].includes(error.status) || pauseMs > 800 || signal.aborted) throw error;
+      return sleep(pauseMs).then(() => report(verb, fields, options, pauseMs * 2));
+    });
+
+  /** Sends log lines and output in order. A repeated line does no harm, but repeated output would change the text. */
+  function enqueue(verb, fields) {
+    outbox = outbox.then(() => report(verb, fields, { idempotent: verb === "log", ack: "local" })).catch(warn);
+  }
+
+  /** Renews the lease and schedules the next heartbeat, or cancels the attempt if its claim has ended. */
+  async function heartbeat() {
+    const options = { ack: "local", timeoutMs: HEARTBEAT_MS, retryTimeoutMs: 0, signal: done.signal };
+    let pauseMs = 500;
+    try {
+      const receipt = await transport.post(`${path}/heartbeat`, { token: work.token }, options);
+      // A quarter of the lease, clamped because this machine's clock may differ from the node's.
+      pauseMs = Math.min(Math.max((Date.parse(receipt.lease_expires_at) - Date.now()) / 4 || HEARTBEAT_MS, 200), HEARTBEAT_MS);
+    } catch (error) {
+      const now = error.status === 409 && (await transport.get(path, {}, options).catch(() => null));
+      if (now && (now.status !== "claimed" || now.attempt !== work.attempt)) {
+        taskHasEnded = hasEnded(now);
+        return cancellation.abort(new DOMException(error.message, "AbortError"));
+      }
+    }
+    sleep(pauseMs, done.signal).then(() => done.signal.aborted || heartbeat());
+  }
+
+  async function ask(question, { timeoutMs } = {}) {
+    let page = { more: true };
+    const read = (wait_ms) => transport.get(`${path}/events`, { cursor: page.cursor, wait_ms }, { signal });
+    await outbox;
+    while (page.more) page = await read(0);
+    await report("ask", { question }, { signal });
+    for (const waitMs of polls(timeoutMs)) {
+      page = await read(waitMs);
+      const input = page.events.find((event) => event.topic.endsWith(".input"));
+      if (input) return input.data?.text ?? input.data?.data ?? input.data;
+    }
+    throw new DOMException(`the question was not answered within ${timeoutMs} ms`, "TimeoutError");
+  }
+
+  const { id, attempt, description, capability, parts = [], metadata = {}, traceparent = null } = work;
+  const task = {
+    id, attempt, description, capability, parts, metadata, traceparent, signal, ask,
+    executionId: work.execution_id ?? null, conversationId: work.conversation_id ?? null, lastCheckpoint: work.checkpoint,
+    log: (message, level = "info") => void (String(message) && enqueue("log", { level, message: truncate(String(message), 60_000) })),
+    output: (piece) => void (piece !== "" && enqueue("output", typeof piece === "string" ? { text: piece } : { data: toJSON(piece) })),
+    checkpoint: async (value) => void (await report("checkpoint", { value: (task.lastCheckpoint = toJSON(value)) }, { signal })),
+  };
+
+  // Until the first heartbeat the claim has its full lease, so a crash of the handler would block the task for minutes.
+  await heartbeat();
+  try {
+    signal.throwIfAborted();
+    const result = await handler(work.input, task);
+    // The result of a cancelled handler may be partial. It is reported only if it can no longer complete the task, because
+    // the cluster may have to undo the step.
+    if (!taskHasEnded) signal.throwIfAborted();
+    await outbox.then(() => report("complete", { result: toJSON(result) })).catch((error) => {
+      if (isTransient(error) || (error instanceof APIError && ![400, 413, 422, 507].includes(error.status))) return warn(error);
+      throw new NonRetryableError(`the result cannot be stored: ${error.message}`);
+    });
+  } catch (error) {
+    const reason = truncate(describe(error), 1_000);
+    if (!signal.aborted) task.log(error?.stack || reason, "error");
+    await outbox;
+    await report("fail", signal.aborted ? { reason, lost: true } : { reason, retry: !(error instanceof NonRetryableError) }).catch(warn);
+    if (!signal.aborted) transport.onError(error);
+  } finally {
+    done.abort();
+  }
+}
+
+export class Client {
+  #transport;
+  #source;
+
+  constructor(nodes, { agent, token, ack = "peer", retryTimeoutMs = 60_000, onError = (error) => console.error(error) } = {}) {
+    const env = globalThis.process?.env ?? {};
+    nodes ??= env.HYPHA_NODES || globalThis.location?.origin || "http://127.0.0.1:5000";
+    const settings = { agent: agent || env.HYPHA_AGENT, token: token ?? env.HYPHA_TOKEN, ack, retryTimeoutMs, onError };
+    this.#transport = new Transport(typeof nodes === "string" ? nodes.split(",") : nodes, settings);
+    this.#source = settings.agent || "javascript";
+  }
+
+  get #name() {
+    if (!this.#transport.agent) throw new TypeError('this needs the name of an agent: pass { agent: "NAME" } to the client');
+    return this.#transport.agent;
+  }
+
+  request(method, path, body, { params, idempotent = method.toUpperCase() !== "POST", timeoutMs = 90_000, signal } = {}) {
+    return this.#transport.json(method.toUpperCase(), path, body, { params, idempotent, timeoutMs, signal });
+  }
+
+  async *paginate(path, params) {
+    for (path = withQuery(path, params); path; ) {
+      const { json, headers } = await this.#transport.send("GET", path);
+      yield* json;
+      path = headers.get("Link")?.match(/<([^>]*)>; *rel="next"/)?.[1];
     }
   }
 
-  async *#stream(node, query, signal, opened) {
-    const wanted = new URLSearchParams(Object.entries(query).filter(([, value]) => value != null));
-    // The node sends a keep-alive at least every 15 s, so treat 40 s of silence as a lost connection.
-    const silence = new AbortController();
-    let timer;
-    const wait = () => {
-      clearTimeout(timer);
-      timer = setTimeout(() => silence.abort(), 40_000);
+  publish(topic, type, data = null, { id = newId(), correlationId } = {}) {
+    return this.#transport.post("/api/events", { id, topic, type, source: this.#source, data, correlation_id: correlationId });
+  }
+
+  async events(topic, { types, cursor = "", signal } = {}) {
+    const stream = this.#transport.follow({ ...(typeof topic === "string" ? { topic } : topic), types }, cursor, signal);
+    await stream.next();
+    // Unlike a generator, this iterator can continue after it has thrown.
+    const next = async () => {
+      const step = await stream.next();
+      if (step.value instanceof EventsMissed) throw step.value;
+      return step;
     };
-    wait();
+    const iterator = { next, return: () => stream.return(), [Symbol.asyncIterator]: () => iterator };
+    return iterator;
+  }
+
+  async subscribe(topic, handler, options) {
+    const [events, { onError }] = [await this.events(topic, options), this.#transport];
+    // After any error of the stream other than a gap, the next loop finds it finished.
+    const consume = async () => {
+      for await (const event of events) await Promise.resolve(event).then(handler).catch(onError);
+    };
+    const resume = (error) => void (onError(error), consume().catch(resume));
+    consume().catch(resume);
+  }
+
+  async #reinforce(type, scope, pattern, value) {
+    const id = newId();
+    await this.#transport.post("/api/events", { id, trace_id: id, type, scope, agent_id: this.#source, payload: { pattern, value } });
+  }
+
+  reward(scope, pattern, value = 1) {
+    return this.#reinforce("reward", scope, pattern, value);
+  }
+
+  penalize(scope, pattern, value = 1) {
+    return this.#reinforce("penalty", scope, pattern, value);
+  }
+
+  signals(scope, { pattern, minStrength } = {}) {
+    return this.#transport.get("/api/signals", { scope, pattern, min_strength: minStrength });
+  }
+
+  send(to, content, { messageType = "notification", correlationId, priority } = {}) {
+    const options = { message_type: messageType, correlation_id: correlationId, priority };
+    return this.#transport.post("/api/bus/messages", { id: newId(), sender: this.#source, receiver: to, content, ...options });
+  }
+
+  async receive({ waitMs = 0, limit } = {}) {
+    for (const wait_ms of polls(waitMs)) {
+      const options = { params: { wait_ms, max: limit }, idempotent: false, ack: "local" };
+      const messages = await this.#transport.post(`/api/bus/mailbox/${segment(this.#name)}/take`, undefined, options);
+      if (messages.length) return messages;
+    }
+    return [];
+  }
+
+  getContext(key, { namespace = "global" } = {}) {
+    const path = `/api/context/${segment(namespace)}/${segment(key)}`;
+    return this.#transport.get(path).catch((error) => (error.code === "not_found" ? null : Promise.reject(error)));
+  }
+
+  setContext(key, value, { namespace = "global", ttlMs } = {}) {
+    return this.#transport.json("PUT", `/api/context/${segment(namespace)}/${segment(key)}`, { value, ttl_ms: ttlMs });
+  }
+
+  listContext({ namespace = "global", search } = {}) {
+    return this.paginate(`/api/context/${segment(namespace)}`, { q: search });
+  }
+
+  postTask(description, input, { id = newId(), to, capability, parts, metadata, attempts, timeoutMs, priority, strict } = {}) {
+    const assignment = { created_by: this.#source, assigned_to: to, skills_required: capability && [capability] };
+    const settings = { max_attempts: attempts, timeout_ms: timeoutMs, priority, strict };
+    return this.#transport.post("/api/tasks", { id, description, input, parts, metadata, ...assignment, ...settings });
+  }
+
+  async waitForTask(id, { timeoutMs } = {}) {
+    for (const wait_ms of polls(timeoutMs)) {
+      const task = await this.#transport.get(`/api/tasks/${segment(id)}`, { wait_ms });
+      if (hasEnded(task) || task.question != null) return task;
+    }
+    throw new DOMException(`task ${id} has not ended within ${timeoutMs} ms`, "TimeoutError");
+  }
+
+  async answer(id, answer) {
+    await this.#transport.post(`/api/tasks/${segment(id)}/input`, { [typeof answer === "string" ? "text" : "data"]: answer }, { idempotent: false });
+  }
+
+  cancelTask(id) {
+    return this.#transport.json("DELETE", `/api/tasks/${segment(id)}`);
+  }
+
+  async work(handler, { capabilities = [], description, concurrency = 1, signal } = {}) {
+    const [transport, running, manifest] = [this.#transport, new Set(), { status: "active", capabilities, description }];
     try {
-      const either = signal ? AbortSignal.any([signal, silence.signal]) : silence.signal;
-      const reply = await fetch(`${node}/api/stream?${wanted}`, { headers: this.#headers(), signal: either });
-      if (!reply.ok) throw new Refused(reply.status, await reply.text());
-      opened();
-      const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
-      let text = "";
-      for (;;) {
-        const { value, done } = await reader.read();
-        if (done) return;
-        wait();
-        const blocks = (text + value).split("\n\n");
-        text = blocks.pop();
-        for (const block of blocks) {
-          const field = (name) => block.split("\n").find((line) => line.startsWith(`${name}: `))?.slice(name.length + 2);
-          const data = field("data");
-          yield [field("event"), data && JSON.parse(data), field("id")];
+      for (let isRegistered = false; !signal?.aborted; ) {
+        try {
+          if (!isRegistered) await transport.json("PUT", `/api/agents/${segment(this.#name)}`, manifest, { signal });
+          isRegistered = true;
+          // This poll is short and is never aborted, because a task in a lost response stays claimed until its lease ends.
+          const claim = { max: concurrency - running.size, wait_ms: 2_000 };
+          for (const work of await transport.post("/api/tasks/claim", claim, { idempotent: false, ack: "local", retryTimeoutMs: 0 })) {
+            const run = runTask(transport, work, handler).finally(() => running.delete(run));
+            running.add(run);
+          }
+        } catch (error) {
+          if (!signal?.aborted && !isTransient(error)) throw error;
+          // A cluster without data directories forgets its agents at a restart.
+          isRegistered = false;
+          await sleep(error?.retryAfterMs ?? 200, signal);
         }
+        if (running.size >= concurrency) await Promise.race(running);
       }
     } finally {
-      clearTimeout(timer);
-      silence.abort();
+      await Promise.all(running);
     }
   }
 
-  /** Calls `handler` with each new event. Resolves once subscribed, to a function that ends the subscription. */
-  async on(topic, handler, query = {}) {
-    const end = new AbortController();
-    await new Promise((opened, failed) => {
-      (async () => {
-        for await (const event of this.events(topic, { ...query, signal: end.signal, opened })) handler(event);
-      })().catch(failed);
-    });
-    return () => end.abort();
+  start(workflow, input, { id = newId(), labels, timeoutMs } = {}) {
+    const body = { id, input, labels, timeout_ms: timeoutMs };
+    return this.#transport.post(`/api/workflows/${segment(workflow)}/execute`, body, { params: { wait_ms: 0 } });
   }
 
-  // Tasks
+  async result(id, { timeoutMs } = {}) {
+    for (const wait_ms of polls(timeoutMs)) {
+      const execution = await this.#transport.get(`/api/executions/${segment(id)}`, { wait_ms });
+      if (execution.status === "completed") return execution.output;
+      if (["running", "paused"].includes(execution.status)) continue;
+      throw new ExecutionFailed(`execution ${id} is ${execution.status}: ${execution.error?.message ?? "no reason"}`, { execution });
+    }
+    throw new DOMException(`execution ${id} has not ended within ${timeoutMs} ms`, "TimeoutError");
+  }
 
-  /**
-   * Creates a task for another agent, waits for it, and returns its result. If that agent requests more input,
-   * `answer` is called with its question and returns the reply. Without `answer`, such a request throws an error.
-   */
-  async delegate(task, { to, skill, waitMs = 600_000, answer, ...members } = {}) {
-    const posted = await this.request("POST", "/api/tasks", {
-      id: crypto.randomUUID(), created_by: this.agent ?? "javascript", description: task,
-      ...(to && { assigned_to: [to] }), ...(skill && { skills_required: [skill] }), ...members,
-    });
-    const [path, end] = [`/api/tasks/${posted.id}`, Date.now() + waitMs];
-    for (;;) {
-      const left = Math.max(0, Math.min(30_000, end - Date.now()));
-      const now = await this.request("GET", path, undefined, { wait_ms: left });
-      if (now.status === "completed") return now.result;
-      if (["failed", "expired", "cancelled"].includes(now.status)) throw new Error(`task ${now.id} is ${now.status}: ${now.reason}`);
-      if (now.question !== null) {
-        if (!answer) {
-          // Try to cancel the task. That fails if it has already ended or this client may not cancel it.
-          await this.request("DELETE", path).catch(() => {});
-          throw new Error(`${now.assigned_to[0]} asks ${JSON.stringify(now.question)}, and there is no function { answer }`);
-        }
-        await this.request("POST", `${path}/input`, { data: await answer(now.question) });
-      } else if (left === 0) {
-        throw new Error(`task ${now.id} is ${now.status} after ${waitMs} ms`);
-      }
+  async *approvals(execution, { workflow } = {}) {
+    for await (const { approvals, ...item } of this.paginate("/api/approvals", { workflow })) {
+      if (!execution || [item.execution_id, item.parent_id].includes(execution)) yield* approvals.map((it) => ({ ...item, ...it }));
     }
   }
 
-  /** Registers the agent and processes tasks forever: calls `handler` with each, and reports its result. */
-  async work(handler, capabilities = []) {
-    await this.request("PUT", `/api/agents/${encode(this.#name())}`, { capabilities });
-    for (;;) {
-      for (const task of await this.request("POST", "/api/tasks/claim", { agent_id: this.agent, wait_ms: 30_000 })) {
-        await this.#do(task, handler);
-      }
-    }
+  async approve({ execution_id, step }, data) {
+    await this.#transport.post(`/api/executions/${segment(execution_id)}/steps/${segment(step)}/answer`, { approved: true, data });
   }
 
-  async #do(task, handler) {
-    const path = `/api/tasks/${encode(task.id)}`;
-    const tell = (verb, members) => this.request("POST", `${path}/${verb}`, { agent_id: this.agent, token: task.token, ...members });
-    // Renew the lease every minute, so that the task is not reassigned. Workflow steps (ids with a colon) have a
-    // fixed timeout instead.
-    const keep = setInterval(() => {
-      if (task.id.includes(":")) return;
-      this.request("POST", `${path}/claim`, { agent_id: this.agent }).then((claim) => (task.token = claim.token), () => {});
-    }, 60_000);
-    const ask = async (question, waitMs = 600_000) => {
-      let { cursor, more } = await this.request("GET", `${path}/events`);
-      while (more) ({ cursor, more } = await this.request("GET", `${path}/events`, undefined, { cursor }));
-      await tell("ask", { question });
-      for (const end = Date.now() + waitMs; Date.now() < end; ) {
-        const news = await this.request("GET", `${path}/events`, undefined, { cursor, wait_ms: 30_000 });
-        cursor = news.cursor;
-        if (news.task.status !== "claimed") throw new Error(`nobody needs an answer any more: the task is ${news.task.status}`);
-        const told = news.events.find((event) => event.topic.endsWith(".input"))?.data;
-        if (told !== undefined) return told?.text ?? told?.data ?? told;
-      }
-      throw new Error(`nobody has answered: ${JSON.stringify(question)}`);
-    };
-    let [verb, members] = ["complete", {}];
-    try {
-      const result = await handler({
-        ...task, ask, say: (text) => tell("output", { text }), note: (value) => tell("checkpoint", { value }),
-      });
-      members = { result: result ?? null };
-    } catch (error) {
-      [verb, members] = ["fail", { reason: String(error).slice(0, 1_000) }];
-    }
-    clearInterval(keep);
-    await tell(verb, members).catch((error) => console.error(`task ${task.id}: ${error.message}`));
-  }
-
-  // Messages and context
-
-  /** Puts a message into an agent's mailbox; "broadcast" means everybody. */
-  send(to, content, members = {}) {
-    return this.request("POST", "/api/bus/messages", {
-      id: crypto.randomUUID(), sender: this.agent ?? "javascript", receiver: to, message_type: "notification", content, ...members,
-    });
-  }
-
-  /** Removes and returns this agent's messages. If the response is lost, they remain in `/api/bus/history`. */
-  receive(waitMs = 0) {
-    return this.request("POST", `/api/bus/mailbox/${encode(this.#name())}/take`, undefined, { wait_ms: waitMs });
-  }
-
-  /** Stores a value in the context that all agents share. */
-  async setState(key, value, namespace = "global") {
-    await this.request("PUT", `/api/context/${encode(namespace)}/${encode(key)}`, { value });
-  }
-
-  async getState(key, namespace = "global") {
-    return (await this.#find(`/api/context/${encode(namespace)}/${encode(key)}`))?.value;
-  }
-
-  /** Searches the shared context for entries that contain any of these words, best match first. */
-  search(words, namespace = "global", limit = 10) {
-    return this.request("GET", `/api/context/${encode(namespace)}`, undefined, { q: words, limit });
+  async reject({ execution_id, step }, data) {
+    await this.#transport.post(`/api/executions/${segment(execution_id)}/steps/${segment(step)}/answer`, { approved: false, data });
   }
 }
