@@ -26,7 +26,7 @@ const { Client, NonRetryableError } = hypha;
 const [nodes, pids, errors, stop] = [%s, %s, [], new AbortController()];
 const connect = (agent, urls = nodes, options) => new Client(urls, { agent, onError: (error) => errors.push(error), ...options });
 const [ada, bob] = [connect("ada"), connect("bob")];
-const register = (name, client = ada) => client.request("PUT", `/api/agents/${name}`, {});
+const register = (name, node = nodes[0]) => connect(name, node).request("PUT", `/api/agents/${name}`, {});
 const until = async (condition) => { while (!(await condition())) await sleep(20); };
 const all = async (iterator) => { const items = []; for await (const item of iterator) items.push(item); return items; };
 """
@@ -93,7 +93,7 @@ def test_streams_tasks_and_workers_fail_over(make_cluster, run):
         run(cluster, """
             const [received, eva] = [[], connect("eva", nodes[2])];
             await ada.subscribe("jobs.>", (event) => received.push(event.data), { signal: stop.signal });
-            await register("bob", eva);
+            await register("bob", nodes[2]);
             const working = bob.work(async (input, task) => [task.attempt, await task.ask("Ready?")], { signal: stop.signal });
             const running = await eva.postTask("survive", null, { to: "bob" });
             assert.equal((await eva.waitForTask(running.id)).question, "Ready?");
@@ -270,7 +270,7 @@ def test_only_safe_requests_are_retried(run):
         }
         assert.equal(await count([307], () => client.events("a")), 1);
         await assert.rejects(client.request("GET", "@example.org"), TypeError);
-        await once(server.close(), "close");
+        await new Promise((closed) => server.close(closed));
         const impatient = connect("ada", url, { retryTimeoutMs: 0 });
         await assert.rejects(impatient.receive(), { name: "ClusterUnreachable", maybeExecuted: false });
     """)

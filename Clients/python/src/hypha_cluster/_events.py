@@ -165,7 +165,7 @@ class Consumer:
         # After a missed deadline or a reconnection, the node sends further events while handlers still run.
         slots = asyncio.Semaphore(self._command["max_in_flight"])
         running: set[str] = set()
-        jobs: set[asyncio.Future[None]] = set()
+        jobs: set[asyncio.Task[None]] = set()
 
         async def process(event: Event) -> None:
             try:

@@ -167,7 +167,8 @@ class Transport:
             if is_healthy or failures % len(self.nodes.urls) == 0:
                 if pause < 1 <= pause * 2:
                     logger.warning("%s; retrying", failure)
-                await asyncio.sleep(pause * random.uniform(0.5, 1))
+                wanted = failure.retry_after if is_healthy and isinstance(failure, APIError) else None
+                await asyncio.sleep(min(wanted or 0, max(0, deadline - time.monotonic())) + pause * random.uniform(0.5, 1))
                 pause = min(pause * 2, 1.6)
 
     async def send(
@@ -203,7 +204,10 @@ class Transport:
                 raise ClusterUnreachable(f"cannot reach {node}: {str(error) or 'timeout'}", was_sent) from error
             self.nodes.observe(response, node, clocks, is_read=method == "GET")
             if not response.is_success and not (response.status_code == 307 and path.startswith("/v1/")):
-                raise _error(response.status_code, response.content)
+                refusal = _error(response.status_code, response.content)
+                if (pause := response.headers.get("Retry-After", "")).isdigit():
+                    refusal.retry_after = float(pause)
+                raise refusal
             return response
 
         return await self.failover(attempt, idempotent=idempotent, retry_timeout=retry_timeout)

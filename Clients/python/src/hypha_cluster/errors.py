@@ -76,6 +76,8 @@ class APIError(HyphaError):
         #: None for an error on a WebSocket.
         self.status = status
         self.field = field
+        #: The header Retry-After, in seconds.
+        self.retry_after: float | None = None
 
     def __init_subclass__(cls) -> None:
         APIError._classes.setdefault(cls.code, cls)

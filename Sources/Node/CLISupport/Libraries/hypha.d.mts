@@ -77,7 +77,11 @@ export class Client {
   work<In = unknown>(handler: (input: In, task: Task) => unknown, options?: WorkOptions): Promise<void>;
 
   /** Starts a stored workflow. Starting the same `id` again returns the existing execution. After `timeoutMs`, the execution fails. */
-  start(workflow: string, input?: unknown, options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number }): Promise<Execution>;
+  start(
+    workflow: string,
+    input?: unknown,
+    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number },
+  ): Promise<Execution>;
   /** Waits for the output of an execution. Rejects with `ExecutionFailed`, or with a `TimeoutError` while the execution continues. */
   result<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<Out>;
   /** Yields the pending approvals, of all executions or of one. */

@@ -411,7 +411,8 @@ export class Client {
   }
 
   async answer(id, answer) {
-    await this.#transport.post(`/api/tasks/${segment(id)}/input`, { [typeof answer === "string" ? "text" : "data"]: answer }, { idempotent: false });
+    const body = typeof answer === "string" ? { text: answer } : { data: answer };
+    await this.#transport.post(`/api/tasks/${segment(id)}/input`, body, { idempotent: false });
   }
 
   cancelTask(id) {
