@@ -20,7 +20,7 @@ struct RandomWorkflows: Scenario {
             let workload = SagaWorkload(
                 cluster, SeededRandom(seed: cluster.faults.next()), count: isCalm ? 50 : 30, isCalm: isCalm)
             for _ in 0..<60 {
-                if !isCalm { strike(cluster) }
+                if !isCalm { Self.strike(cluster) }
                 workload.step()
                 try cluster.run(milliseconds: isCalm ? 500 : 1_000)
             }
@@ -34,7 +34,8 @@ struct RandomWorkflows: Scenario {
         try cluster.checkFinalState()
     }
 
-    private func strike(_ cluster: Cluster) {
+    /// Sometimes crashes or restarts nodes, or starts or ends a partition.
+    static func strike(_ cluster: Cluster) {
         let node = Int(cluster.faults.below(3))
         switch cluster.faults.below(30) {
         case 0 where cluster.running.count > 1: cluster.crash(node)

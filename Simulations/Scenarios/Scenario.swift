@@ -92,7 +92,7 @@ enum Scenarios {
         WithheldDatagrams.self,
         RevokedOnOneSide.self,
         ExecutionsUnderFaults.self,
-        RandomWorkflows.self,
+        RandomWorkflows.self, CallsUnderFaults.self,
         IdleSideEnding.self,
         StepAfterConflict.self,
         StrandedStep.self,

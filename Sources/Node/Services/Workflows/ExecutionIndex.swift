@@ -48,7 +48,8 @@ struct ExecutionIndex: Sendable {
 
         init(_ execution: Execution, isAwaited: Bool = false) {
             self.isAwaited = isAwaited
-            usage = execution.terms.call != nil && execution.hasUsage ? TokenCounts(execution.usages).sum : nil
+            let usages = execution.terms.call == nil ? [] : execution.usages
+            usage = usages.first.map { usages.dropFirst().reduce($0, +) }
             (created, status) = (execution.created, execution.status)
             (createdMs, labels, asks) = (
                 execution.createdMs, execution.terms.labels,

@@ -267,7 +267,7 @@ private struct CallRequest: JSONRecord {
         .required("token", \.token, .record, "The token that came with the task."),
         .field("calls", \.calls, .list(of: .record, count: 0...100), "The calls to start."),
         .field(
-            "until", \.until, .list(of: .callName, count: 0...Offer.maximumCalls), "The names of the calls to wait for."
+            "until", \.until, .distinct(.callName, count: 0...Offer.maximumCalls), "The names of the calls to wait for."
         ),
         .waitMs(\.waitMs),
     ]

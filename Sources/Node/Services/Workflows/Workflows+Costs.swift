@@ -44,6 +44,18 @@ extension Workflows {
 
     private static let searchedExecutions = 1_000
 
+    /// The model calls of the child executions that an execution's agents have started, as one sum for each child.
+    fileprivate func usageOfCalls(of id: Name, _ prices: Prices) -> [CallCost] {
+        var numbers: [String: Int] = [:]
+        return (index.calls[id] ?? [:]).sorted { $0.key < $1.key }.compactMap { child, link in
+            guard let entry = index.all[child], let usage = entry.usage else { return nil }
+            defer { numbers[link.part, default: 0] += 1 }
+            return CallCost(
+                execution: id, workflow: entry.workflow, agent: "", part: link.part, number: numbers[link.part] ?? 0,
+                usage: usage, cost: prices.cost(of: usage), atMs: entry.createdMs)
+        }
+    }
+
     /// The calls of an execution's finished attempts, in the order of their parts' names; none if the caller cannot
     /// read it.
     fileprivate mutating func calls(of id: Name, _ prices: Prices, _ tx: borrowing Transaction) -> [CallCost] {
@@ -165,8 +177,12 @@ package struct CostEstimate: JSONView {
     package init(_ name: Name, _ workflows: inout Workflows, _ tx: borrowing Transaction) throws {
         let planned = try workflows.workflow(name, tx).1.steps
         let (prices, slice) = (Spending.prices(tx), tx.meter.slice(steps: Meter.stepsPerPage))
-        let past = workflows.index.all.newest(100, before: nil) { $0.workflow == name && $0.status == .completed }
-            .compactMap { tx.meter.isOver(slice) ? nil : workflows.calls(of: $0, prices, tx) }
+        let past = workflows.index.all.newest(100, before: nil) {
+            $0.workflow == name && $0.status == .completed && $0.parent?.call == nil
+        }
+        .compactMap {
+            tx.meter.isOver(slice) ? nil : workflows.calls(of: $0, prices, tx) + workflows.usageOfCalls(of: $0, prices)
+        }
         let byStep = Dictionary(grouping: past.joined(), by: \.part)
         steps = planned.compactMap { step in
             guard let agent = step.agentName else { return nil }

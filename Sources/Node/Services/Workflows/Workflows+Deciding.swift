@@ -99,7 +99,9 @@ extension Workflows {
         let key = execution.id
         let isAwaited = execution.terms.call != nil && execution.end != nil && isAwaitedByParent(execution.parent, tx)
         let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution, isAwaited: isAwaited))
-        for call in changes.calls { documents.recheck(Self.child(forCall: call, of: key)) }
+        for child in changes.calls.map({ Self.child(forCall: $0, of: key) }) where index.all[child]?.isAwaited == true {
+            documents.recheck(child)
+        }
         if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
         index.note(key, entry)
         if changes.isWide {

@@ -13,7 +13,7 @@ extension Workflows {
         Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {
             (service: inout Self, page: Page<HybridTimestamp>, tx) -> Response<[TraceTree]> in
             try page.response(of: service.index.all, tx.meter) {
-                tx.may(.read, .task, $1.workflow)
+                $1.parent?.call == nil && tx.may(.read, .task, $1.workflow)
             } element: {
                 try? service.trace($0, for: tx.caller, tx)
             }
