@@ -5,8 +5,8 @@ from hypha_cluster.testing import model_server
 
 def reply(messages: list[dict[str, Any]]) -> str:
     prompt: str = messages[-1]["content"]
-    if "yes or no" in prompt:
-        return "yes" if "broken" in prompt else "no"
+    if "What does the customer want?" in prompt:
+        return "A refund." if "broken" in prompt else "Advice."
     # The first draft forgets the facts.
     facts = prompt.partition("You must mention ")[2]
     return f"We will refund your order: {facts}" if facts else "We will refund your order."

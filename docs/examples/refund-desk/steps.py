@@ -22,10 +22,10 @@ class Draft:
 @agent
 def triage(message: str, task: Task) -> bool:
     """Decides whether a message asks for a refund."""
-    question = f'A customer wrote: "{message}"\nDoes the customer want a refund? Answer yes or no.'
-    answer = task.chat(question, max_tokens=5, temperature=0)
+    question = f'A customer wrote: "{message}"\nWhat does the customer want?'
+    answer = task.chat(question, max_tokens=20, temperature=0)
     task.log(f"the model says: {answer}")
-    return "yes" in answer.lower()
+    return "refund" in answer.lower()
 
 
 @agent
