@@ -36,7 +36,10 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
         case "hypha.tasks":
             # The task of a step has the id EXECUTION:STEP, and belongs to the workflow.
             task = event["correlation_id"]
-            return Place("task", workflows.get(task.partition(":")[0], task) if ":" in task else task)
+            # A call announces no start, so only the event names its workflow.
+            return Place("task", workflows.get(task.partition(":")[0], event.get("subject", task)) if ":" in task else task)
+        case "hypha.logs" if "subject" in event:
+            return Place("task", event["subject"])
         case "hypha.executions" | "hypha.logs":
             return Place("task", rest.split(".")[0])
         case "ChatEvents" | "Messages":
