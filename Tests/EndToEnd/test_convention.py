@@ -55,9 +55,11 @@ def fill(node):
         ok(node, "PUT", f"/api/workflows/w{n}", STEPS)
         ok(node, "PUT", f"/api/schedules/s{n}", {"workflow": "w0", "every_ms": 86_400_000})
         ok(node, "POST", "/api/logs", {"message": "m"})
-        ok(node, "POST", "/api/workflows/w0/execute?wait_ms=0", {})
+        ok(node, "POST", "/api/workflows/w0/execute?wait_ms=0", {"id": f"e{n}"})
         [step] = ok(node, "POST", "/api/tasks/claim", {"agent_id": "worker", "wait_ms": 10_000})
         usage = [{"model": "m", "prompt_tokens": tokens, "completion_tokens": 1} for tokens in (1, 2, 3)]
+        calls = [{"name": f"c{n}", "steps": [{"id": "s", "wait": {"for_ms": 1}}]} for n in range(COUNT)]
+        ok(node, "POST", f"/api/tasks/{step['id']}/calls", {"agent_id": "worker", "token": step["token"], "calls": calls})
         ok(node, "POST", f"/api/tasks/{step['id']}/complete", {"agent_id": "worker", "token": step["token"], "result": 1, "usage": usage})
 
 
@@ -67,7 +69,8 @@ def lists(document: dict) -> list[str]:
         parameters = [one for one in operations.get("get", {}).get("parameters", []) if "name" in one]
         if path.startswith("/api/") and path not in EMPTY and {"limit", "cursor"} <= {one["name"] for one in parameters}:
             query = "".join(f"{one['name']}={PLACES[one['name']]}&" for one in parameters if one["in"] == "query" and one["required"])
-            found.append(f"{path.format(**PLACES)}?{query}")
+            places = PLACES | ({"id": "e0:a"} if path.startswith("/api/tasks/") else {})
+            found.append(f"{path.format(**places)}?{query}")
     return found + ["/api/context/n0?q=word&", "/api/events?topic=%3E&", "/api/bus/history?after=2020-01-01T00:00:00Z&",
                     "/api/chats/chat0/messages?after=2020-01-01T00:00:00Z&", "/api/chats?agent_id=a0&"]
 

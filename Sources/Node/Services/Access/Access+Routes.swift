@@ -182,6 +182,7 @@ extension Access {
     private struct Renewal: JSONRecord {
         var path = TokenPath(), untilMs: UInt64 = 0
 
+        static let requestSchemaName: String? = "TokenRenewal"
         static let fields: [JSONField<Self>] = [.inline(\.path), .required("expires_at", \.untilMs, .time)]
     }
 
