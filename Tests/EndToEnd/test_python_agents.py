@@ -5,6 +5,7 @@ import datetime
 import logging
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import openai
@@ -12,7 +13,7 @@ import pydantic
 import pytest
 from hypha_cluster import AsyncTask, NonRetryableError, Task, agent, compat, errors, remote
 from hypha_cluster.models import Part
-from hypha_cluster.testing import eventually
+from hypha_cluster.testing import LocalCluster, eventually
 
 
 @dataclass
@@ -52,6 +53,41 @@ def test_inputs_and_results_are_converted(hypha_node):
                            ({"id": "A1", "amount": 5, "deu": None}, "deu: ")]:
         task = finish(hypha_node, "bill", wrong)
         assert (task.status, len(task.attempts)) == ("failed", 1) and problem in task.reason
+
+
+@dataclass
+class Cat:
+    name: str
+
+
+@dataclass
+class Dog:
+    name: str
+
+
+class Login(pydantic.BaseModel):
+    user: int = pydantic.Field(0, serialization_alias="userId")
+    password: pydantic.SecretStr | None = None
+
+
+def test_a_value_arrives_unchanged_or_is_refused(hypha_node):
+    @agent
+    def echo(value: Login | Cat | Dog) -> Login | Cat | Dog:
+        return value
+
+    hypha_node.serve(echo)
+    client = hypha_node.client
+    assert client.execute(echo, Login(user=5)) == Login(user=5)
+    for value, problem in [(Login(password="secret"), "the field password would change"), (Dog("rex"), "instead of Dog")]:
+        with pytest.raises(TypeError, match=problem):
+            client.execute(echo, value)
+
+    @agent
+    def wrong(_) -> int:
+        return "5"
+
+    hypha_node.serve(wrong)
+    assert "cannot be stored: expected int" in finish(hypha_node, "wrong", None).reason
 
 
 @pytest.mark.parametrize("result", [None, "", 0, {"status": "failure", "output": 1}, '{"a": 1}'], ids=repr)
@@ -230,11 +266,14 @@ def test_model_calls_belong_to_their_task(hypha_node):
     def writer(way: str, task: Task) -> str:
         if way == "chat":
             return task.chat("hi", model="small", system="Be brief.")
+        if way == "pool":
+            with ThreadPoolExecutor() as pool:
+                return pool.submit(writer.function, "shared", task).result()
         client = shared if way == "shared" else openai.OpenAI(**task.model_options())
         return client.chat.completions.create(model="small", messages=[{"role": "user", "content": "hi"}]).choices[0].message.content
 
     hypha_node.serve(writer)
-    for way in ["chat", "options", "shared"]:
+    for way in ["chat", "options", "shared", "pool"]:
         assert hypha_node.client.execute(writer, way, id=way) == "fine"
         assert eventually(lambda: hypha_node.client.execution(way).token_usage, f"{way} is counted").total_tokens == 20
     assert model.inputs[0]["messages"][0] == {"role": "system", "content": "Be brief."}
@@ -277,6 +316,5 @@ def test_classes_of_powerhouse(hypha_node):
 
 
 def test_a_worker_that_is_refused_says_so(tmp_path):
-    from hypha_cluster.testing import LocalCluster
     with LocalCluster(tmp_path, size=1, flags=["--anonymous", "reader"]) as cluster, pytest.raises(errors.APIError):
         cluster.serve(agent(name="a")(lambda _: 0))

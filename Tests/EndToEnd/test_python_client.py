@@ -49,6 +49,14 @@ def test_errors_name_the_problem(shared):
         nowhere.publish("a", "t")
 
 
+def test_a_client_acts_as_the_holder_of_its_token(shared):
+    token = shared.client.request("POST", "/api/access/tokens", {"subject": "cy"})["token"]
+    with Client(shared.urls, token=token + "\n") as client:
+        stream = client.events("own")
+        assert client.publish("own", "t").source == next(stream).source == "cy"
+    assert list(stream) == []
+
+
 def test_lists_are_paged(shared):
     for number in range(250):
         shared.client.set_context(f"key/{number:03}", number, namespace="pages")
@@ -97,6 +105,8 @@ def test_a_subscription_survives_its_handler_and_its_node(hypha_cluster, caplog)
         received.append(event.data)
         if event.data == 1:
             raise ValueError("the handler has a bug")
+        if event.data == 2:
+            raise asyncio.CancelledError
 
     with hypha_cluster.client.subscribe("jobs.>", handler), hypha_cluster.client.events("jobs.>") as stream:
         # The stream has received nothing when its node dies.

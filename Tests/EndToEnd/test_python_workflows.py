@@ -1,11 +1,12 @@
 """Workflows as code."""
 
 import asyncio
+import contextvars
+import logging
 import random
 import subprocess
 import sys
 import threading
-import uuid
 
 import pytest
 from hypha_cluster import (CallFailed, NonRetryableError, Task, agent, approve, call, errors, gather, now, remote, sleep, wait_for,
@@ -195,13 +196,50 @@ def test_branches_that_share_a_variable_are_replayed_in_their_order(hypha_node):
 def test_io_in_a_workflow_is_refused(hypha_node):
     @workflow
     async def impure(kind: str) -> None:
-        await (asyncio.sleep(1) if kind == "sleep" else call(double, "x" * (2 << 20)))
+        match kind:
+            case "sleep": await asyncio.sleep(1)
+            case "yield": await asyncio.sleep(0)
+            case "timeout": await asyncio.wait_for(approve("?"), 1)
+            case "task": asyncio.create_task(call(double, 1))
+            case "forgotten": call(double, 1)
+            case "cancelled": raise asyncio.CancelledError
+            case "large": await call("double", "x" * (2 << 20))
+            case "invalid": await wait_for("a.>.b")
 
     hypha_node.serve(impure)
-    assert f"awaits something else at {__file__}, line" in failure(hypha_node, impure, "sleep")
-    assert "the cluster refuses a call" in failure(hypha_node, impure, "large")
+    for kind, problem in {
+        "sleep": "cannot use asyncio", "timeout": "cannot use asyncio", "task": "cannot use asyncio", "cancelled": "CancelledError",
+        "yield": f"awaits something else at {__file__}, line", "forgotten": "without awaiting call(double)",
+        "large": "ValueError: the input of call(double) has more", "invalid": "the cluster refuses a call",
+    }.items():
+        assert problem in failure(hypha_node, impure, kind)
     with pytest.raises(RuntimeError, match="only the function of a @workflow"):
-        asyncio.run(call(double, 1))
+        call(double, 1)
+
+
+def test_branches_have_their_own_context_and_inputs_are_copied_at_once(hypha_node):
+    tenant = contextvars.ContextVar("tenant")
+
+    @workflow
+    async def separate(_: None) -> list[object]:
+        async def branch(name):
+            tenant.set(name)
+            await sleep(0)
+            return tenant.get()
+
+        request, calls = {}, []
+        for number in range(2):
+            request["n"] = number
+            calls.append(call("echo", request))
+        return [*await gather(branch("a"), branch("b"), *calls), bool(await approve("?", timeout=0))]
+
+    hypha_node.serve(separate)
+    hypha_node.stub("echo", lambda value: value)
+    expected = ["a", "b", {"n": 0}, {"n": 1}, False]
+    assert hypha_node.client.execute(separate, None) == expected
+    hypha_node.client.request("PUT", "/api/schedules/s", {"workflow": "separate", "every_ms": 1000})
+    ended = eventually(lambda: [found for found in hypha_node.client.executions() if found.has_ended][:-1], "it has run")
+    assert ended[0].output == expected
 
 
 def test_cancellation_and_pauses_reach_the_calls(hypha_node):
@@ -235,7 +273,6 @@ def test_cancellation_and_pauses_reach_the_calls(hypha_node):
 
 
 def test_logs_and_model_calls_belong_to_the_execution(hypha_node, caplog):
-    import logging
     hypha_node.stub_model("fine")
 
     @agent
@@ -316,32 +353,40 @@ def test_a_workflow_keeps_the_result_that_it_has_seen_when_a_merge_prefers_anoth
     assert client.result("e") == approval.question == "majority" and printer.inputs == ["majority"]
 
 
-def test_both_sides_of_a_partition_continue_and_the_workflow_ends_after_the_merge(hypha_cluster):
-    sides = hypha_cluster.nodes[:2]
+@pytest.mark.parametrize("strict", [False, True])
+def test_after_a_partition_the_workflow_follows_the_majority(hypha_cluster, strict):
+    alone, other, _ = hypha_cluster.nodes
+    payments, majority_paid = [], threading.Event()
 
-    @workflow
+    @workflow(strict=strict)
     async def both(_: None) -> str:
         await wait_for("go")
-        draft = await call("write", None)
-        await call("check", draft)
+        quote = await call("quote", None)
+        await call("pay", quote)
         await wait_for("end")
-        return draft
+        return quote
 
-    for node in sides:
-        hypha_cluster.serve(both, agent(name="write")(lambda _: str(uuid.uuid4())), agent(name="check")(lambda draft: draft), at=node)
+    def late_quote(_):
+        return majority_paid.wait(60) and "minority"
+
+    for node, quote in [(alone, late_quote), (other, lambda _: "majority")]:
+        hypha_cluster.serve(both, agent(name="quote")(quote), agent(name="pay")(lambda quote: payments.append(quote)), at=node)
     hypha_cluster.client.start(both, None, id="e")
-    for node in sides:
+    for node in (alone, other):
         wait_until_suspended(node.client(), "e")
-    hypha_cluster.partition(sides[:1])
-    for client in (node.client() for node in sides):
+    hypha_cluster.partition([alone])
+    for node in (other, alone):
+        client = node.client()
         client.publish("go", "t")
-        eventually(lambda: "wait_for(end)" in str(client.execution("e").waiting), "this side has continued", timeout=60)
+        if node is other or not strict:
+            eventually(lambda: "wait_for(end)" in str(client.execution("e").waiting), "this side has continued", timeout=60)
+        majority_paid.set()
     hypha_cluster.heal()
-    for node in sides:
-        eventually(lambda: len(list(node.client().executions(parent="e"))) == 5, "the calls are merged")
+    for node in hypha_cluster.nodes:
+        eventually(lambda: len(list(node.client().history("go"))) == 2, "the sides have merged")
     hypha_cluster.client.publish("end", "t")
-    draft = hypha_cluster.client.result("e")
-    assert [node.client().result("e") for node in hypha_cluster.nodes] == [draft] * 3
+    assert [node.client().result("e") for node in hypha_cluster.nodes] == ["majority"] * 3
+    assert payments == (["majority"] if strict else ["majority", "minority"])
 
 
 WORKER = '''

@@ -150,6 +150,7 @@ def test_a_program_that_dies_loses_no_task(cluster, folder):
     assert folder.ask(cluster[2], "server", "four", 20_000) == 4
     run = cluster[0].get("/api/executions?limit=1").json()[0]
     assert cluster[0].get(f"/api/executions/{run['id']}").json()["steps"][0]["attempt"] == 1, "it did not fail"
+    assert "exit code 1" in cluster[0].get(f"/api/tasks/{run['id']}:answer").json()["attempts"][0]["error"]
     # The runner goes, another one comes, and tasks wait for it.
     folder.stop()
     run = cluster[1].post("/api/agents/server/execute?wait_ms=0", {"input": "abc", "id": "later"}).json()

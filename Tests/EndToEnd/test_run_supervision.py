@@ -162,6 +162,56 @@ def test_the_next_attempt_runs_after_a_crash_or_a_timeout(run, client):
     assert finish(client, "hangs", timeout=2).result == "ok"
 
 
+def test_python_agents_that_use_processes_or_hold_the_interpreter(run, client):
+    folder = run({"a.py": """
+        import asyncio, multiprocessing, time
+        from hypha_cluster import agent
+
+        @agent
+        def pool(_):
+            print("no newline", end="")
+            child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
+            child.start()
+            time.sleep(0.5)
+            child.terminate()
+            child.join()
+            return child.exitcode
+
+        @agent(timeout=0.5)
+        async def spawn(_):
+            child = await asyncio.create_subprocess_exec("sleep", "600")
+            print(child.pid, file=open("_pids", "a"), flush=True)
+            await child.wait()
+        """, "b.py": "import re\nfrom hypha_cluster import agent\nb = agent(name='b')(lambda _: re.match('(a*)*b', 'a' * 99))"})
+    frozen = post(client, "b", attempts=1)
+    assert finish(client, "pool").result == -signal.SIGTERM
+    assert [line.message for line in client.logs(agent="pool")] == ["no newline"]
+    assert finish(client, "spawn", attempts=1).status == "failed"
+    eventually(lambda: not exists(pids(folder, 1)[0]), "the subprocess of the cancelled attempt is gone")
+    assert "has not run Python code" in client.wait_for_task(frozen, timeout=90).reason
+
+
+@pytest.mark.parametrize("result", ["float('nan')", "'x' * (20 << 20)"])
+def test_an_invalid_response_of_a_serving_program_fails_at_once(run, client, result):
+    run({"a": f"""
+        #!/usr/bin/env python3
+        # hypha: mode=serve
+        import json, sys
+        for request in map(json.loads, sys.stdin):
+            print(json.dumps({{"jsonrpc": "2.0", "id": request["id"], "result": {result}}}), flush=True)
+        """})
+    task = finish(client, "a")
+    assert len(task.attempts) == 1 and "cannot be stored" in task.reason
+
+
+def test_a_workflow_file_is_stored_again_after_the_cluster_has_lost_it(run, client, cluster):
+    run({"w.workflow.json": json.dumps({"steps": [{"id": "s", "wait": {"for_ms": 1}}]})})
+    for _ in range(2):
+        eventually(lambda: cluster[0].get("/api/workflows/w").ok, "it is stored")
+        cluster[0].kill()
+        cluster.start()
+
+
 def test_a_flood_of_log_lines_is_limited_and_does_not_delay_the_timeout(run, client):
     run({"a": "#!/bin/sh\n# hypha: timeout=1s\nyes warning >&2"})
     assert "longer than 1s" in finish(client, "a", attempts=1).reason

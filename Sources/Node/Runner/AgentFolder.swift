@@ -53,7 +53,7 @@ struct AgentFolder {
     }
 
     private static func isDeployed(_ name: String, isExecutable: Bool) -> Bool {
-        if name == ".mcp.json" || name == gatewayFile { return true }
+        if [".mcp.json", "mcp.json", gatewayFile].contains(name) { return true }
         guard ![".", "_", "test_"].contains(where: name.hasPrefix), name != "conftest.py", !name.hasSuffix("~") else {
             return false
         }

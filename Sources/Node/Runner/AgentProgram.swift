@@ -40,7 +40,10 @@ struct AgentProgram: Equatable, Sendable {
     {
         let name = name(ofFile: path)
         func json() throws(Problem) -> JSONValue {
-            do throws(JSONValue.Malformed) { return try JSONValue(text) } catch { throw Problem("\(error)") }
+            // Editors on Windows begin a file with a byte order mark.
+            do throws(JSONValue.Malformed) {
+                return try JSONValue(Array(text.trimmingPrefix([0xef, 0xbb, 0xbf])))
+            } catch { throw Problem("\(error)") }
         }
         if path.hasSuffix(".workflow.json") {
             return [.success(AgentProgram(name: name, path: path, kind: .workflow(try json())))]
@@ -54,12 +57,14 @@ struct AgentProgram: Equatable, Sendable {
                         description: card.description, maximum: card.maximum))
             ]
         }
-        guard path.hasSuffix(".mcp.json") else {
+        guard path.hasSuffix(".mcp.json") || path.hasSuffix("/mcp.json") else {
             return [.success(try program(at: path, text, isExecutable: isExecutable))]
         }
         return try MCPServer.all(in: json(), name: name, variables: variables).map { name, server in
             server.map {
-                AgentProgram(name: name, path: path, kind: .mcp($0), description: $0.description, maximum: $0.maximum)
+                AgentProgram(
+                    name: name, path: path, kind: .mcp($0), description: $0.description, maximum: $0.maximum,
+                    timeoutMs: $0.timeoutMs)
             }
             .mapError { Problem("\(name): \($0)") }
         }

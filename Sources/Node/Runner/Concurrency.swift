@@ -4,7 +4,8 @@ import Synchronization
 final class Promise<Value: Sendable>: Sendable {
     private let state = Mutex<(value: Value?, waiters: [AsyncStream<Value>.Continuation])>((nil, []))
 
-    var isFulfilled: Bool { state.withLock { $0.value != nil } }
+    var current: Value? { state.withLock { $0.value } }
+    var isFulfilled: Bool { current != nil }
 
     /// Only the first value counts.
     func fulfill(_ value: Value) {
@@ -39,12 +40,18 @@ func race<Value: Sendable>(
     }
 }
 
-/// Cancels an operation that takes too long, and throws `error`.
+/// Cancels an operation that takes too long, and throws `error`. If the caller is cancelled, the outcome is the operation's.
 func withTimeout<Value: Sendable>(
     ms: Int, throwing error: any Error, _ operation: @escaping @Sendable () async throws -> Value
 ) async throws -> Value {
-    try await race(operation) {
-        try await Task.sleep(for: .milliseconds(ms))
-        throw error
+    try await withThrowingTaskGroup(of: Value?.self) { group in
+        group.addTask(operation: operation)
+        group.addTask {
+            guard (try? await Task.sleep(for: .milliseconds(ms))) != nil else { return nil }
+            throw error
+        }
+        defer { group.cancelAll() }
+        for try await case let value? in group { return value }
+        throw CancellationError()
     }
 }

@@ -39,6 +39,9 @@ final class Deployment: Sendable {
     @Sendable func log(_ text: String) { RunnerContext.log(program.name, text) }
 
     private func run() async {
+        if let ms = program.timeoutMs, ms > AgentProgram.defaultTimeoutMs {
+            log("its timeout cannot extend that of a task; give its steps a timeout_ms, which is 5 minutes by default")
+        }
         switch program.kind {
         case .once: await keepServing { try await self.work(handler: TaskProcess(self).perform) }
         case .serve: await keepServing { try await ServingProgram(self).run() }
@@ -121,14 +124,20 @@ final class Deployment: Sendable {
         }
     }
 
+    /// Stores the workflow, and again whenever the cluster has lost it.
     private func define(_ definition: JSONValue) async throws {
+        let path: Client.Path = "/api/workflows/\(program.name)"
         try await race(draining.value) { [self] in
-            do {
-                let response = try await context.cluster.request(
-                    .put, "/api/workflows/\(program.name)", body: definition)
-                log(response["message"]?.plain ?? "")
-            } catch let error as APIError where error.status == 400 {
-                log(describe(error))
+            while true {
+                do {
+                    log(try await context.cluster.request(.put, path, body: definition)["message"]?.plain ?? "")
+                } catch let error as APIError where error.status == 400 { return log(describe(error)) }
+                do {
+                    while true {
+                        try await Task.sleep(for: .seconds(3))
+                        try await context.cluster.request(.get, path)
+                    }
+                } catch let error as APIError where error.status == 404 {}
             }
         }
     }

@@ -28,6 +28,7 @@ final class MCPAgent: Sendable {
     // MARK: - Lifecycle and tools
 
     private func work(_ connection: RPCConnection) async throws {
+        deployment.log("waits for the server to list its tools")
         let timeout = Problem("the server has not responded within \(durationText(UInt64(Self.startMs)))")
         let found: [String]? = try await race { [self] in
             try await withTimeout(ms: Self.startMs, throwing: timeout) { try await self.initialize(connection) }
@@ -59,7 +60,9 @@ final class MCPAgent: Sendable {
             for _ in 0..<Self.maximumPages {
                 let page = try await connection.call("tools/list", params)
                 tools += page["tools"]?.elements?.compactMap { $0["name"]?.string } ?? []
-                guard let cursor = page["nextCursor"]?.string else { return tools }
+                guard let cursor = page["nextCursor"]?.string else {
+                    return tools.filter { !server.disabledTools.contains($0) }
+                }
                 params = ["cursor": .string(cursor)]
             }
             throw Problem("the server lists more than \(Self.maximumPages) pages of tools")
@@ -143,11 +146,7 @@ final class MCPAgent: Sendable {
                 if endpoint.isFulfilled {
                     if let message = try? JSONValue(data) { connection.receive(message) }
                 } else {
-                    // The headers may hold credentials, so only the path counts.
-                    let text = String(decoding: data, as: UTF8.self)
-                    endpoint.fulfill(
-                        "\(NodeURL.split(server.url)?.0.description ?? "")\(text.hasPrefix("/") ? text : NodeURL.split(text)?.1 ?? "/\(text)")"
-                    )
+                    endpoint.fulfill(resolve(String(decoding: data, as: UTF8.self)))
                 }
                 return true
             }
@@ -158,7 +157,8 @@ final class MCPAgent: Sendable {
     /// Requests end by cancellation, since each has a timeout of its own.
     private static var never: ContinuousClock.Instant { .now + .seconds(366 * 86_400) }
 
-    private func request(_ method: Client.Request.Method, _ url: String, _ body: JSONValue?) async throws
+    private func request(_ method: Client.Request.Method, _ url: String, _ body: JSONValue?, mayRedirect: Bool = true)
+        async throws
         -> ResponseReader
     {
         guard let (node, path) = NodeURL.split(url) else {
@@ -168,7 +168,21 @@ final class MCPAgent: Sendable {
         request.headers =
             [("Accept", "application/json, text/event-stream")]
             + server.headers.merging(session.withLock { $0 }) { $1 }.map { ($0, $1) }
-        return try await Client.forUser([node], token: "").start(request, at: node, until: Self.never)
+        let reader: ResponseReader
+        do {
+            reader = try await Client.forUser([node], token: "").start(request, at: node, until: Self.never)
+        } catch let error as ConnectionError { throw Problem("the MCP server: \(error)") }
+        // Servers redirect to add or remove a trailing slash. The headers may hold credentials, so the host stays the same.
+        guard mayRedirect, [307, 308].contains(reader.head.status), let location = reader.header("location") else {
+            return reader
+        }
+        return try await self.request(method, resolve(location), body, mayRedirect: false)
+    }
+
+    /// The URL of a path at the server. Of a whole URL, only the path counts.
+    private func resolve(_ reference: String) -> String {
+        let path = reference.hasPrefix("/") ? reference : NodeURL.split(reference)?.1 ?? "/\(reference)"
+        return (NodeURL.split(server.url)?.0.description ?? "") + path
     }
 
     private func check(_ reader: ResponseReader) async throws {

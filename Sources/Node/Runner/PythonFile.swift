@@ -15,7 +15,8 @@ import Transport
 /// | `{"agents": […]}` | process | The file defines these agents. |
 /// | `{"tokens": {AGENT: TOKEN}}` | runner | It may start to take tasks. |
 /// | `{"began": ID, "agent": …, "token": …}`, `{"ended": ID, "agent": …}` | process | It holds a task, or no longer does. |
-/// | `{"stuck": ID}` | process | A cancelled function does not stop, so the process should be replaced. |
+/// | `{"stuck": ID}` | process | A cancelled function or its subprocesses may still run, so the process should be replaced. |
+/// | `{}` | process | It is alive. Once it takes tasks, it sends this every second. |
 /// | the end of standard input | runner | It should drain and exit. |
 final class PythonFile: Sendable {
     /// The folder is not searched until the package is loaded, so that a file such as `email.py` cannot replace a module.
@@ -27,10 +28,15 @@ final class PythonFile: Sendable {
         main()
         """
 
+    /// In seconds. The leases of the process's tasks have ended by then.
+    private static let longestSilence = 15
+
     private struct State {
         /// The version of each imported file when it was first reported.
         var imports: [String: FileVersion?] = [:]
         var startedNs = 0
+        /// The seconds since the last message; nil while the process loads, which may take long.
+        var silence: Int?
         /// The `began` messages, by agent and task.
         var heldTasks: [[String]: JSONValue] = [:]
     }
@@ -53,17 +59,26 @@ final class PythonFile: Sendable {
             "timeout_ms": program.timeoutMs.map { .number($0) } ?? .null,
         ]
         let environment = try await context.environment(for: program.name)
-        state.withLock { $0.startedNs = Self.nowNs }
+        state.withLock { ($0.startedNs, $0.silence) = (Self.nowNs, nil) }
         // Without -B, a cached module could hide a change within the same second.
         let process = try Subprocess(
             [context.python, "-B", "-c", Self.bootstrap, program.path, settings.plain], in: context.directory,
             environment: environment)
         let agents = Promise<[String]>()
         try await race { [self] in
+            let watchdog = Task { try await stopIfFrozen(process) }
             let exit = await process.wait(onMessage: { [self] in handle($0, agents) }, onError: deployment.log)
-            await Task { await returnHeldTasks(reason: "the process \(exit)") }.value
+            watchdog.cancel()
+            let isFrozen = state.withLock { $0.silence ?? 0 >= Self.longestSilence }
+            // After a signal, the last line is not the reason.
+            let end = if case .signalled = exit.status { exit.status.description } else { exit.description }
+            let reason =
+                isFrozen
+                ? "the process has not run Python code for \(Self.longestSilence) seconds; move long native calls into a subprocess"
+                : "the process \(end)"
+            await Task { await returnHeldTasks(reason: reason, isFrozen: isFrozen) }.value
             // A module without agents exits at once.
-            guard exit.status == .exited(0), !agents.isFulfilled else { throw Problem("the process \(exit)") }
+            guard exit.status == .exited(0), !agents.isFulfilled else { throw Problem(reason) }
             await removeProblem()
             try await deployment.draining.value()
         } _: { [self] in
@@ -74,6 +89,16 @@ final class PythonFile: Sendable {
             process.closeInput()
             try await Promise<Void>().value()
         }
+    }
+
+    /// A call that holds Python's global lock also stops the heartbeats and the timeouts. This counts its own ticks, so that
+    /// the sleep of the machine is not taken for silence.
+    private func stopIfFrozen(_ process: Subprocess) async throws {
+        while state.withLock({ $0.silence ?? 0 < Self.longestSilence }) {
+            try await Task.sleep(for: .seconds(1))
+            state.withLock { $0.silence = $0.silence.map { $0 + 1 } }
+        }
+        process.stop()
     }
 
     private func admit(_ agents: [String], to process: Subprocess) async throws {
@@ -100,8 +125,11 @@ final class PythonFile: Sendable {
 
     private func handle(_ message: JSONValue, _ agents: Promise<[String]>) {
         if let names = message["agents"]?.elements { agents.fulfill(names.compactMap(\.string)) }
-        if let task = message["stuck"]?.string { replace(because: "\(task) does not stop") }
+        if let task = message["stuck"]?.string {
+            replace(because: "\(task) was cancelled, and may have left work running")
+        }
         state.withLock { state in
+            if message == [:] { state.silence = 0 }
             let agent = message["agent"]?.string ?? ""
             if let task = message["began"]?.string { state.heldTasks[[agent, task]] = message }
             if let task = message["ended"]?.string { state.heldTasks[[agent, task]] = nil }
@@ -132,12 +160,16 @@ final class PythonFile: Sendable {
         deployment.isStale.store(true, ordering: .relaxed)
     }
 
-    /// Returns the tasks of a process that has died, so that they need not wait for their leases to end.
-    private func returnHeldTasks(reason: String) async {
-        for (key, message) in state.withLock({ exchange(&$0.heldTasks, with: [:]) }) {
+    /// Returns the tasks of a process that has died, so that they need not wait for their leases to end. If a frozen process had only one task, that is to blame.
+    private func returnHeldTasks(reason: String, isFrozen: Bool) async {
+        let tasks = state.withLock { exchange(&$0.heldTasks, with: [:]) }
+        for (key, message) in tasks {
             var client = deployment.context.cluster
             (client.agent, client.retryTimeout) = (key[0], .zero)
-            let body: JSONValue = ["token": message["token"] ?? .null, "lost": .bool(true), "reason": .string(reason)]
+            let body: JSONValue = [
+                "token": message["token"] ?? .null, "lost": .bool(!isFrozen || tasks.count > 1),
+                "reason": .string(reason),
+            ]
             _ = try? await client.request(.post, "/api/tasks/\(key[1])/fail", body: body, retry: .idempotent)
         }
     }

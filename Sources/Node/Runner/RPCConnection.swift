@@ -9,6 +9,8 @@ final class RPCConnection: Sendable {
 
     private let send: Send
     private let onNotification: @Sendable (_ method: String, _ params: JSONValue) -> Void
+    /// Set when the program that serves the connection has exited.
+    let exit = Promise<Subprocess.Exit>()
     private let state = Mutex<(lastID: Int, pending: [Int: Promise<JSONValue>])>((0, [:]))
 
     init(send: @escaping Send, onNotification: @escaping @Sendable (String, JSONValue) -> Void = { _, _ in }) {
@@ -40,6 +42,7 @@ final class RPCConnection: Sendable {
             try await send(["jsonrpc": "2.0", "id": .number(id), "method": .string(method), "params": params])
             response = try await promise.value()
         } catch {
+            if let exit = exit.current { throw TaskFailure.lost("the program \(exit)") }
             if Task.isCancelled { await Task { await onCancel(id, promise) }.value }
             throw error
         }
@@ -64,16 +67,33 @@ final class RPCConnection: Sendable {
         _ = Task { try? await send(reply.merging(["jsonrpc": "2.0", "id": id])) }
     }
 
+    /// Fails the request that a malformed or oversized line responds to. Encoders put the id first or last.
+    @Sendable func receive(invalid line: ArraySlice<UInt8>) {
+        let ends = [line.prefix(48), line.suffix(48)].map {
+            String(decoding: $0.filter { $0 != UInt8(ascii: " ") }, as: UTF8.self)
+        }
+        for text in ends where text.hasPrefix("{") || text.hasSuffix("}") {
+            guard let key = text.firstRange(of: #""id":"#),
+                let id = Int(text[key.upperBound...].prefix(while: \.isNumber))
+            else { continue }
+            let error: JSONValue = [
+                "message": "its result cannot be stored: it is too large, or not valid JSON such as NaN",
+                "data": ["retry": .bool(false)],
+            ]
+            return receive(["id": .number(id), "error": error])
+        }
+    }
+
     /// Runs `body` while a program serves this connection, and then stops the program.
     ///
     /// - Throws: If the program exits first. `body` is then cancelled.
     func serve(
-        from process: Subprocess, exit: Promise<Subprocess.Exit> = Promise(), log: @escaping @Sendable (String) -> Void,
+        from process: Subprocess, log: @escaping @Sendable (String) -> Void,
         _ body: @escaping @Sendable () async throws -> Void
     ) async throws {
         try await race(body) {
-            let found = await process.wait(onMessage: self.receive, onError: log)
-            exit.fulfill(found)
+            let found = await process.wait(onMessage: self.receive(_:), onInvalid: self.receive(invalid:), onError: log)
+            self.exit.fulfill(found)
             throw Problem("the program \(found)")
         }
     }

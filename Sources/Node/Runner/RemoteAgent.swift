@@ -24,7 +24,10 @@ struct RemoteAgent {
             let body: JSONValue = [
                 "jsonrpc": "2.0", "id": .number(1), "method": method, "params": ["message": message],
             ]
-            let answer = try await client.request(.post, .init(encoded: path.isEmpty ? "/" : path), body: body)
+            let answer: JSONValue
+            do {
+                answer = try await client.request(.post, .init(encoded: path.isEmpty ? "/" : path), body: body)
+            } catch let error as ConnectionError { throw TaskFailure("the A2A agent: \(error)") }
             if let error = answer["error"], error != .null {
                 // No such method.
                 if error["code"]?.double == -32601, method == "SendMessage" { continue }

@@ -8,7 +8,6 @@ final class ServingProgram: Sendable {
     private let deployment: Deployment
     private let running = Mutex<[String: (task: AssignedTask, log: TaskLog)]>([:])
     private let manifest: Mutex<(capabilities: [String], description: String)>
-    private let exit = Promise<Subprocess.Exit>()
 
     init(_ deployment: Deployment) {
         self.deployment = deployment
@@ -21,7 +20,7 @@ final class ServingProgram: Sendable {
         let process = try Subprocess(
             [program.path], in: context.directory, environment: try await context.environment(for: program.name))
         let connection = RPCConnection(send: { process.send($0) }, onNotification: handle)
-        try await connection.serve(from: process, exit: exit, log: deployment.log) { [self] in
+        try await connection.serve(from: process, log: deployment.log) { [self] in
             try await deployment.work(
                 register: register,
                 onInput: {
@@ -46,12 +45,8 @@ final class ServingProgram: Sendable {
         try await TaskLog.record(for: task, onError: deployment.log) { log in
             running.withLock { $0[task.id] = (task, log) }
             defer { running.withLock { $0[task.id] = nil } }
-            do {
-                return try await connection.call("execute", task.json) { [self] _, response in
-                    await cancel(task, response, connection, process)
-                }
-            } catch  where exit.isFulfilled {
-                throw TaskFailure.lost("the program \(try await Task { [exit] in try await exit.value() }.value)")
+            return try await connection.call("execute", task.json) { [self] _, response in
+                await cancel(task, response, connection, process)
             }
         }
     }
@@ -60,9 +55,10 @@ final class ServingProgram: Sendable {
     private func cancel(
         _ task: AssignedTask, _ response: Promise<JSONValue>, _ connection: RPCConnection, _ process: Subprocess
     ) async {
+        let exit = connection.exit
         try? await connection.notify("cancel", ["task": .string(task.id), "token": task.json["token"] ?? .null])
         do {
-            try await withTimeout(ms: Supervisor.graceMs, throwing: CancellationError()) { [exit] in
+            try await withTimeout(ms: Supervisor.graceMs, throwing: CancellationError()) {
                 try await race {
                     _ = try await response.value()
                 } _: {

@@ -20,6 +20,9 @@ final class Subprocess: Sendable {
 
     /// Starts the program. The caller must then call `wait`, which reaps it.
     init(_ command: [String], in directory: String, environment: [String: String]) throws(Problem) {
+        guard access(directory, X_OK) == 0 else {
+            throw Problem("cannot start \(command[0]) in \(directory): \(systemMessage(errno))")
+        }
         var (theirs, ours) = ([Int32](), [Int32]())
         defer { for end in theirs { close(end) } }
         do throws(Problem) {
@@ -32,7 +35,7 @@ final class Subprocess: Sendable {
                 "/proc/self/exe", [Supervisor.name] + command, in: directory, environment: environment, streams: theirs)
         } catch {
             for end in ours { close(end) }
-            throw Problem("cannot start \(command[0]) in \(directory): \(error)")
+            throw error
         }
         (output, errors, lifeline) = (ours[1], ours[2], ours[3])
         for end in [output, errors] { _ = fcntl(end, F_SETFL, O_NONBLOCK) }
@@ -63,7 +66,7 @@ final class Subprocess: Sendable {
     }
 
     /// Passes on the program's output until it and its descendants have exited. Cancellation stops the program, and
-    /// still waits for that. The handlers run on a thread of their own, and may block.
+    /// still waits for that. The handlers run on a thread of their own, and may block. `onOutput` receives no bytes at the end of the output.
     func wait(onOutput: @escaping @Sendable (ArraySlice<UInt8>) -> Void, onError: @escaping @Sendable (String) -> Void)
         async -> Exit
     {
@@ -74,20 +77,33 @@ final class Subprocess: Sendable {
         }
     }
 
-    /// Like `wait`, for a program that writes one JSON value on each line. Other lines count as errors.
-    func wait(onMessage: @escaping @Sendable (JSONValue) -> Void, onError: @escaping @Sendable (String) -> Void) async
-        -> Exit
-    {
+    /// Like `wait`, for a program that writes one JSON value on each line. It is stopped if it closes its output.
+    func wait(
+        onMessage: @escaping @Sendable (JSONValue) -> Void,
+        onInvalid: @escaping @Sendable (ArraySlice<UInt8>) -> Void = { _ in },
+        onError: @escaping @Sendable (String) -> Void
+    ) async -> Exit {
         let lines = Mutex(LineSplitter(maximum: 16 << 20))
         return await wait(
             onOutput: { bytes in
+                guard !bytes.isEmpty else { return self.stopSoon() }
                 lines.withLock {
                     $0.feed(bytes) { line in
                         if let message = try? JSONValue(Array(line)) { return onMessage(message) }
-                        if !line.isEmpty { onError(String(decoding: line.prefix(1_000), as: UTF8.self)) }
+                        guard !line.isEmpty else { return }
+                        onInvalid(line)
+                        onError(String(decoding: line.prefix(1_000), as: UTF8.self))
                     }
                 }
             }, onError: onError)
+    }
+
+    /// The pause lets a program that is exiting anyway keep its exit code.
+    private func stopSoon() {
+        Task {
+            try? await Task.sleep(for: .seconds(1))
+            stop()
+        }
     }
 
     private func pump(_ onOutput: (ArraySlice<UInt8>) -> Void, _ onError: (String) -> Void) -> Exit {
@@ -102,7 +118,10 @@ final class Subprocess: Sendable {
         // The end is the supervisor's exit and not that of the pipes, which an unrelated process may hold open.
         repeat {
             poll(&entries, 3, -1)
-            if entries[0].fd >= 0, !readAvailable(output, onOutput) { entries[0].fd = -1 }
+            if entries[0].fd >= 0, !readAvailable(output, onOutput) {
+                entries[0].fd = -1
+                onOutput([])
+            }
             if entries[1].fd >= 0, !readAvailable(errors, { lines.feed($0, handle) }) { entries[1].fd = -1 }
         } while entries[2].revents == 0
         lines.finish(handle)

@@ -67,7 +67,7 @@ struct AgentProgramTests {
             ("mcp", #"{"mcpServers":{},"other":1}"#, "other: unknown field"), ("mcp", "{}", "command: required"),
             ("a2a", "{}", "url: required"),
             ("mcp", #"{"command":"x","args":"-y"}"#, "args: expected an array"),
-            ("mcp", #"{"command":"x","env":{"A":1}}"#, "env.A: expected a string"),
+            ("mcp", #"{"command":"x","env":{"A":[]}}"#, "env.A: expected a string"),
             ("a2a", #"{"name":"n","url":"http://x","timeout":5}"#, "timeout: unknown field"),
             ("a2a", #"{"url":"http://x","skills":[{"id":"s","tags":[]}],"max":0}"#, "max: expected a whole number"),
         ])
@@ -114,6 +114,9 @@ struct AgentProgramTests {
             #"{"servers":{"a":{"url":"http://${EMPTY:-h}${NONE:-}/sse","headers":{"A":"${env:HOME} $x"}}},"inputs":[]}"#
         )
         #expect(remote?.url == "http://h/sse" && remote?.transport == .sse && remote?.headers == ["A": "/home/ada $x"])
+        let bare = try server(
+            #"{"a":{"transport":"local","command":"${NONE:-${userHome}/x}","env":{"N":1},"timeout":60,"trust":true}}"#)
+        #expect(bare?.command == "/home/ada/x" && bare?.environment == ["N": "1"] && bare?.timeoutMs == 60_000)
         let card = try read(
             file: "/x.a2a.json",
             #"{"url":"http://old","supportedInterfaces":[{"url":"http://new/a"}],"skills":[{"id":"s"}]}"#)

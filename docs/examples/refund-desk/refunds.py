@@ -19,7 +19,7 @@ class Outcome:
     payment: str | None = None
 
 
-@workflow
+@workflow(strict=True)
 async def refund(ticket: Ticket) -> Outcome:
     if not await call(triage, ticket.message):
         return Outcome("We have passed your message on to our support team.")
@@ -38,4 +38,4 @@ async def refund(ticket: Ticket) -> Outcome:
         if not await approve(question, by=["ann"], timeout=timedelta(days=3)):
             return Outcome("We are sorry, but we cannot refund this order.")
 
-    return Outcome(draft.text, await call(pay, Brief(ticket.order, amount), strict=True))
+    return Outcome(draft.text, await call(pay, Brief(ticket.order, amount)))

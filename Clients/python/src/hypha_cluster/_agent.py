@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import typing
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, overload
 
-from ._values import Duration, from_json, milliseconds, present
+from ._values import Duration, check_round_trip, from_json, milliseconds, present, to_json
 from .errors import NonRetryableError
 
 if TYPE_CHECKING:
@@ -34,6 +35,9 @@ class Target(Generic[In, Out]):
     def _step(self) -> dict[str, Any]:
         """The step that passes an execution's input to this target."""
         return {self._kind: self.name, "input": "{{input}}"}
+
+    def _encode_input(self, value: Any) -> Any:
+        return to_json(value)
 
     def _output_type(self) -> Any:
         return self._returns
@@ -84,7 +88,7 @@ class Definition(Target[In, Out]):
         self.capabilities: Sequence[str] = ()
         self.timeout_ms: int | None = None
         self._parameters = list(inspect.signature(function).parameters.values())
-        self._is_async = inspect.iscoroutinefunction(function)
+        self._is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         #: Further fields for its registration.
         self._manifest: dict[str, Any] = {}
         self._module = _calling_module()
@@ -103,6 +107,28 @@ class Definition(Target[In, Out]):
         except ValueError as error:
             raise NonRetryableError(f"invalid input for {self.name}: {error}") from None
         return parsed
+
+    def _encode_input(self, value: Any) -> Any:
+        plain = to_json(value)
+        # An invalid input fails at the worker, which may have a newer version of the function.
+        with contextlib.suppress(NonRetryableError):
+            check_round_trip(value, self._input(plain), f"the input for {self.name}")
+        return plain
+
+    def _encode_output(self, value: Any) -> Any:
+        try:
+            plain = to_json(value)
+            check_round_trip(value, from_json(plain, self._output_type()))
+        except (TypeError, ValueError) as error:
+            raise NonRetryableError(f"the result of {self.name} cannot be stored: {error}") from None
+        return plain
+
+    if not TYPE_CHECKING:
+
+        def __call__(self, *args, **kwargs):
+            raise TypeError(
+                f"use call({self.name}, …) in a workflow, client.execute({self.name}, …), or {self.name}.function(…)"
+            )
 
     def _check_parameters(self, most: int, example: str) -> None:
         is_positional = all(it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD) for it in self._parameters)

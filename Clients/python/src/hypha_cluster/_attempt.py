@@ -42,6 +42,7 @@ class Attempt:
         self.token: int = assignment["token"]
         self.cancelled = threading.Event()
         self.has_noticed_cancellation = False
+        self.has_started_processes = False
         #: The worker is shutting down, and waits for this attempt.
         self.is_draining = False
         #: While a workflow is replayed, it logs nothing.
@@ -52,6 +53,7 @@ class Attempt:
         self._lock = threading.Lock()
         self._outbox: collections.deque[tuple[str, dict[str, Any]]] = collections.deque()
         self._log_bytes = self._output_bytes = 0
+        self._unfinished_line = ""
         self._sender: asyncio.Future[None] | None = None
         self._answers: asyncio.Queue[Any] = asyncio.Queue()
         self._answer_ids: set[str] = set()
@@ -133,6 +135,12 @@ class Attempt:
                 notice = f"the log of this attempt has reached {MAX_LOG_BYTES >> 10} KiB; further lines are dropped"
                 self._enqueue("log", {"level": "warn", "message": notice})
 
+    def print(self, text: str) -> None:
+        """Logs whole lines. Python's `print` writes its arguments, separators and the newline one by one."""
+        lines, _, rest = (self._unfinished_line + text).rpartition("\n")
+        self._unfinished_line = rest if len(rest) < _BATCH_BYTES // 4 else ""
+        self.log(lines if self._unfinished_line == rest else f"{lines}\n{rest}", "info")
+
     def output(self, piece: Any) -> None:
         size = len(encode(piece))
         with self._lock:
@@ -156,6 +164,7 @@ class Attempt:
             self._sender = asyncio.ensure_future(self._send_outbox())
 
     async def flush(self) -> None:
+        self.print("\n")
         self._start_sender()
         if self._sender is not None:
             await asyncio.shield(self._sender)

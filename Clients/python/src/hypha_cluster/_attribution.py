@@ -5,10 +5,10 @@ import functools
 import importlib
 import logging
 import re
-import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
-from ._task import current_task
+from ._task import current, current_task
 
 #: The API keys that `hypha run` and the documentation give to OpenAI's clients (docs/guides/models.md).
 _MODEL_KEY = re.compile(r"Bearer (\S+\+)?hypha:\S+")
@@ -35,16 +35,12 @@ class TaskStream:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._local = threading.local()
 
     def write(self, text: str) -> int:
         if (task := current_task()) is not None:
             if task._attempt.is_muted:
                 return len(text)
-            # print() writes its arguments, separators and the newline one by one.
-            lines, _, rest = (getattr(self._local, "rest", "") + text).rpartition("\n")
-            self._local.rest = rest[-10_000:]
-            task._attempt.log(lines, "info")
+            task._attempt.print(text)
         return self._stream.write(text)
 
     def __getattr__(self, name: str) -> Any:
@@ -64,14 +60,33 @@ def _with_task_key(send: Any) -> Any:
     return wrapper
 
 
+def _with_current_task(submit: Any) -> Any:
+    @functools.wraps(submit)
+    def wrapper(executor: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if (task := current_task()) is None:
+            return submit(executor, function, *args, **kwargs)
+
+        def bound() -> Any:
+            token = current.set(task)
+            try:
+                return function(*args, **kwargs)
+            finally:
+                current.reset(token)
+
+        return submit(executor, bound)
+
+    return wrapper
+
+
 @functools.cache
 def install() -> None:
-    """Adds a log handler, and instruments httpx as tracing libraries do.
+    """Adds a log handler, and instruments httpx and thread pools as tracing libraries do.
 
     A client for OpenAI's API usually lives longer than a task, so its key cannot name the task. Only requests with a
     key for Hypha's gateway are changed. OpenAI's SDK uses httpx2 since its version 3.
     """
     logging.root.addHandler(_TaskLogHandler())
+    ThreadPoolExecutor.submit = _with_current_task(ThreadPoolExecutor.submit)  # type: ignore[method-assign]
     for name in ("httpx", "httpx2"):
         with contextlib.suppress(ImportError):
             module = importlib.import_module(name)

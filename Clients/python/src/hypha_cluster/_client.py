@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 import uuid
+import weakref
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, TypeVar, overload
@@ -12,7 +13,7 @@ from typing import Any, Literal, TypeVar, overload
 from ._agent import Definition, Target
 from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
 from ._transport import POLL, RESPONSE_TIMEOUT, Nodes, Transport, logger
-from ._values import Duration, milliseconds, present, seconds, segment, to_json
+from ._values import Duration, milliseconds, present, seconds, segment
 from .errors import ExecutionFailed, NotFound
 from .models import (
     Approval,
@@ -59,7 +60,7 @@ class AsyncClient:
 
     Args:
         nodes: URLs of nodes; by default those in HYPHA_NODES, or http://127.0.0.1:5000.
-        agent: The name under which the client acts; by default HYPHA_AGENT.
+        agent: The name under which the client acts; by default HYPHA_AGENT, or else the holder of the token.
         token: By default HYPHA_TOKEN. An empty string sends none.
         ack: The acknowledgement level of writes. With `peer`, they survive the loss of the node.
         retry_timeout: How long to retry a request while no node can handle it.
@@ -83,7 +84,9 @@ class AsyncClient:
             ack,
             seconds(retry_timeout),
         )
+        self._holder: str | None = None
         self._subscriptions: set[Subscription] = set()
+        self._streams: weakref.WeakSet[AsyncEventStream] = weakref.WeakSet()
         #: Whether this client runs on the I/O loop, where a handler must not block.
         self._isolates_handlers = False
 
@@ -93,20 +96,24 @@ class AsyncClient:
         client._transport = transport
         return client
 
-    @property
-    def _name(self) -> str:
-        if not self._transport.agent:
-            raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')
-        return self._transport.agent
+    async def _name(self, default: str | None = None) -> str:
+        """The client's agent, or else the holder of its token."""
+        if not self._transport.agent and self._transport.token and self._holder is None:
+            me = await self._transport.json("GET", "/api/access/me")
+            self._holder = me["agent_id"] or me["subject"]
+        if name := self._transport.agent or self._holder or default:
+            return name
+        raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')
 
-    @property
-    def _source(self) -> str:
-        return self._transport.agent or "python"
+    async def _source(self) -> str:
+        return await self._name("python")
 
     async def aclose(self) -> None:
-        """Ends the client's subscriptions and closes its connections."""
+        """Ends the client's subscriptions and event streams, and closes its connections."""
         for subscription in list(self._subscriptions):
             subscription.close()
+        for stream in list(self._streams):
+            await stream.aclose()
         await self._transport.nodes.close()
 
     async def __aenter__(self) -> AsyncClient:
@@ -139,15 +146,15 @@ class AsyncClient:
 
     # Events
 
-    def _event(self, topic: str, type: str, data: Any, id: str | None, correlation_id: str | None) -> dict[str, Any]:
-        event = {"id": id or _new_id(), "topic": topic, "type": type, "source": self._source, "data": data}
+    async def _event(self, topic: str, type: str, data: Any, id: str | None, correlation_id: str | None) -> dict[str, Any]:
+        event = {"id": id or _new_id(), "topic": topic, "type": type, "source": await self._source(), "data": data}
         return event | present(correlation_id=correlation_id)
 
     async def publish(
         self, topic: str, type: str, data: Any = None, *, id: str | None = None, correlation_id: str | None = None
     ) -> Event:
         """Publishes an event. Events with the same `id`, a UUID, count as one."""
-        event = self._event(topic, type, data, id, correlation_id)
+        event = await self._event(topic, type, data, id, correlation_id)
         return Event.model_validate(await self._transport.json("POST", "/api/events", event))
 
     async def request_reply(self, topic: str, type: str, data: Any = None, *, timeout: Duration = 30) -> Event:
@@ -155,7 +162,7 @@ class AsyncClient:
         response = await self._transport.send(
             "POST",
             "/api/request",
-            self._event(topic, type, data, None, None),
+            await self._event(topic, type, data, None, None),
             {"timeout_ms": milliseconds(timeout)},
             timeout=seconds(timeout) + RESPONSE_TIMEOUT,
         )
@@ -173,7 +180,8 @@ class AsyncClient:
 
         It starts now, after the `cursor` of an earlier event, or with `cursor="earliest"` at the oldest stored event.
         """
-        return await AsyncEventStream(self._transport, present(topic=topic, types=types), cursor)._open()
+        self._streams.add(stream := AsyncEventStream(self._transport, present(topic=topic, types=types), cursor))
+        return await stream._open()
 
     async def subscribe(
         self, topic: str, handler: Handler, *, types: Sequence[str] | None = None, cursor: str = ""
@@ -228,7 +236,7 @@ class AsyncClient:
 
     async def _reinforce(self, type: str, scope: str, pattern: str, value: float) -> None:
         id = _new_id()
-        event = {"id": id, "trace_id": id, "type": type, "scope": scope, "agent_id": self._source}
+        event = {"id": id, "trace_id": id, "type": type, "scope": scope, "agent_id": await self._source()}
         await self._transport.json("POST", "/api/events", event | {"payload": {"pattern": pattern, "value": value}})
 
     async def signals(
@@ -243,7 +251,9 @@ class AsyncClient:
     async def register(self, *, capabilities: Sequence[str] = (), description: str | None = None) -> Manifest:
         """Registers the client's agent. A `Worker` does that for its agents."""
         manifest = present(capabilities=capabilities, description=description)
-        return Manifest.model_validate(await self._transport.json("PUT", f"/api/agents/{segment(self._name)}", manifest))
+        return Manifest.model_validate(
+            await self._transport.json("PUT", f"/api/agents/{segment(await self._name())}", manifest)
+        )
 
     async def agents(self, *, capability: str | None = None, alive: bool | None = None) -> AsyncIterator[Manifest]:
         """Yields the registered agents."""
@@ -261,7 +271,7 @@ class AsyncClient:
         priority: int | None = None,
     ) -> Message:
         """Puts a message into an agent's mailbox, or with `to="broadcast"` into all mailboxes."""
-        message = {"id": _new_id(), "sender": self._source, "receiver": to, "content": content}
+        message = {"id": _new_id(), "sender": await self._source(), "receiver": to, "content": content}
         message |= present(message_type=message_type, correlation_id=correlation_id, run_id=run_id, priority=priority)
         return Message.model_validate(await self._transport.json("POST", "/api/bus/messages", message))
 
@@ -270,7 +280,7 @@ class AsyncClient:
 
         If the node fails meanwhile, this raises `ClusterUnreachable`. Taken messages are then in /api/bus/history.
         """
-        path = f"/api/bus/mailbox/{segment(self._name)}/take"
+        path = f"/api/bus/mailbox/{segment(await self._name())}/take"
         for wait_ms in _polls(wait):
             response = await self._transport.send(
                 "POST",
@@ -291,27 +301,27 @@ class AsyncClient:
     ) -> Chat:
         """Creates a group chat. Any agent may join one that is `open`."""
         chat = {"id": id or _new_id(), "chat_type": "group", "participants": participants}
-        chat |= present(created_by=self._name, topic=topic, join="open" if open else "invite")
+        chat |= present(created_by=await self._name(), topic=topic, join="open" if open else "invite")
         return Chat.model_validate(await self._transport.json("POST", "/api/chats", chat))
 
     async def chats(self) -> AsyncIterator[Chat]:
         """Yields the agent's chats, newest first."""
-        async for chat in self._transport.pages("/api/chats", agent_id=self._name):
+        async for chat in self._transport.pages("/api/chats", agent_id=await self._name()):
             yield Chat.model_validate(chat)
 
     async def join_chat(self, chat: str, *, agent: str | None = None) -> None:
         """Joins a chat, or adds another agent to it."""
-        await self._transport.json("PUT", f"/api/chats/{segment(chat)}/members/{segment(agent or self._name)}", {})
+        await self._transport.json("PUT", f"/api/chats/{segment(chat)}/members/{segment(agent or await self._name())}", {})
 
     async def leave_chat(self, chat: str, *, agent: str | None = None) -> None:
         """Leaves a chat, or removes another agent from it."""
-        await self._transport.json("DELETE", f"/api/chats/{segment(chat)}/members/{segment(agent or self._name)}")
+        await self._transport.json("DELETE", f"/api/chats/{segment(chat)}/members/{segment(agent or await self._name())}")
 
     async def send_to_chat(
         self, chat: str, content: Any, *, private_to: str | None = None, turn: int | None = None
     ) -> ChatMessage:
         """Sends a message to a chat. With the token of a `turn`, it raises `Conflict` if that turn has ended."""
-        message = {"id": _new_id(), "from": self._name, "content": content}
+        message = {"id": _new_id(), "from": await self._name(), "content": content}
         message |= present(to=private_to, is_private=private_to is not None, token=turn)
         return ChatMessage.model_validate(
             await self._transport.json("POST", f"/api/chats/{segment(chat)}/messages", message)
@@ -396,7 +406,7 @@ class AsyncClient:
         """Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`."""
         task = present(
             id=id or _new_id(),
-            created_by=self._source,
+            created_by=await self._source(),
             description=description,
             input=input,
             assigned_to=to,
@@ -469,8 +479,10 @@ class AsyncClient:
 
         Starting the same `id` again returns the existing execution. After `timeout`, the execution fails.
         """
-        body = {"id": id or _new_id(), "input": to_json(input)} | present(labels=labels, timeout_ms=milliseconds(timeout))
         target = Target("workflow", target) if isinstance(target, str) else target
+        body = {"id": id or _new_id(), "input": target._encode_input(input)} | present(
+            labels=labels, timeout_ms=milliseconds(timeout)
+        )
         # With its definition in the request, an execution can start before its worker has.
         stored = target._stored_workflow() if isinstance(target, Definition) else None
         if stored is not None:

@@ -128,16 +128,25 @@ def runner(handler: Handler, *, isolated: bool) -> Callable[[Event], Awaitable[b
         result = handler(event)
         return asyncio.run(result) if isolated and inspect.iscoroutine(result) else result
 
-    async def run(event: Event) -> bool:
+    async def invoke(event: Event) -> None:
+        is_inline = inspect.iscoroutinefunction(handler) and not isolated
         try:
-            is_inline = inspect.iscoroutinefunction(handler) and not isolated
             result = handler(event) if is_inline else await asyncio.to_thread(in_thread, event)
             if inspect.isawaitable(result):
                 await result
-        except (Exception, SystemExit):
-            logger.exception("the handler has failed for event %s on %s", event.id, event.topic)
-            return False
-        return True
+        except SystemExit as error:
+            raise RuntimeError("a handler must not exit") from error
+
+    async def run(event: Event) -> bool:
+        # In a task of its own, a handler's CancelledError differs from the end of the subscription.
+        job = asyncio.ensure_future(invoke(event))
+        try:
+            await asyncio.wait([job])
+        finally:
+            job.cancel()
+        if error := (asyncio.CancelledError() if job.cancelled() else job.exception()):
+            logger.error("the handler has failed for event %s on %s", event.id, event.topic, exc_info=error)
+        return error is None
 
     return run
 

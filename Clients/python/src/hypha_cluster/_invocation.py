@@ -15,8 +15,7 @@ from ._agent import Definition
 from ._attempt import Attempt
 from ._loop import call_soon
 from ._task import AsyncTask, Task, current
-from ._values import to_json
-from .errors import NonRetryableError, TaskCancelled
+from .errors import TaskCancelled
 
 #: How long a cancelled function has to return by itself, and then to unwind, in seconds.
 _NOTICE_TIME, _UNWIND_TIME = 2.0, 3.0
@@ -71,10 +70,7 @@ class Invocation:
         call_soon(self.outcome.get_loop(), lambda: self.outcome.set_result(outcome))
 
     def _result(self, value: Any) -> Outcome:
-        try:
-            return Outcome(to_json(value))
-        except TypeError as error:
-            raise NonRetryableError(f"the result of {self._definition.name} cannot be stored: {error}") from None
+        return Outcome(self._definition._encode_output(value))
 
     def _start_task(self) -> None:
         self._task = asyncio.ensure_future(self._run_task())

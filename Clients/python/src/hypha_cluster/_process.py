@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import sys
 from typing import Any
@@ -45,6 +46,14 @@ def serve(worker: Worker, *, drains_on_signal: bool = True) -> None:
 
     streams = sys.stdout, sys.stderr
     handlers = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
+
+    def restore() -> None:
+        sys.stdout, sys.stderr = streams
+        while handlers:
+            signal.signal(*handlers.popitem())
+
+    # The children of `multiprocessing` must react to SIGTERM.
+    os.register_at_fork(after_in_child=lambda: restore() if handlers else None)
     sys.stdout, sys.stderr = TaskStream(sys.stdout), TaskStream(sys.stderr)
     # asyncio.run would wait for a function that ignores its cancellation.
     loop = asyncio.new_event_loop()
@@ -52,6 +61,4 @@ def serve(worker: Worker, *, drains_on_signal: bool = True) -> None:
         loop.run_until_complete(worker.serve())
     finally:
         loop.close()
-        sys.stdout, sys.stderr = streams
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        restore()

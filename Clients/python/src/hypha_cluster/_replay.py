@@ -13,20 +13,24 @@ not: both sides of a partition may have continued with different results, and on
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
+import contextvars
 import hashlib
+import inspect
 import json
 import threading
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from .errors import NonRetryableError, ReplayDiverged
 
 #: A call as the API shows it: `name`, `description`, `metadata`, `status`, `output`, `error` and `completed_at`.
 Record = dict[str, Any]
 Position = tuple[int, ...]
+T = TypeVar("T")
 
 _driving = threading.local()
 #: The most calls of one `gather` whose ends are awaited at a time. It needs all of them, in any order.
@@ -37,13 +41,29 @@ def _hash(*values: Any) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:20]
 
 
+_ONLY_OPERATIONS = "a workflow can await only call, gather, approve, sleep, wait_for and now"
+
+
+class _NoLoop(asyncio.AbstractEventLoop):
+    """Stands in for the event loop, so that asyncio's tasks, timers and timeouts fail instead of having no effect."""
+
+    def __getattribute__(self, name: str) -> Any:
+        raise NonRetryableError(
+            f"{_ONLY_OPERATIONS}, and cannot use asyncio; pass them a timeout, and move I/O into an agent"
+        )
+
+
+def operation(coroutine: Coroutine[Any, Any, T], description: str) -> Coroutine[Any, Any, T]:
+    """Registers the coroutine of an operation, so that a missing `await` is noticed."""
+    if (replay := getattr(_driving, "replay", None)) is None:
+        coroutine.close()
+        raise RuntimeError(f"only the function of a @workflow can use {description}; elsewhere, use client.execute")
+    replay.operations.append((coroutine, description))
+    return coroutine
+
+
 class _Request:
     def __await__(self) -> Generator[_Request, Any, Any]:
-        if not getattr(_driving, "is_active", False):
-            raise RuntimeError(
-                "only the function of a @workflow can await this, and not through asyncio; "
-                "use hypha_cluster.gather for concurrency, and client.execute outside of workflows"
-            )
         return (yield self)
 
 
@@ -78,6 +98,7 @@ class Branch:
     key: str = ""
     position: Position = ()
     basis: str = ""
+    context: contextvars.Context = field(default_factory=contextvars.copy_context)
     #: The number of its requests, in all and by their hash.
     length: int = 0
     counts: collections.Counter[str] = field(default_factory=collections.Counter)
@@ -112,9 +133,13 @@ class Replay:
     numbers for the times when several branches could run.
     """
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], records: Sequence[Record], order: Sequence[int]) -> None:
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Any], records: Sequence[Record], order: Sequence[int], is_strict: bool
+    ) -> None:
+        self._is_strict = is_strict
         self.root = Branch(coroutine)
         self.order: list[int] = []
+        self.operations: list[tuple[Coroutine[Any, Any, Any], str]] = []
         #: The calls that the cluster does not know yet, as the API takes them.
         self.unstarted: dict[str, dict[str, Any]] = {}
         self._records = {record["name"]: record for record in records}
@@ -178,6 +203,9 @@ class Replay:
                 break
             self._deliver(self._next_ended())
         if self.root.is_finished and self.root.error is None:
+            for coroutine, description in self.operations:
+                if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                    raise NonRetryableError(f"the workflow has returned without awaiting {description}")
             for record in (self._records[name] for name in sorted(self._unreached)):
                 if self._slot(record)[0] in self._bases:
                     raise self._divergence("has returned", record)
@@ -186,7 +214,9 @@ class Replay:
         """Discards the unfinished branches. Their `finally` blocks run, but cannot make calls."""
         for branch in reversed(self._branches):
             with contextlib.suppress(Exception):
-                branch.coroutine.close()
+                branch.context.run(branch.coroutine.close)
+        for coroutine, _ in self.operations:
+            coroutine.close()
 
     def _next_ended(self) -> str:
         while self._concurrent_branches > 1 and self._recorded_order:
@@ -209,25 +239,25 @@ class Replay:
         self._runnable.append((branch, value))
 
     def _step(self, branch: Branch, value: Any) -> None:
-        _driving.is_active = True
+        loop = asyncio._get_running_loop()
+        _driving.replay = self
+        asyncio._set_running_loop(_NoLoop())  # type: ignore[abstract]
         try:
-            request = branch.coroutine.send(value)
+            request = branch.context.run(branch.coroutine.send, value)
         except StopIteration as end:
             return self._finish(branch, end.value, None)
-        except (Exception, SystemExit) as error:
+        except (Exception, SystemExit, asyncio.CancelledError) as error:
             return self._finish(branch, None, error)
         finally:
-            _driving.is_active = False
+            _driving.replay = None
+            asyncio._set_running_loop(loop)
         position = (*branch.position, branch.length)
         branch.length += 1
         if isinstance(request, Call):
             return self._request(branch, request, position)
         if isinstance(request, Fork):
             return self._fork(branch, request, position)
-        raise NonRetryableError(
-            f"a workflow can await only call, gather, approve, sleep, wait_for and now, but it awaits something else at "
-            f"{branch.location()}; move I/O into an agent"
-        )
+        raise NonRetryableError(f"{_ONLY_OPERATIONS}, but it awaits something else at {branch.location()}")
 
     def _identify(self, branch: Branch, content: str) -> str:
         branch.counts[content] += 1
@@ -245,10 +275,11 @@ class Replay:
         self._pending[name] = _Pending(branch, call, len(self._names))
         self._names.append(name)
         if record is None:
+            is_strict = self._is_strict and not call.step.keys().isdisjoint({"agent_id", "capability"})
             self.unstarted[name] = {
                 "name": name,
                 "description": call.description,
-                "steps": [{"id": "call"} | call.step | call.options],
+                "steps": [{"id": "call"} | call.step | call.options | ({"strict": True} if is_strict else {})],
                 "input": call.input,
                 "metadata": {"basis": branch.basis, "position": position},
             }
@@ -258,7 +289,7 @@ class Replay:
     def _fork(self, branch: Branch, fork: Fork, position: Position) -> None:
         key = self._identify(branch, "fork")
         branch.children = [
-            Branch(coroutine, branch, is_single, f"{key}.{index}", (*position, index), branch.basis)
+            Branch(coroutine, branch, is_single, f"{key}.{index}", (*position, index), branch.basis, branch.context.copy())
             for index, (coroutine, is_single) in enumerate(zip(fork.coroutines, fork.are_single, strict=True))
         ]
         branch.unfinished_children = len(branch.children)

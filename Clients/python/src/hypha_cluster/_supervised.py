@@ -18,6 +18,7 @@ from . import compat
 from ._agent import Agent, Definition
 from ._attempt import Attempt
 from ._process import configure_logging, serve
+from ._task import current_task
 from ._worker import Observer, Worker
 
 
@@ -42,6 +43,9 @@ class _Runner(Observer):
 
     def ended(self, agent: str, attempt: Attempt) -> None:
         self.send(ended=attempt.id, agent=agent)
+        # Its subprocesses may still run. They end with this process.
+        if attempt.cancelled.is_set() and attempt.has_started_processes:
+            self.stuck(attempt)
 
     def stuck(self, attempt: Attempt) -> None:
         self.send(stuck=attempt.id)
@@ -60,9 +64,16 @@ def _imported_files() -> list[str]:
     ]
 
 
-def _report_imports(runner: _Runner) -> None:
+def _note_subprocess(event: str, _: object) -> None:
+    if event in ("subprocess.Popen", "os.fork", "os.posix_spawn") and (task := current_task()) is not None:
+        task._attempt.has_started_processes = True
+
+
+def _keep_reporting(runner: _Runner) -> None:
+    """Tells the runner that this process is alive, and which files it has imported since its start."""
     count = 0
     while True:
+        runner.send()
         if count != (count := len(sys.modules)):
             runner.send(files=_imported_files())
         time.sleep(1)
@@ -114,7 +125,8 @@ def main() -> None:
         worker.stop()
 
     threading.Thread(target=drain_at_end_of_input, daemon=True).start()
-    threading.Thread(target=_report_imports, args=(runner,), daemon=True).start()
+    threading.Thread(target=_keep_reporting, args=(runner,), daemon=True).start()
+    sys.addaudithook(_note_subprocess)
     configure_logging("%(message)s")
     try:
         serve(worker, drains_on_signal=False)

@@ -28,7 +28,7 @@ current: contextvars.ContextVar[Task | AsyncTask] = contextvars.ContextVar("hyph
 
 
 def current_task() -> Task | AsyncTask | None:
-    """Returns the task that the calling code works on. Like a context variable, it does not pass to a new thread."""
+    """Returns the task that the calling code works on. It passes to a thread pool, but not to a new `Thread`."""
     return current.get(None)
 
 

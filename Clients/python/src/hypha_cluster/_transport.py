@@ -125,6 +125,9 @@ class Transport:
     """Sends requests as one caller."""
 
     def __init__(self, nodes: Nodes, agent: str | None, token: str | None, ack: str, retry_timeout: float) -> None:
+        token = token and token.strip()
+        if token and not (token.isascii() and token.isprintable()):
+            raise ValueError("token: it has characters that no token has")
         self.nodes, self.agent, self.token = nodes, agent, token
         self.ack, self.retry_timeout = ack, retry_timeout
 
@@ -252,6 +255,8 @@ class Session:
         return await self._transport.failover(self._connect, retry_timeout=retry_timeout)
 
     async def _connect(self, node: str) -> dict[str, Any]:
+        if self._is_closed:
+            return {"type": "closed"}
         commands = await self._greeting()
         agent = self._transport.agent
         try:

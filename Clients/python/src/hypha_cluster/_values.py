@@ -1,5 +1,6 @@
 """Converts between Python values and the API's JSON."""
 
+import dataclasses
 import functools
 import json
 import math
@@ -8,10 +9,12 @@ from typing import Any
 from urllib.parse import quote
 
 import pydantic
-import pydantic_core
 
 #: A number of seconds, or a timedelta.
 Duration = float | timedelta
+
+# By default, Pydantic would turn NaN into null.
+_ANY = pydantic.TypeAdapter[Any](Any, config=pydantic.ConfigDict(ser_json_inf_nan="constants"))
 
 
 def seconds(duration: Duration) -> float:
@@ -20,6 +23,11 @@ def seconds(duration: Duration) -> float:
 
 def milliseconds(duration: Duration | None) -> int | None:
     return None if duration is None else math.ceil(seconds(duration) * 1000)
+
+
+def time_limit_ms(timeout: Duration | None) -> int | None:
+    """A computed limit may have passed already. The cluster's shortest one is a millisecond."""
+    return None if timeout is None else max(1, math.ceil(seconds(timeout) * 1000))
 
 
 def segment(name: str) -> str:
@@ -41,7 +49,7 @@ def truncate(text: str, limit: int) -> str:
 def encode(value: Any) -> bytes:
     """Serializes as Pydantic does. Raises TypeError for a value that JSON cannot represent."""
     try:
-        plain = pydantic_core.to_jsonable_python(value, by_alias=True)
+        plain = _ANY.dump_python(value, mode="json", round_trip=True)
         return json.dumps(plain, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
     except (ValueError, RecursionError) as error:
         raise TypeError(f"cannot convert to JSON: {error}") from None
@@ -63,11 +71,33 @@ def from_json(value: Any, annotation: Any) -> Any:
     text = json.dumps(value)
     try:
         if isinstance(annotation, type) and pydantic.BaseModel in annotation.__mro__:
-            return _adapter(annotation).validate_json(text)
-        return _adapter(annotation).validate_json(text, strict=True, extra="forbid")
+            return _adapter(annotation).validate_json(text, by_name=True)
+        return _adapter(annotation).validate_json(text, strict=True, extra="forbid", by_name=True)
     except pydantic.ValidationError as error:
         problems = (f"{'.'.join(map(str, it['loc'])) or 'the value'}: {it['msg']}" for it in error.errors()[:5])
         raise ValueError(f"expected {getattr(annotation, '__name__', annotation)}; {'; '.join(problems)}") from None
+
+
+def check_round_trip(value: Any, copy: Any, path: str = "the value") -> None:
+    """Raises TypeError if a value differs from its copy through JSON, as a secret or an ambiguous union would."""
+    if isinstance(copy, pydantic.BaseModel) or dataclasses.is_dataclass(copy):
+        if isinstance(value, dict):
+            return
+        if not isinstance(value, type(copy)):
+            raise TypeError(f"{path} would arrive as {type(copy).__name__} instead of {type(value).__name__}")
+        names = (
+            type(copy).model_fields if isinstance(copy, pydantic.BaseModel) else [it.name for it in dataclasses.fields(copy)]
+        )
+        for name in names:
+            check_round_trip(getattr(value, name), getattr(copy, name), f"the field {name}")
+    elif isinstance(value, list | tuple) and isinstance(copy, list | tuple):
+        for element, other in zip(value, copy, strict=False):
+            check_round_trip(element, other, path)
+    elif isinstance(value, dict) and isinstance(copy, dict):
+        for key in value.keys() & copy.keys():
+            check_round_trip(value[key], copy[key], path)
+    elif (type(value) is type(copy) or value is None or copy is None) and value != copy:
+        raise TypeError(f"{path} would change on its way through JSON; pass it as a plain value")
 
 
 @functools.lru_cache(maxsize=1024)

@@ -14,10 +14,10 @@ from ._agent import Definition, Target
 from ._attempt import Attempt
 from ._invocation import FinalError, Suspend
 from ._loop import submit
-from ._replay import Branch, Call, Fork, Record, Replay
+from ._replay import Branch, Call, Fork, Record, Replay, operation
 from ._task import AsyncTask
 from ._transport import RESPONSE_TIMEOUT
-from ._values import Duration, encode, milliseconds, present, to_json
+from ._values import Duration, encode, present, time_limit_ms, to_json
 from .errors import APIError, CallFailed, Conflict, NonRetryableError
 from .models import Event
 
@@ -27,6 +27,8 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
+#: A coroutine that only a workflow can await.
+Operation = Coroutine[object, None, Out]
 
 #: A workflow is suspended when no call has ended for this long.
 _LINGER_MS = 2_000
@@ -34,6 +36,7 @@ _LINGER_MS = 2_000
 _RUN_TIMEOUT_MS = 3_600_000
 #: The limits of one request.
 _MAX_BATCH_CALLS, _MAX_BATCH_BYTES = 100, 256 << 10
+_MAX_INPUT_BYTES = 1_000_000
 
 
 class Workflow(Definition[In, Out]):
@@ -57,11 +60,22 @@ class Workflow(Definition[In, Out]):
         step = {"id": "run", "agent_id": self.name, "input": "{{input}}", "timeout_ms": _RUN_TIMEOUT_MS, "retry": retry}
         return {"steps": [step | {"strict": self._is_strict}]}
 
+    def _input(self, value: Any) -> In:
+        try:
+            return super()._input(value)
+        except NonRetryableError:
+            # A schedule adds this field to an object, and replaces null with it.
+            if not isinstance(value, dict) or "scheduled_at" not in value:
+                raise
+            return super()._input({key: it for key, it in value.items() if key != "scheduled_at"} or None)
+
     async def _invoke(self, value: Any, task: AsyncTask) -> Any:
+        if task.execution_id is None:
+            raise NonRetryableError(f"{self.name} is a workflow; start it as an execution instead of posting a task")
         attempt, input = task._attempt, self._input(value)
         try:
             records = [record async for record in attempt.transport.pages(f"{attempt.path}/calls", limit=10_000)]
-            replay = Replay(self.function(input), records, task.last_checkpoint or [])
+            replay = Replay(self.function(input), records, task.last_checkpoint or [], self._is_strict)
             try:
                 await _drive(replay, task)
             finally:
@@ -138,49 +152,54 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
     Args:
         name: The workflow's name; by default that of the function.
         concurrency: The most executions that one worker runs at a time. Suspended ones do not count.
-        strict: During a partition, the function runs only on the side with a majority of the nodes.
+        strict: During a partition, the function and the agents that it calls run only on the side with a majority.
     """
     if function is None:
         return lambda function: Workflow(function, **options)
     return Workflow(function, **options)
 
 
-def _checked(record: Record) -> Any:
-    if record["status"] != "completed":
-        raise CallFailed(record["description"], record["error"].removeprefix("call: "), record["execution_id"])
-    return record["output"]
+def _operation(request: Call, convert: Callable[[Record], Out]) -> Operation[Out]:
+    """The arguments are checked and copied at once, and the call starts when the coroutine is awaited."""
+    if len(encode(request.input)) > _MAX_INPUT_BYTES:
+        raise ValueError(f"the input of {request.description} has more than 1,000,000 bytes; pass a reference instead")
+    return operation(_single_call(request, convert), request.description)
+
+
+async def _single_call(request: Call, convert: Callable[[Record], Out]) -> Out:
+    record = await request
+    if record["status"] == "completed":
+        return convert(record)
+    reason = record["error"].removeprefix("call: ")
+    if "wait" in request.step and reason == "no event came in time":
+        raise TimeoutError(f"{request.description}: {reason}")
+    raise CallFailed(request.description, reason, record["execution_id"])
 
 
 @overload
-async def call(
-    target: Target[In, Out], input: In, *, attempts: int = ..., timeout: Duration = ..., strict: bool = ...
-) -> Out: ...
+def call(target: Target[In, Out], input: In, *, attempts: int = ..., timeout: Duration = ...) -> Operation[Out]: ...
 @overload
-async def call(target: str, input: Any, *, attempts: int = ..., timeout: Duration = ..., strict: bool = ...) -> Any: ...
-async def call(
-    target: Target[Any, Any] | str,
-    input: Any,
-    *,
-    attempts: int | None = None,
-    timeout: Duration | None = None,
-    strict: bool | None = None,
-) -> Any:
+def call(target: str, input: Any, *, attempts: int = ..., timeout: Duration = ...) -> Operation[Any]: ...
+def call(
+    target: Target[Any, Any] | str, input: Any, *, attempts: int | None = None, timeout: Duration | None = None
+) -> Operation[Any]:
     """Runs an agent or another workflow, and returns its result. A string names an agent. Raises `CallFailed`.
+
+    The call waits for as long as no worker serves its agent. The execution's `waiting` shows that.
 
     Args:
         attempts: For an agent; 4 by default, with pauses of 2, 4 and 8 seconds.
         timeout: For an agent, the limit of one attempt; 5 minutes by default. For a workflow, its deadline.
-        strict: For an agent: only the side of a partition with a majority of the nodes runs it.
     """
-    target = Target("agent_id", target) if isinstance(target, str) else target
-    if not isinstance(target, Target):
-        raise TypeError(f"cannot call {target!r}; decorate it with @agent or @workflow")
-    if target._kind == "workflow" and (attempts is not None or strict is not None):
-        raise TypeError(f"attempts and strict apply to agents, and {target.name} is a workflow")
+    callee = Target[Any, Any]("agent_id", target) if isinstance(target, str) else target
+    if not isinstance(callee, Target):
+        raise TypeError(f"cannot call {callee!r}; decorate it with @agent or @workflow")
+    if attempts is not None and (callee._kind == "workflow" or not 1 <= attempts <= 1000):
+        raise ValueError("attempts: expected 1 to 1000, and only for an agent")
     retry = None if attempts is None else {"attempts": attempts}
-    options = target._step() | present(retry=retry, timeout_ms=milliseconds(timeout), strict=strict)
-    record = await Call(f"call({target.name})", {target._kind: target.name}, to_json(input), options)
-    return target._output(_checked(record))
+    options = callee._step() | present(retry=retry, timeout_ms=time_limit_ms(timeout))
+    request = Call(f"call({callee.name})", {callee._kind: callee.name}, callee._encode_input(input), options)
+    return _operation(request, lambda record: callee._output(record["output"]))
 
 
 @dataclass(frozen=True)
@@ -196,35 +215,42 @@ class Decision:
         return self.approved
 
 
-async def approve(question: Any, *, by: Sequence[str] | None = None, timeout: Duration | None = None) -> Decision:
+def approve(question: Any, *, by: Sequence[str] | None = None, timeout: Duration | None = None) -> Operation[Decision]:
     """Waits until a person approves or rejects. The end of `timeout` is a rejection.
 
-    Only the agents in `by` can answer. Without it, an operator can.
+    Only the agents in `by` can answer. Without it, an operator or the worker's own token can.
     """
     if isinstance(by, str):
         raise TypeError(f"by: expected a list, such as [{by!r}]")
-    settings = present(question="{{input}}", by=None if by is None else list(by), within_ms=milliseconds(timeout))
     # The approvers are a part of the call's identity, so that a change cannot reuse another person's approval.
-    step = {"approve": present(by=settings.get("by"))}
-    options = {"approve": settings, "on_fail": "continue"}
-    output = _checked(await Call("approve()", step, to_json(question), options, is_long=True))
-    return Decision(output["approved"], output["by"], output.get("data"))
+    approvers = present(by=None if by is None else list(by))
+    settings = approvers | present(question="{{input}}", within_ms=time_limit_ms(timeout))
+    request = Call(
+        "approve()", {"approve": approvers}, to_json(question), {"approve": settings, "on_fail": "continue"}, True
+    )
+    return _operation(request, _decision)
 
 
-async def sleep(duration: Duration) -> None:
+def _decision(record: Record) -> Decision:
+    answer = record["output"]
+    return Decision(answer["approved"], answer["by"], answer.get("data"))
+
+
+def sleep(duration: Duration) -> Operation[None]:
     """Waits for up to 366 days."""
-    if (ms := milliseconds(duration) or 0) > 0:
-        _checked(await Call(f"sleep({ms / 1000:g})", {"wait": {"for_ms": ms}}, None, is_long=ms >= _LINGER_MS))
+    ms = time_limit_ms(duration) or 1
+    return _operation(
+        Call(f"sleep({ms / 1000:g})", {"wait": {"for_ms": ms}}, None, is_long=ms >= _LINGER_MS), lambda _: None
+    )
 
 
-async def now() -> datetime:
+def now() -> Operation[datetime]:
     """Returns the cluster's time in UTC. A replay receives the same value."""
-    record = await Call("now()", {"wait": {"for_ms": 1}}, None)
-    _checked(record)
-    return datetime.fromisoformat(record["completed_at"].replace("Z", "+00:00"))
+    request = Call("now()", {"wait": {"for_ms": 1}}, None)
+    return _operation(request, lambda record: datetime.fromisoformat(record["completed_at"].replace("Z", "+00:00")))
 
 
-async def wait_for(topic: str, *, correlation_id: str | None = None, timeout: Duration | None = None) -> Event:
+def wait_for(topic: str, *, correlation_id: str | None = None, timeout: Duration | None = None) -> Operation[Event]:
     """Waits for an event on a topic or pattern. Raises TimeoutError.
 
     Events count from the start of the execution, and with `correlation_id` also earlier ones. Consecutive waits receive
@@ -233,30 +259,22 @@ async def wait_for(topic: str, *, correlation_id: str | None = None, timeout: Du
     if "{{" in topic:
         raise ValueError(f"{topic!r} is not a valid topic")
     wait = present(topic=topic, correlation_id=None if correlation_id is None else "{{input}}")
-    options = {"wait": wait | present(within_ms=milliseconds(timeout))}
-    try:
-        event = _checked(await Call(f"wait_for({topic})", {"wait": wait}, correlation_id, options, is_long=True))
-    except CallFailed as error:
-        if error.reason == "no event came in time":
-            raise TimeoutError(f"no event has arrived on {topic} in time") from None
-        raise
-    return Event.model_validate(event | {"cursor": None, "attempt": None})
-
-
-_SINGLE_CALLS = {function.__code__ for function in (call, approve, sleep, now, wait_for)}
+    options = {"wait": wait | present(within_ms=time_limit_ms(timeout))}
+    request = Call(f"wait_for({topic})", {"wait": wait}, correlation_id, options, is_long=True)
+    return _operation(request, lambda record: Event.model_validate(record["output"] | {"cursor": None, "attempt": None}))
 
 
 @overload
-async def gather(a: Awaitable[A], b: Awaitable[B], /) -> tuple[A, B]: ...
+def gather(a: Awaitable[A], b: Awaitable[B], /) -> Operation[tuple[A, B]]: ...
 @overload
-async def gather(a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], /) -> tuple[A, B, C]: ...
+def gather(a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], /) -> Operation[tuple[A, B, C]]: ...
 @overload
-async def gather(a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], d: Awaitable[D], /) -> tuple[A, B, C, D]: ...
+def gather(a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], d: Awaitable[D], /) -> Operation[tuple[A, B, C, D]]: ...
 @overload
-async def gather(*coroutines: Awaitable[A]) -> tuple[A, ...]: ...
+def gather(*coroutines: Awaitable[A]) -> Operation[tuple[A, ...]]: ...
 @overload
-async def gather(*coroutines: Awaitable[A], return_exceptions: Literal[True]) -> tuple[A | Exception, ...]: ...
-async def gather(*coroutines: Any, return_exceptions: bool = False) -> tuple[Any, ...]:
+def gather(*coroutines: Awaitable[A], return_exceptions: Literal[True]) -> Operation[tuple[A | Exception, ...]]: ...
+def gather(*coroutines: Any, return_exceptions: bool = False) -> Operation[tuple[Any, ...]]:
     """Runs calls or async functions concurrently, and returns their results in order.
 
     It waits for all of them, so that nothing is still running when the workflow handles a failure. Then it raises the
@@ -264,9 +282,13 @@ async def gather(*coroutines: Any, return_exceptions: bool = False) -> tuple[Any
     """
     if not all(map(inspect.iscoroutine, coroutines)):
         raise TypeError("gather() takes coroutines, as in gather(call(a, 1), call(b, 2)) or gather(*calls)")
+    return operation(_gather(coroutines, return_exceptions), "gather()")
+
+
+async def _gather(coroutines: Sequence[Any], return_exceptions: bool) -> tuple[Any, ...]:
     if not coroutines:
         return ()
-    branches: list[Branch] = await Fork(coroutines, [it.cr_code in _SINGLE_CALLS for it in coroutines])
+    branches: list[Branch] = await Fork(coroutines, [it.cr_code is _single_call.__code__ for it in coroutines])
     for branch in branches:
         if branch.error is not None and not return_exceptions:
             raise branch.error

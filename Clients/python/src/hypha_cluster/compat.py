@@ -79,8 +79,12 @@ class BaseAgent:
         return self._own_client
 
     @property
+    def _agent(self) -> str:
+        return self.client._async._transport.agent or self.name
+
+    @property
     def _path(self) -> str:
-        return f"/api/agents/{segment(self.client._async._name)}"
+        return f"/api/agents/{segment(self._agent)}"
 
     def set_run_id(self, run_id: str) -> None:
         self._run_id = run_id
@@ -125,7 +129,7 @@ class BaseAgent:
     def find_agents(self, agent_type: str | None = None, capability: str | None = None) -> list[str]:
         """Returns the names of the other live agents."""
         found = self.client.paginate("/api/agents", agent_type=agent_type, capability=capability, alive=True)
-        return [manifest["agent_id"] for manifest in found if manifest["agent_id"] != self.client._async._name]
+        return [manifest["agent_id"] for manifest in found if manifest["agent_id"] != self._agent]
 
     def heartbeat(self) -> None:
         self.client.request("POST", f"{self._path}/heartbeat", idempotent=True)
@@ -148,7 +152,7 @@ def _unwrap(result: Any) -> Any:
         return result
     if result["status"] == "failure":
         raise RuntimeError(result.get("error") or result.get("output") or "failure")
-    is_plain = not any(value for key, value in result.items() if key not in ("status", "output"))
+    is_plain = all(value in (None, {}, []) for key, value in result.items() if key not in ("status", "output"))
     return result.get("output") if is_plain else result
 
 

@@ -217,6 +217,7 @@ class LocalCluster:
         self.directory, self._flags = directory, flags
         self._cleanup = contextlib.ExitStack()
         self._served: set[str] = set()
+        self._model: tuple[str | Callable[[list[dict[str, Any]]], str], Stub[dict[str, Any]]] | None = None
         self.nodes = [Node(self, f"node-{number + 1}") for number in range(size)]
         #: A client that fails over between all nodes.
         self.client = self._client(self.nodes, None, _PATIENCE)
@@ -278,9 +279,10 @@ class LocalCluster:
 
         def replacement(value: Any, task: Task) -> Any:
             stub.inputs.append(input := target._input(value) if isinstance(target, Definition) else value)
-            if isinstance(result, BaseException):
-                raise result
-            return result(input) if callable(result) else result
+            outcome = result(input) if callable(result) else result
+            if isinstance(outcome, BaseException):
+                raise outcome
+            return outcome
 
         capabilities = target.capabilities if isinstance(target, Definition) else [target.name]
         self.serve(Agent(replacement, target.name, capabilities))
@@ -291,11 +293,15 @@ class LocalCluster:
     def stub_model(self, reply: str | Callable[[list[dict[str, Any]]], str]) -> Stub[dict[str, Any]]:
         """Starts a real gateway whose models all return `reply`, or the result of calling it with the messages.
 
-        The stub lists the requests.
+        The stub lists the requests. A further call replaces the reply.
         """
-        stub = Stub[dict[str, Any]]()
+        has_gateway, self._model = self._model is not None, (reply, Stub())
+        if has_gateway:
+            return self._model[1]
 
         def respond(request: dict[str, Any]) -> str:
+            assert self._model is not None
+            reply, stub = self._model
             stub.inputs.append(request)
             return reply if isinstance(reply, str) else reply(request["messages"])
 
@@ -315,7 +321,7 @@ class LocalCluster:
         ]
         self._cleanup.callback(_kill, _start(["llm", *arguments], self.directory / "llm.log"))
         eventually(lambda: list(self.client.agents(capability="llm")), "the gateway has connected")
-        return stub
+        return self._model[1]
 
     def wait_for_approval(self, execution: str) -> Approval:
         """Waits until an execution asks for an approval. Raises if it ends first."""

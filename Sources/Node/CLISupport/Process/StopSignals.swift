@@ -8,7 +8,9 @@ package struct StopSignals: ~Copyable {
     package init() {
         var wanted = sigset_t()
         sigemptyset(&wanted)
-        for number in [SIGINT, SIGTERM, SIGHUP] { sigaddset(&wanted, number) }
+        // nohup(1) starts a program with SIGHUP ignored.
+        let isDetached = unsafeBitCast(signal(SIGHUP, SIG_IGN), to: Int.self) == unsafeBitCast(SIG_IGN, to: Int.self)
+        for number in [SIGINT, SIGTERM] + (isDetached ? [] : [SIGHUP]) { sigaddset(&wanted, number) }
         pthread_sigmask(SIG_BLOCK, &wanted, nil)
         descriptor = signalfd(-1, &wanted, Int32(SFD_CLOEXEC))
     }

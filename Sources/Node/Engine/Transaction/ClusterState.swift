@@ -187,6 +187,9 @@ package struct ClusterState: ~Copyable, EngineView {
         !engine.quarantined.isEmpty && engine.quarantined.contains(Array(kind.name(key).utf8))
     }
 
+    /// The quorum according to the failure detector, which may be out of date.
+    package var majority: Majority { engine.majority }
+
     /// The quorum for a decision that requires a majority. Only members that have granted this node the `MajorityLease`
     /// count as reachable.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }

@@ -27,6 +27,9 @@ struct Call: JSONRecord {
 /// child be deleted while its parent runs for months.
 struct CallOutcome: JSONRecord {
     static let prefix = "outcome/"
+    /// For a copy that a node has written without a majority. It yields to the other field, because the majority has probably
+    /// acted on that one.
+    static let minorityPrefix = "minority-outcome/"
 
     var status = Execution.Status.failed
     var output = JSONValue.null
@@ -46,11 +49,18 @@ struct Calls: Sendable {
     var started: [String: Call] = [:]
     private(set) var outcomes: [String: CallOutcome] = [:]
     private(set) var consumedEvents: Set<UUID> = []
+    /// The name and stamp of the latest field with an outcome.
+    private(set) var lastOutcome: (field: String, stamp: HybridTimestamp)?
+    private var keysFromMajority: Set<String> = []
 
     static func key(_ name: String, of part: String, _ basis: Basis) -> String { "\(part)/\(basis.text)/\(name)" }
     static func part(ofKey key: String) -> String { Name(bytes: key.utf8.prefix { $0 != UInt8(ascii: "/") }).text }
 
-    mutating func record(_ outcome: CallOutcome, key: String) {
+    mutating func record(_ outcome: CallOutcome, key: String, from field: DocumentMap.Field) {
+        let isFromMajority = field.name.hasPrefix(CallOutcome.prefix)
+        guard isFromMajority || !keysFromMajority.contains(key) else { return }
+        if isFromMajority { keysFromMajority.insert(key) }
+        if field.stamp > lastOutcome?.stamp ?? .none { lastOutcome = (field.name, field.stamp) }
         consumedEvents.subtract(outcomes.updateValue(outcome, forKey: key)?.events ?? [])
         consumedEvents.formUnion(outcome.events)
     }

@@ -176,8 +176,10 @@ struct Execution: Sendable {
             calls.started[key] = try value(Call.jsonType)
             return Calls.part(ofKey: key)
         }
-        if let key = field.name.dropping(prefix: CallOutcome.prefix) {
-            calls.record(try value(CallOutcome.jsonType), key: key)
+        if let key = field.name.dropping(prefix: CallOutcome.prefix)
+            ?? field.name.dropping(prefix: CallOutcome.minorityPrefix)
+        {
+            calls.record(try value(CallOutcome.jsonType), key: key, from: field)
             changes.calls.append(key)
             return Calls.part(ofKey: key)
         }

@@ -27,6 +27,7 @@ extension HybridTimestamp {
 /// | `task/<part>/<basis>/…` | `Tasks` | the `TaskRecord` of a part that an agent does |
 /// | `call/<part>/<basis>/<name>` | the node that started the child | `Call`: a child that the part's agent has started |
 /// | `outcome/<part>/<basis>/<name>` | the node that gave it to the agent | `CallOutcome`; the latest counts |
+/// | `minority-outcome/…` | the same, without a majority | the same; it counts only if there is no `outcome` |
 /// | `claim/<node>/<part>` | a coordinator | `PartDecision`: a child or a wait has begun, or has failed |
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
 /// | `wish/<log>` | the node that took the request | `ExecutionWish` |

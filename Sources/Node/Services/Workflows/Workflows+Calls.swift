@@ -1,6 +1,7 @@
 import Access
 import CRDT
 import Engine
+import Gossip
 import JSON
 import Kit
 import Tasks
@@ -85,13 +86,46 @@ extension Workflows {
         return (execution, part)
     }
 
+    /// Responds once a call has ended. The response to a write waits for its ack level, so the agent acts only on outcomes that
+    /// enough nodes have.
     private mutating func call(_ request: CallRequest, _ tx: inout Transaction) throws(NodeError) -> Response<
         EndedCalls
     > {
+        let (execution, part) = try heldStep(request, tx)
+        let key = Self.callEnded(of: execution.id)
+        if execution.workflow.steps[part.step].settings.isStrict, try !hasQuorum(for: request, execution, &tx) {
+            func timeout() throws -> Response<EndedCalls> {
+                throw NodeError.unavailable("no majority has responded in time; retry")
+            }
+            return .wait(
+                for: key, ms: request.waitMs + Int(tx.settings.ackTimeoutMs),
+                retryAt: tx.now.advanced(milliseconds: 10), else: try timeout()
+            ) {
+                (service: inout Self, tx) in try service.call(request, &tx)
+            }
+        }
         try start(request, &tx)
+        let ended = try recordOutcomes(request, &tx)
+        guard ended.isEmpty, !request.until.isEmpty, request.waitMs > 0 else { return .ok(EndedCalls(calls: ended)) }
         var rest = request
         rest.calls = []
-        return try waitForCalls(rest, &tx)
+        return .wait(for: key, ms: request.waitMs, isLongPoll: true, else: .ok(EndedCalls(calls: []))) {
+            [rest]
+            (service: inout Self, tx) in try service.call(rest, &tx)
+        }
+    }
+
+    /// Whether a strict step may proceed. Its calls follow only from outcomes that a majority has stored, so no later attempt
+    /// can receive other outcomes and make other calls.
+    ///
+    /// - Throws: 503 on a side without a majority.
+    private func hasQuorum(for request: CallRequest, _ execution: Execution, _ tx: inout Transaction) throws(NodeError)
+        -> Bool
+    {
+        try tx.cluster.majority.check("task \(request.task.shown)")
+        guard tx.cluster.leasedMajority().isHere else { return false }
+        guard !request.calls.isEmpty, let last = execution.calls.lastOutcome else { return true }
+        return tx.cluster.isStoredByMajority(last.field, of: .execution, execution.id)
     }
 
     /// Validates all calls before it starts the first one.
@@ -150,32 +184,16 @@ extension Workflows {
             throw .conflict(
                 "execution \(execution.id.shown) is paused; suspend the step, and it is offered again afterwards")
         }
-        guard execution.terms.depth < Self.maximumDepth, execution.calls.started.count + count <= Offer.maximumCalls
-        else {
+        guard execution.calls.started.count + count <= Offer.maximumCalls else {
+            throw NodeError(.tooLarge, "an execution may make \(Offer.maximumCalls) calls; split the workflow")
+        }
+        guard execution.terms.depth < Self.maximumDepth else {
             throw NodeError(
-                .tooLarge,
-                "an execution may make \(Offer.maximumCalls) calls, nested \(Self.maximumDepth) executions deep; split the workflow"
-            )
+                .tooLarge, "executions may be nested \(Self.maximumDepth) deep, and a called workflow takes two levels")
         }
         guard index.runningCount < Self.maximumExecutions else {
             throw NodeError(
                 .limitReached, "\(index.runningCount) executions are running, which is the limit; try again later")
-        }
-    }
-
-    /// Responds once a call has ended. The response to a write waits for its ack level, so the agent acts only on
-    /// outcomes that enough nodes have.
-    private mutating func waitForCalls(_ request: CallRequest, _ tx: inout Transaction) throws(NodeError) -> Response<
-        EndedCalls
-    > {
-        let ended = try recordOutcomes(request, &tx)
-        guard ended.isEmpty, !request.until.isEmpty, request.waitMs > 0,
-            let id = request.task.executionAndPart?.execution
-        else { return .ok(EndedCalls(calls: ended)) }
-        return .wait(
-            for: Self.callEnded(of: id), ms: request.waitMs, isLongPoll: true, else: .ok(EndedCalls(calls: []))
-        ) {
-            (service: inout Self, tx) in try service.waitForCalls(request, &tx)
         }
     }
 
@@ -185,6 +203,7 @@ extension Workflows {
     {
         let (execution, part) = try heldStep(request, tx)
         var (ended, changes, bytes) = ([CallView](), [DocumentMap.Change](), 0)
+        let prefix = tx.cluster.majority.isHere ? CallOutcome.prefix : CallOutcome.minorityPrefix
         let slice = tx.meter.slice()
         for name in request.until where ended.isEmpty || !tx.meter.isOver(slice) {
             let key = execution.callKey(name, of: part.name)
@@ -197,10 +216,11 @@ extension Workflows {
             guard ended.isEmpty || bytes <= Self.maximumOutcomeBytes else { break }
             ended.append(CallView(name: name, child: child, call: call, outcome: outcome))
             guard known == nil else { continue }
-            try reserve(value, CallOutcome.prefix + key, of: execution, tx)
-            changes.append(.set(field: CallOutcome.prefix + key, value: value))
+            try reserve(value, prefix + key, of: execution, tx)
+            changes.append(.set(field: prefix + key, value: value))
         }
         guard !changes.isEmpty else { return ended }
+
         try tx.cluster.checkWritable()
         try tx.put(DocumentKind.execution.name(execution.id), changes)
         return ended

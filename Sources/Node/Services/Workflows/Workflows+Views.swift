@@ -170,10 +170,14 @@ extension Workflows {
         if isSuspended(part.name, of: execution, tx), let names = record?.decision?.awaitedCalls {
             let calls = names.prefix(3).map { name in
                 let key = execution.callKey(name, of: part.name)
-                return
-                    "\(execution.calls.started[key]?.description ?? name) (\(Self.child(forCall: key, of: execution.id)))"
+                let id = Self.child(forCall: key, of: execution.id)
+                let detail = cache[id].flatMap { child in
+                    child.open.first.map { reason(toWaitFor: $0, child, tx.meter.slice(), tx) }
+                }
+                return "\(execution.calls.started[key]?.description ?? name) (\(id))"
+                    + (detail.map { ": \($0.prefix(500))" } ?? "")
             }
-            return calls.joined(separator: ", ") + (names.count > 3 ? " and other calls" : "")
+            return calls.joined(separator: "; ") + (names.count > 3 ? "; and other calls" : "")
         }
         if case .request = work { return "the coordinating node is about to start it" }
         let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }

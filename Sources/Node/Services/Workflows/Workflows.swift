@@ -513,6 +513,7 @@ package struct Workflows: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         // The report after a partition needs all parts.
         if case .membersChanged = occurrence { cache.widenChanges() }
+        if case .stored(.execution, let key) = occurrence { tx.wake(Self.callEnded(of: key)) }
     }
 
     package mutating func advance(_ tx: inout Transaction) { forgetOldest(&tx) }
