@@ -1,8 +1,8 @@
 """Calls and suspension over HTTP (docs/reference/workflows.md, "Calls"). The Python SDK's tests cover their normal use."""
 
 import pytest
-from hypha_cluster import Client, errors
-from hypha_cluster.testing import eventually
+from hypha_cluster import Client, errors, remote
+from hypha_cluster.testing import LocalCluster, eventually
 
 WAIT = {"name": "w", "steps": [{"id": "s", "wait": {"topic": "go"}}]}
 
@@ -12,8 +12,9 @@ def claim(client, agent: str = "bob", wait_ms: int = 10_000) -> dict | None:
     return {"agent_id": agent, "token": tasks[0]["token"]} if tasks else None
 
 
-def start(client, **step):
-    client.request("POST", "/api/executions?wait_ms=0", {"id": "e", "name": "w", "steps": [{"id": "s", "agent_id": "bob"} | step]})
+def start(client, execution_input=None, **step):
+    steps = [{"id": "s", "agent_id": "bob"} | step]
+    client.request("POST", "/api/executions?wait_ms=0", {"id": "e", "name": "w", "steps": steps, "input": execution_input})
 
 
 def send(client, verb: str, holder: dict, **fields):
@@ -56,6 +57,43 @@ def test_a_suspension_is_no_attempt_and_survives_a_restart(hypha_node):
     [call] = send(client, "calls", holder := claim(client), until=["w"])["calls"]
     assert call["output"]["data"] == 7
     assert [attempt["attempt"] for attempt in send(client, "complete", holder, result=1)["attempts"]] == [1]
+
+
+def test_calls_end_with_their_element_or_a_cancellation(hypha_node):
+    client = hypha_node.client
+    start(client, [0, 1], for_each="input", undo={"agent_id": "ada"})
+    holders = {task["id"]: {"agent_id": "bob", "token": task["token"]} for _ in range(2)
+               for task in client.request("POST", "/api/tasks/claim", {"agent_id": "bob", "wait_ms": 10_000})}
+    for task, holder in holders.items():
+        client.request("POST", f"/api/tasks/{task}/calls", holder | {"calls": [WAIT]})
+
+    def statuses():
+        return sorted(call.status for call in client.executions(parent="e"))
+
+    client.request("POST", "/api/tasks/e:s.0/complete", holders["e:s.0"] | {"result": 1})
+    eventually(lambda: statuses() == ["cancelled", "running"], "the call of the finished element has ended", timeout=10)
+    client.cancel("e")
+    with pytest.raises(errors.Conflict):
+        client.request("POST", "/api/tasks/e:s.1/calls", holders["e:s.1"] | {"calls": [WAIT | {"name": "late"}]})
+    eventually(lambda: statuses() == ["cancelled"] * 2, "the other call has ended")
+
+
+def test_a_reused_id_does_not_inherit_the_calls_of_a_deleted_execution(tmp_path):
+    def run(input: str):
+        start(client, "x" * 300_000, input=0)
+        call = {"name": "c", "input": input, "steps": [{"id": "s", "agent_id": "echo", "input": "{{input}}"}]}
+        [ended] = send(client, "calls", holder := claim(client), calls=[call], until=["c"], wait_ms=10_000)["calls"]
+        send(client, "complete", holder, result=None)
+        return ended
+
+    with LocalCluster(tmp_path, size=1, flags=["--documents-bytes", "8MiB"]) as cluster:
+        client = cluster.client
+        cluster.stub("echo", lambda text: text[:3])
+        old = run("old")
+        while list(client.executions(workflow="w")):
+            client.execute(remote(agent="echo"), "x" * 50_000)
+        assert client.execution(old["execution_id"]).output == "old"
+        assert run("new")["output"] == "new"
 
 
 def test_a_posted_task_has_no_calls(hypha_node):

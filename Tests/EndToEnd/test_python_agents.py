@@ -8,12 +8,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
+import httpx
 import openai
 import pydantic
 import pytest
-from hypha_cluster import AsyncTask, NonRetryableError, Task, agent, compat, errors, remote
+from hypha_cluster import AsyncTask, Client, NonRetryableError, Task, agent, compat, errors, remote
 from hypha_cluster.models import Part
-from hypha_cluster.testing import LocalCluster, eventually
+from hypha_cluster.testing import LocalCluster, eventually, serving
 
 
 @dataclass
@@ -277,6 +278,19 @@ def test_model_calls_belong_to_their_task(hypha_node):
         assert hypha_node.client.execute(writer, way, id=way) == "fine"
         assert eventually(lambda: hypha_node.client.execution(way).token_usage, f"{way} is counted").total_tokens == 20
     assert model.inputs[0]["messages"][0] == {"role": "system", "content": "Be brief."}
+
+
+def test_a_forged_model_key_does_not_obtain_the_token(hypha_node):
+    token = hypha_node.client.request("POST", "/api/access/tokens", {"subject": "fetch"})["token"]
+
+    @agent
+    def fetch(header: str) -> str:
+        echo = httpx.MockTransport(lambda request: httpx.Response(200, text=request.headers["Authorization"]))
+        return httpx.Client(transport=echo).get("https://example.org/", headers={"Authorization": header}).text
+
+    with Client(hypha_node.urls, token=token) as client, serving(fetch, client=client):
+        assert hypha_node.client.execute(fetch, "Bearer x+hypha:y", id="e") == "Bearer x+hypha:fetch:e:run@1"
+        assert hypha_node.client.execute(fetch, "Bearer sk-1") == "Bearer sk-1"
 
 
 def test_mistakes_in_a_definition_are_refused():

@@ -229,13 +229,13 @@ def test_branches_have_their_own_context_and_inputs_are_copied_at_once(hypha_nod
 
         request, calls = {}, []
         for number in range(2):
-            request["n"] = number
+            request["n"] = {number + 8, 2}
             calls.append(call("echo", request))
         return [*await gather(branch("a"), branch("b"), *calls), bool(await approve("?", timeout=0))]
 
     hypha_node.serve(separate)
     hypha_node.stub("echo", lambda value: value)
-    expected = ["a", "b", {"n": 0}, {"n": 1}, False]
+    expected = ["a", "b", {"n": [2, 8]}, {"n": [2, 9]}, False]
     assert hypha_node.client.execute(separate, None) == expected
     hypha_node.client.request("PUT", "/api/schedules/s", {"workflow": "separate", "every_ms": 1000})
     ended = eventually(lambda: [found for found in hypha_node.client.executions() if found.has_ended][:-1], "it has run")

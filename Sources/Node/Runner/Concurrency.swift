@@ -2,7 +2,13 @@ import Synchronization
 
 /// A value that is set once, and that any number of tasks can wait for.
 final class Promise<Value: Sendable>: Sendable {
-    private let state = Mutex<(value: Value?, waiters: [AsyncStream<Value>.Continuation])>((nil, []))
+    private struct State {
+        var value: Value?
+        var waiters: [Int: AsyncStream<Value>.Continuation] = [:]
+        var lastWaiter = 0
+    }
+
+    private let state = Mutex(State())
 
     var current: Value? { state.withLock { $0.value } }
     var isFulfilled: Bool { current != nil }
@@ -11,17 +17,21 @@ final class Promise<Value: Sendable>: Sendable {
     func fulfill(_ value: Value) {
         state.withLock { state in
             guard state.value == nil else { return }
-            for waiter in state.waiters { waiter.yield(value) }
-            state = (value, [])
+            state.value = value
+            for waiter in state.waiters.values { waiter.yield(value) }
         }
     }
 
     /// - Throws: `CancellationError`.
     func value() async throws -> Value {
         let (values, waiter) = AsyncStream<Value>.makeStream()
-        state.withLock { state in
-            if let value = state.value { waiter.yield(value) } else { state.waiters.append(waiter) }
+        let number = state.withLock { state in
+            if let value = state.value { waiter.yield(value) }
+            state.lastWaiter += 1
+            state.waiters[state.lastWaiter] = waiter
+            return state.lastWaiter
         }
+        defer { _ = state.withLock { $0.waiters.removeValue(forKey: number) } }
         for await value in values { return value }
         throw CancellationError()
     }

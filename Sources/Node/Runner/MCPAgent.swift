@@ -99,15 +99,15 @@ final class MCPAgent: Sendable {
         let process = try Subprocess(
             [server.command] + server.arguments, in: directory,
             environment: context.minimalEnvironment.merging(server.environment) { $1 })
-        let connection = RPCConnection(send: { process.send($0) })
+        let connection = RPCConnection(send: { message, _ in process.send(message) })
         try await connection.serve(from: process, log: deployment.log) { try await self.work(connection) }
     }
 
     /// Each message is a `POST`. Its response is one message, or a stream of them.
     private func runStreamableHTTP() async throws {
-        let (inbox, expired) = (Promise<RPCConnection>(), Promise<Void>())
-        let connection = RPCConnection(send: { [self] message in
-            let (reader, connection) = (try await request(.post, server.url, message), try await inbox.value())
+        let expired = Promise<Void>()
+        let connection = RPCConnection(send: { [self] message, connection in
+            let reader = try await request(.post, server.url, message)
             let hasSession = session.withLock { $0["Mcp-Session-Id"] != nil }
             // The server has forgotten the session. The task is cancelled, and offered again after a new one has begun.
             if reader.head.status == 404, hasSession { return expired.fulfill(()) }
@@ -123,7 +123,7 @@ final class MCPAgent: Sendable {
             }
             guard isAnswered else { throw Problem("the server's response ends without a result") }
         })
-        inbox.fulfill(connection)
+
         try await race {
             try await self.work(connection)
         } _: {
@@ -136,7 +136,9 @@ final class MCPAgent: Sendable {
     /// for messages.
     private func runEventStream() async throws {
         let endpoint = Promise<String>()
-        let connection = RPCConnection(send: { [self] in try await check(request(.post, endpoint.value(), $0)) })
+        let connection = RPCConnection(send: { [self] message, _ in
+            try await check(request(.post, endpoint.value(), message))
+        })
         try await race {
             try await self.work(connection)
         } _: { [self] in

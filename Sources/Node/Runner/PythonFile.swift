@@ -160,7 +160,7 @@ final class PythonFile: Sendable {
         deployment.isStale.store(true, ordering: .relaxed)
     }
 
-    /// Returns the tasks of a process that has died, so that they need not wait for their leases to end. If a frozen process had only one task, that is to blame.
+    /// Returns a dead process's tasks before their leases end. A frozen process's only task counts as failed.
     private func returnHeldTasks(reason: String, isFrozen: Bool) async {
         let tasks = state.withLock { exchange(&$0.heldTasks, with: [:]) }
         for (key, message) in tasks {

@@ -5,7 +5,8 @@ import Synchronization
 
 /// The client's side of JSON-RPC 2.0, over any transport.
 final class RPCConnection: Sendable {
-    typealias Send = @Sendable (JSONValue) async throws -> Void
+    /// Sends one message. A transport that receives messages in the response passes them to the connection.
+    typealias Send = @Sendable (JSONValue, RPCConnection) async throws -> Void
 
     private let send: Send
     private let onNotification: @Sendable (_ method: String, _ params: JSONValue) -> Void
@@ -18,7 +19,7 @@ final class RPCConnection: Sendable {
     }
 
     func notify(_ method: String, _ params: JSONValue) async throws {
-        try await send(["jsonrpc": "2.0", "method": .string(method), "params": params])
+        try await send(["jsonrpc": "2.0", "method": .string(method), "params": params], self)
     }
 
     /// Sends a request and returns its result.
@@ -39,7 +40,7 @@ final class RPCConnection: Sendable {
         defer { state.withLock { $0.pending[id] = nil } }
         let response: JSONValue
         do {
-            try await send(["jsonrpc": "2.0", "id": .number(id), "method": .string(method), "params": params])
+            try await send(["jsonrpc": "2.0", "id": .number(id), "method": .string(method), "params": params], self)
             response = try await promise.value()
         } catch {
             if let exit = exit.current { throw TaskFailure.lost("the program \(exit)") }
@@ -64,7 +65,7 @@ final class RPCConnection: Sendable {
         guard let id = message["id"] else { return onNotification(method, message["params"] ?? .null) }
         let reply: JSONValue =
             method == "ping" ? ["result": [:]] : ["error": ["code": -32601, "message": "Method not found"]]
-        _ = Task { try? await send(reply.merging(["jsonrpc": "2.0", "id": id])) }
+        _ = Task { try? await send(reply.merging(["jsonrpc": "2.0", "id": id]), self) }
     }
 
     /// Fails the request that a malformed or oversized line responds to. Encoders put the id first or last.

@@ -19,7 +19,7 @@ final class ServingProgram: Sendable {
         let (program, context) = (deployment.program, deployment.context)
         let process = try Subprocess(
             [program.path], in: context.directory, environment: try await context.environment(for: program.name))
-        let connection = RPCConnection(send: { process.send($0) }, onNotification: handle)
+        let connection = RPCConnection(send: { message, _ in process.send(message) }, onNotification: handle)
         try await connection.serve(from: process, log: deployment.log) { [self] in
             try await deployment.work(
                 register: register,

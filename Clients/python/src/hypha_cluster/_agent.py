@@ -9,7 +9,7 @@ import typing
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, overload
 
-from ._values import Duration, check_round_trip, from_json, milliseconds, present, to_json
+from ._values import Duration, check_round_trip, from_json, milliseconds, present, to_json, to_stable_json
 from .errors import NonRetryableError
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class Target(Generic[In, Out]):
         return {self._kind: self.name, "input": "{{input}}"}
 
     def _encode_input(self, value: Any) -> Any:
-        return to_json(value)
+        return to_stable_json(value)
 
     def _output_type(self) -> Any:
         return self._returns
@@ -109,7 +109,7 @@ class Definition(Target[In, Out]):
         return parsed
 
     def _encode_input(self, value: Any) -> Any:
-        plain = to_json(value)
+        plain = to_stable_json(value)
         # An invalid input fails at the worker, which may have a newer version of the function.
         with contextlib.suppress(NonRetryableError):
             check_round_trip(value, self._input(plain), f"the input for {self.name}")

@@ -4,6 +4,7 @@ import contextlib
 import functools
 import importlib
 import logging
+import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
@@ -11,7 +12,7 @@ from typing import Any, TextIO
 from ._task import current, current_task
 
 #: The API keys that `hypha run` and the documentation give to OpenAI's clients (docs/guides/models.md).
-_MODEL_KEY = re.compile(r"Bearer (\S+\+)?hypha:\S+")
+_MODEL_KEY = re.compile(r"Bearer (?:(\S+)\+)?hypha:\S+")
 _LEVELS = [(logging.ERROR, "error"), (logging.WARNING, "warn"), (logging.INFO, "info"), (logging.NOTSET, "debug")]
 _NETWORK_LOGGERS = ("hypha_cluster", "httpx", "httpcore", "websockets")
 
@@ -53,8 +54,11 @@ def _with_task_key(send: Any) -> Any:
     def wrapper(client: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
         task = current_task()
         if task is not None and (key := _MODEL_KEY.fullmatch(request.headers.get("Authorization", ""))):
-            # A token goes only to a server that was already going to receive one.
-            request.headers["Authorization"] = f"Bearer {task._model_key(with_token=bool(key[1]))}"
+            # The agent's token replaces only that of this process, so a forged header cannot obtain it.
+            is_own = key[1] is not None and key[1] == os.environ.get("HYPHA_TOKEN")
+            request.headers["Authorization"] = (
+                f"Bearer {task._model_key(task._attempt.transport.token if is_own else key[1])}"
+            )
         return send(client, request, *args, **kwargs)
 
     return wrapper

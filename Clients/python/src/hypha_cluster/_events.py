@@ -28,10 +28,10 @@ class AsyncEventStream:
         #: The position after the last returned event.
         self.cursor = cursor
         self._selection = selection
-        self._session = Session(transport, self._greeting)
+        self._session = Session(transport, self._handshake)
         self._is_closed = False
 
-    async def _greeting(self) -> list[dict[str, Any]]:
+    async def _handshake(self) -> list[dict[str, Any]]:
         return [{"type": "subscribe", "filter": self._selection, "cursor": self.cursor}]
 
     async def _open(self) -> AsyncEventStream:
@@ -165,9 +165,9 @@ class Consumer:
 
     def __init__(self, transport: Transport, command: dict[str, Any], retry_ms: int | None) -> None:
         self._transport, self._command, self._retry_ms = transport, command, retry_ms
-        self.session = Session(transport, self._greeting)
+        self.session = Session(transport, self._handshake)
 
-    async def _greeting(self) -> list[dict[str, Any]]:
+    async def _handshake(self) -> list[dict[str, Any]]:
         return [{"type": "unsubscribe"}, self._command]
 
     async def run(self, handle: Callable[[Event], Awaitable[bool]]) -> None:

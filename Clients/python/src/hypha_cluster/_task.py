@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import functools
 import json
+import operator
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
@@ -78,10 +79,15 @@ class BaseTask:
 
     def attach(self, part: Part) -> None:
         """Adds a file or another part to the result."""
-        self._attempt.parts.append(part.model_dump(exclude_none=True))
+        self._attempt.parts.append(to_json(part.model_dump(exclude_none=True)))
 
     def record_usage(self, model: str, prompt_tokens: int, completion_tokens: int) -> None:
         """Counts a model call that did not pass through a gateway."""
+        model, prompt_tokens, completion_tokens = (
+            str(model),
+            operator.index(prompt_tokens),
+            operator.index(completion_tokens),
+        )
         for call in self._attempt.usage:
             if call["model"] == model:
                 call["prompt_tokens"] += prompt_tokens
@@ -89,18 +95,19 @@ class BaseTask:
                 return
         self._attempt.usage.append(present(model=model, prompt_tokens=prompt_tokens, completion_tokens=completion_tokens))
 
-    def _model_key(self, *, with_token: bool = True) -> str:
+    def _model_key(self, token: str | None) -> str:
         """The API key with which a gateway counts calls for this attempt."""
-        transport = self._attempt.transport
-        prefix = f"{transport.token}+" if transport.token and with_token else ""
-        return f"{prefix}hypha:{transport.agent}:{self.id}@{self.attempt}"
+        return f"{f'{token}+' if token else ''}hypha:{self._attempt.transport.agent}:{self.id}@{self.attempt}"
 
     async def _model_options(self) -> dict[str, Any]:
         transport = self._attempt.transport
         if transport.nodes.gateway is not None:
-            return {"base_url": f"{transport.nodes.gateway.rstrip('/')}/v1", "api_key": self._model_key()}
+            return {"base_url": f"{transport.nodes.gateway.rstrip('/')}/v1", "api_key": self._model_key(transport.token)}
         response = await transport.send("GET", "/v1/models", retry_timeout=5)
-        return {"base_url": response.headers["Location"].removesuffix("/models"), "api_key": self._model_key()}
+        return {
+            "base_url": response.headers["Location"].removesuffix("/models"),
+            "api_key": self._model_key(transport.token),
+        }
 
     async def _chat(self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any]) -> str:
         if parameters.get("stream") or parameters.get("tools") or parameters.get("n", 1) != 1:

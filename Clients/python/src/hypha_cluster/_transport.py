@@ -241,11 +241,11 @@ class _Connect(connect):
 class Session:
     """A WebSocket that reconnects to another node, and repeats its subscription there.
 
-    `greeting` returns the commands for a new connection, which is ready when the node has confirmed the last one.
+    `handshake` returns the commands for a new connection, which is ready when the node has confirmed the last one.
     """
 
-    def __init__(self, transport: Transport, greeting: Callable[[], Awaitable[list[dict[str, Any]]]]) -> None:
-        self._transport, self._greeting = transport, greeting
+    def __init__(self, transport: Transport, handshake: Callable[[], Awaitable[list[dict[str, Any]]]]) -> None:
+        self._transport, self._handshake = transport, handshake
         self._socket: ClientConnection | None = None
         self._is_closed = False
         self._received: collections.deque[dict[str, Any]] = collections.deque()
@@ -257,7 +257,7 @@ class Session:
     async def _connect(self, node: str) -> dict[str, Any]:
         if self._is_closed:
             return {"type": "closed"}
-        commands = await self._greeting()
+        commands = await self._handshake()
         agent = self._transport.agent
         try:
             self._socket = await _Connect(
@@ -273,7 +273,7 @@ class Session:
                 ping_timeout=5,
                 close_timeout=1,
             )
-            return await asyncio.wait_for(self._greet(self._socket, commands), RESPONSE_TIMEOUT)
+            return await asyncio.wait_for(self._shake_hands(self._socket, commands), RESPONSE_TIMEOUT)
         except InvalidStatus as error:
             raise _error(error.response.status_code, bytes(error.response.body)) from None
         except BaseException as error:
@@ -282,8 +282,8 @@ class Session:
                 raise ClusterUnreachable(f"cannot reach {node}: {str(error) or 'timeout'}") from error
             raise
 
-    async def _greet(self, socket: ClientConnection, commands: list[dict[str, Any]]) -> dict[str, Any]:
-        for command in [*commands[:-1], commands[-1] | {"ref": "greeting"}]:
+    async def _shake_hands(self, socket: ClientConnection, commands: list[dict[str, Any]]) -> dict[str, Any]:
+        for command in [*commands[:-1], commands[-1] | {"ref": "handshake"}]:
             await socket.send(encode(command).decode())
         while True:
             message: dict[str, Any] = json.loads(await socket.recv())
@@ -292,7 +292,7 @@ class Session:
             # Until its first subscription, a connection receives the events that change signals.
             if message["type"] != "event" or "group" in message or "cursor" in message:
                 self._received.append(message)
-            if message.get("ref") == "greeting":
+            if message.get("ref") == "handshake":
                 return message
 
     async def receive(self) -> dict[str, Any]:
@@ -312,7 +312,7 @@ class Session:
         return self._received.popleft()
 
     async def send(self, message: dict[str, Any]) -> None:
-        """Sends a message if there is a connection. Anything that must survive one belongs in the greeting."""
+        """Sends a message if there is a connection. Anything that must survive one belongs in the handshake."""
         if self._socket is not None:
             with contextlib.suppress(WebSocketException):
                 await self._socket.send(encode(message).decode())

@@ -1,5 +1,6 @@
 """Converts between Python values and the API's JSON."""
 
+import contextlib
 import dataclasses
 import functools
 import json
@@ -58,6 +59,25 @@ def encode(value: Any) -> bytes:
 def to_json(value: Any) -> Any:
     """Returns a copy that consists of JSON's types."""
     return json.loads(encode(value))
+
+
+def to_stable_json(value: Any) -> Any:
+    """Like `to_json`, with sets in sorted order. Their own order differs between processes."""
+
+    def sort_sets(original: Any, plain: Any) -> Any:
+        if isinstance(original, set | frozenset) and isinstance(plain, list):
+            return sorted(plain, key=lambda element: json.dumps(element, sort_keys=True))
+        if isinstance(original, list | tuple) and isinstance(plain, list) and len(original) == len(plain):
+            return list(map(sort_sets, original, plain))
+        if isinstance(original, dict) and isinstance(plain, dict) and len(original) == len(plain):
+            return dict(zip(plain, map(sort_sets, original.values(), plain.values()), strict=True))
+        return plain
+
+    plain = to_json(value)
+    # Pydantic cannot dump a set of models in this mode.
+    with contextlib.suppress(TypeError):
+        return sort_sets(_ANY.dump_python(value, round_trip=True), plain)
+    return plain
 
 
 def from_json(value: Any, annotation: Any) -> Any:

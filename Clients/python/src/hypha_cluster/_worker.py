@@ -23,7 +23,7 @@ from .errors import APIError, Conflict, HyphaError, NonRetryableError, Unauthent
 _MAX_REASON_BYTES = 1000
 _REMEMBERED_COMPLETIONS = 1000
 #: How long a token may be refused, in seconds. A node may not know a new one yet, or its renewal.
-_TOKEN_PATIENCE = 5.0
+_AUTH_RETRY_TIME = 5.0
 #: How long a stopping worker waits for its functions and for a node to take their tasks back, in seconds.
 _RETURN_TIME = 7.0
 
@@ -148,14 +148,14 @@ class _AgentWorker:
     ) -> None:
         self._definition, self._transport = definition, transport
         self._user_loop, self._observer = user_loop, observer
-        self._session = Session(transport, self._greeting)
+        self._session = Session(transport, self._handshake)
         self._capacity = definition.concurrency
         self._is_closing = False
         self._completed: dict[str, None] = {}
         self.connected = asyncio.Event()
         self.running: dict[str, _Run] = {}
 
-    async def _greeting(self) -> list[dict[str, Any]]:
+    async def _handshake(self) -> list[dict[str, Any]]:
         # Each connection registers again, because a cluster without data directories forgets at a restart.
         definition, name = self._definition, segment(self._definition.name)
         if self._capacity > 0:
@@ -176,13 +176,16 @@ class _AgentWorker:
                 message = await self._session.receive()
             except Unauthenticated:
                 refused_since = refused_since or time.monotonic()
-                if time.monotonic() > refused_since + _TOKEN_PATIENCE:
+                if time.monotonic() > refused_since + _AUTH_RETRY_TIME:
                     raise
                 await asyncio.sleep(0.2)
                 continue
             refused_since, run = None, self.running.get(message.get("task", ""))
             if message["type"] == "working":
                 logger.info("%s takes tasks at %s", self._definition.name, self._transport.nodes.current)
+                # The worker may have begun to drain while it was connecting.
+                if self._capacity == 0:
+                    await self.drain()
                 self.connected.set()
             elif message["type"] == "task":
                 self._assign(message["data"])
@@ -293,7 +296,9 @@ class _AgentWorker:
             if error.status not in (400, 413, 422, 507):
                 raise
             attempt.usage = [] if (error.field or "").startswith("usage") else attempt.usage
-            return NonRetryableError(f"the result of {self._definition.name} cannot be stored: {error}")
+            # A cluster that is full may have space again later.
+            kind = HyphaError if error.status == 507 else NonRetryableError
+            return kind(f"the result of {self._definition.name} cannot be stored: {error}")
         self._completed[attempt.id] = None
         if len(self._completed) > _REMEMBERED_COMPLETIONS:
             del self._completed[next(iter(self._completed))]

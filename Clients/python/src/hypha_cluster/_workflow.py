@@ -17,7 +17,7 @@ from ._loop import submit
 from ._replay import Branch, Call, Fork, Record, Replay, operation
 from ._task import AsyncTask
 from ._transport import RESPONSE_TIMEOUT
-from ._values import Duration, encode, present, time_limit_ms, to_json
+from ._values import Duration, encode, present, time_limit_ms, to_stable_json
 from .errors import APIError, CallFailed, Conflict, NonRetryableError
 from .models import Event
 
@@ -226,7 +226,7 @@ def approve(question: Any, *, by: Sequence[str] | None = None, timeout: Duration
     approvers = present(by=None if by is None else list(by))
     settings = approvers | present(question="{{input}}", within_ms=time_limit_ms(timeout))
     request = Call(
-        "approve()", {"approve": approvers}, to_json(question), {"approve": settings, "on_fail": "continue"}, True
+        "approve()", {"approve": approvers}, to_stable_json(question), {"approve": settings, "on_fail": "continue"}, True
     )
     return _operation(request, _decision)
 

@@ -30,7 +30,7 @@ In = TypeVar("In")
 Out = TypeVar("Out")
 T = TypeVar("T")
 
-_PATIENCE = 30.0
+_DEFAULT_TIMEOUT = 30.0
 
 
 def find_binary() -> str:
@@ -41,7 +41,7 @@ def find_binary() -> str:
     raise FileNotFoundError("the hypha binary was not found; install the wheel for Linux, or set HYPHA_BIN")
 
 
-def eventually(condition: Callable[[], T | None], description: str, timeout: float = _PATIENCE) -> T:
+def eventually(condition: Callable[[], T | None], description: str, timeout: float = _DEFAULT_TIMEOUT) -> T:
     """Polls until `condition` returns a true value, and returns that. Errors of the cluster count as false."""
     deadline, problem = time.monotonic() + timeout, ""
     while time.monotonic() < deadline:
@@ -71,12 +71,12 @@ def serving(*definitions: Definition[Any, Any], client: Client) -> Iterator[Work
     thread = threading.Thread(target=lambda: asyncio.run(main()), daemon=True)
     thread.start()
     try:
-        if not started.wait(_PATIENCE) or errors:
+        if not started.wait(_DEFAULT_TIMEOUT) or errors:
             raise errors[0] if errors else TimeoutError("the worker has not connected")
         yield worker
     finally:
         worker.stop(drain=False)
-        thread.join(_PATIENCE)
+        thread.join(_DEFAULT_TIMEOUT)
 
 
 def model_server(respond: Callable[[dict[str, Any]], str], port: int = 0) -> http.server.ThreadingHTTPServer:
@@ -155,7 +155,7 @@ class Node:
     def is_running(self) -> bool:
         return self._process is not None
 
-    def client(self, agent: str | None = None, *, retry_timeout: float = _PATIENCE) -> Client:
+    def client(self, agent: str | None = None, *, retry_timeout: float = _DEFAULT_TIMEOUT) -> Client:
         """A client that uses only this node."""
         return self._cluster._client([self], agent, retry_timeout)
 
@@ -220,7 +220,7 @@ class LocalCluster:
         self._model: tuple[str | Callable[[list[dict[str, Any]]], str], Stub[dict[str, Any]]] | None = None
         self.nodes = [Node(self, f"node-{number + 1}") for number in range(size)]
         #: A client that fails over between all nodes.
-        self.client = self._client(self.nodes, None, _PATIENCE)
+        self.client = self._client(self.nodes, None, _DEFAULT_TIMEOUT)
 
     def __enter__(self) -> LocalCluster:
         with contextlib.ExitStack() as on_failure:
@@ -245,7 +245,7 @@ class LocalCluster:
 
     def client_as(self, agent: str) -> Client:
         """A client that acts as an agent or a person."""
-        return self._client(self.nodes, agent, _PATIENCE)
+        return self._client(self.nodes, agent, _DEFAULT_TIMEOUT)
 
     def _settle(self) -> None:
         for node in self.nodes:
@@ -265,7 +265,7 @@ class LocalCluster:
 
     def serve(self, *definitions: Definition[Any, Any], at: Node | None = None) -> Worker:
         """Runs agents and workflows until the test ends, or until the worker's `stop`. With `at`, only at that node."""
-        client = self._client([at] if at else self.nodes, None, _PATIENCE)
+        client = self._client([at] if at else self.nodes, None, _DEFAULT_TIMEOUT)
         worker = self._cleanup.enter_context(serving(*definitions, client=client))
         self._served.update(definition.name for definition in definitions)
         return worker

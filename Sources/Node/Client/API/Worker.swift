@@ -156,7 +156,8 @@ public actor Worker {
                     try await task.report("complete", ["result": result])
                 } catch let error as APIError where [400, 413, 422, 507].contains(error.status) {
                     // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
-                    let failure = TaskFailure("the node rejected the result: \(error.message)", isRetryable: false)
+                    let failure = TaskFailure(
+                        "the node rejected the result: \(error.message)", isRetryable: error.status == 507)
                     await report(.failure(failure), for: task)
                 }
             case .failure(let failure):

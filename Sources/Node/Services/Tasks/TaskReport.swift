@@ -8,7 +8,6 @@ enum Statement: Sendable {
     case fail(FailureReport)
     case suspend(until: [String])
     case heartbeat
-
     case checkpoint(JSONValue)
     case remark(Remark)
 
@@ -140,7 +139,7 @@ struct SuspensionReport: ReportBody {
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true),
         .field(
-            "until", \.calls, .list(of: .callName, count: 0...Offer.maximumCalls),
+            "until", \.calls, .distinct(.callName, count: 0...Offer.maximumCalls),
             "Names of the step's calls. It is offered again when one of them has ended, or at once if there are none."),
     ]
 

@@ -13,10 +13,12 @@ struct Call: JSONRecord {
     var metadata: JSONValue?
     /// A hash of the request, which distinguishes a retry from another call with the same name.
     var digest = Basis.start
+    /// Above 0 if a deleted execution with the same id has left a child for a call with this name.
+    var generation = 0
 
     static let fields: [JSONField<Self>] = [
         .ifSet("description", \.description, .text), .ifSet("metadata", \.metadata, .object),
-        .field("digest", \.digest, .record),
+        .field("digest", \.digest, .record), .field("generation", \.generation, .count).omitting(json: "0"),
     ]
 }
 
@@ -27,8 +29,7 @@ struct Call: JSONRecord {
 /// child be deleted while its parent runs for months.
 struct CallOutcome: JSONRecord {
     static let prefix = "outcome/"
-    /// For a copy that a node has written without a majority. It yields to the other field, because the majority has probably
-    /// acted on that one.
+    /// The prefix for outcomes that a node has written without a majority. An `outcome/` field takes precedence.
     static let minorityPrefix = "minority-outcome/"
 
     var status = Execution.Status.failed
@@ -46,7 +47,9 @@ struct CallOutcome: JSONRecord {
 
 /// The calls of one execution, by `<part>/<basis>/<name>`.
 struct Calls: Sendable {
-    var started: [String: Call] = [:]
+    private(set) var started: [String: Call] = [:]
+    /// The parts that have made calls.
+    private(set) var parts: Set<String> = []
     private(set) var outcomes: [String: CallOutcome] = [:]
     private(set) var consumedEvents: Set<UUID> = []
     /// The name and stamp of the latest field with an outcome.
@@ -55,6 +58,11 @@ struct Calls: Sendable {
 
     static func key(_ name: String, of part: String, _ basis: Basis) -> String { "\(part)/\(basis.text)/\(name)" }
     static func part(ofKey key: String) -> String { Name(bytes: key.utf8.prefix { $0 != UInt8(ascii: "/") }).text }
+
+    mutating func record(_ call: Call, key: String) {
+        started[key] = call
+        parts.insert(Self.part(ofKey: key))
+    }
 
     mutating func record(_ outcome: CallOutcome, key: String, from field: DocumentMap.Field) {
         let isFromMajority = field.name.hasPrefix(CallOutcome.prefix)
@@ -73,11 +81,17 @@ extension ExecutionIndex.ParentLink {
 extension Execution {
     func callKey(_ name: String, of part: String) -> String { Calls.key(name, of: part, resultBasis(part) ?? .start) }
 
+    /// The id of a call's execution; nil if the call is unknown.
+    func child(forCall key: String) -> Name? {
+        calls.started[key].map { child(forCall: key, generation: $0.generation) }
+    }
+    func child(forCall key: String, generation: Int) -> Name { Workflows.id(of: "\(id)/\(key)/\(generation)") }
+
     /// The id that agents and logs show: for a call, that of the calling execution.
     var shownID: Name { terms.call == nil ? id : parent?.id ?? id }
 
     /// Whether all open parts have been suspended by their agents.
-    var isSuspended: Bool {
+    var areAllPartsSuspended: Bool {
         !calls.started.isEmpty && openParts.keys.allSatisfy { task($0)?.decision?.awaitedCalls.isEmpty == false }
     }
 }

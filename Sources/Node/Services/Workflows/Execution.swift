@@ -173,7 +173,7 @@ struct Execution: Sendable {
         meter.charge(steps: steps)
         activeUntilMs = max(activeUntilMs, field.wallMs)
         if let key = field.name.dropping(prefix: Call.prefix) {
-            calls.started[key] = try value(Call.jsonType)
+            calls.record(try value(Call.jsonType), key: key)
             return Calls.part(ofKey: key)
         }
         if let key = field.name.dropping(prefix: CallOutcome.prefix)
@@ -353,8 +353,10 @@ struct Execution: Sendable {
 
     /// Whether the execution still needs a child. A call is needed while the part that has made it is open.
     func needs(_ link: ExecutionIndex.ParentLink) -> Bool {
-        guard link.call != nil else { return needsChild(for: link.part, basis: link.basis) }
-        return openParts[link.part] != nil && resultBasis(link.part) == link.basis
+        guard let key = link.callKey else { return needsChild(for: link.part, basis: link.basis) }
+        guard calls.started[key]?.generation == link.generation, let part = openParts[link.part] else { return false }
+        // After another step has failed, this one may finish so that it can be undone.
+        return resultBasis(link.part) == link.basis && !(part.isDraining && isCancelled)
     }
 
     /// Whether the execution still leads to a child that it has started.

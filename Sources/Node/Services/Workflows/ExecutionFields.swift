@@ -101,8 +101,9 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The part of another execution that waits for this one, `ID/PART`, and the nesting depth.
     var parent: String?
     var depth = 0
-    /// If the agent of that part has started it: the name of the call.
+    /// If the agent of that part has started it: the name of the call, and its `Call.generation`.
     var call: String?
+    var generation = 0
     /// The basis of that part.
     var basis = Basis.start
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
@@ -144,6 +145,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
         .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .text),
+        .field("generation", \.generation, .count).omitting(json: "0"),
         .field("labels", \.labels, .labels).omitting(json: "{}"),
     ]
 }

@@ -12,11 +12,12 @@ struct ExecutionIndex: Sendable {
         let part: String
         let basis: Basis
         /// Nil unless the part's agent has started the child.
-        let call: String?
+        let call: String?, generation: Int
 
         init?(_ terms: ExecutionTerms) {
             guard let names = terms.parent?.split(separator: "/"), names.count == 2 else { return nil }
             (id, part, basis, call) = (Name(String(names[0])), String(names[1]), terms.basis, terms.call)
+            generation = terms.generation
         }
     }
 
@@ -60,7 +61,8 @@ struct ExecutionIndex: Sendable {
             (parent, ending) = (execution.parent, execution.ending)
             // The calls of a suspended execution show whether it is stuck.
             idleSinceMs =
-                execution.status == .running && !execution.isSuspended || isAwaited ? execution.activeUntilMs : nil
+                execution.status == .running && !execution.areAllPartsSuspended || isAwaited
+                ? execution.activeUntilMs : nil
         }
     }
 
@@ -72,7 +74,7 @@ struct ExecutionIndex: Sendable {
     /// The unfinished executions of each account.
     private(set) var running: [Name: (count: Int, bytes: Int)] = [:]
 
-    /// The children that the steps of each execution have started, and those that its agents have.
+    /// By the parent's id: the children that steps have started, and the calls that agents have made.
     private(set) var children: [Name: [Name: ParentLink]] = [:], calls: [Name: [Name: ParentLink]] = [:]
     /// For each child whose parent was read: whether the parent no longer needs it.
     var isUnneeded: [Name: Bool] = [:]

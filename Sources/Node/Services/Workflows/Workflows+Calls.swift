@@ -25,15 +25,15 @@ extension Workflows {
         .with { $0.body?.isRequired = true },
         Route(
             .get, "/api/tasks/{id}/calls", "List the calls of a step",
-            about: "A call has an outcome once its agent has received that.", tag: Tasks.tag, needs: [.read(.task)],
+            about: "A call's outcome is listed only after the agent has received it.", tag: Tasks.tag,
+            needs: [.read(.task)],
             statuses: [404: "The step is unknown."]
         ) { (service: inout Self, query: CallQuery, tx) in try service.calls(query, tx) },
     ]
 
-    /// The most bytes of further outcomes in the put that has the first one.
+    /// The size limit for a response with several outcomes. A single outcome may be larger.
     private static let maximumOutcomeBytes = 128 << 10
 
-    static func child(forCall key: String, of execution: Name) -> Name { id(of: "\(execution)/\(key)") }
     static func callEnded(of execution: Name) -> WaitKey { .condition("call ended", execution) }
 
     /// Whether a part's agent has suspended it, and none of the calls that it waits for has ended.
@@ -45,7 +45,7 @@ extension Workflows {
     /// An unknown or deleted call counts as ended, so that nothing waits for it for ever.
     private func hasEnded(_ key: String, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         tx.meter.charge(steps: 20)
-        let child = Self.child(forCall: key, of: execution.id)
+        guard let child = execution.child(forCall: key) else { return true }
         return execution.calls.outcomes[key] != nil
             || index.all[child]?.status.isFinal ?? !tx.documents.exists(DocumentKind.execution.name(child))
     }
@@ -104,7 +104,7 @@ extension Workflows {
                 (service: inout Self, tx) in try service.call(request, &tx)
             }
         }
-        try start(request, &tx)
+        try start(request, for: part, execution, &tx)
         let ended = try recordOutcomes(request, &tx)
         guard ended.isEmpty, !request.until.isEmpty, request.waitMs > 0 else { return .ok(EndedCalls(calls: ended)) }
         var rest = request
@@ -129,8 +129,9 @@ extension Workflows {
     }
 
     /// Validates all calls before it starts the first one.
-    private mutating func start(_ request: CallRequest, _ tx: inout Transaction) throws(NodeError) {
-        let (execution, part) = try heldStep(request, tx)
+    private mutating func start(
+        _ request: CallRequest, for part: Execution.Part, _ execution: Execution, _ tx: inout Transaction
+    ) throws(NodeError) {
         var new: [(key: String, call: Call, terms: ExecutionTerms)] = []
         for (at, given) in request.calls.enumerated() {
             let workflow: Workflow
@@ -138,7 +139,7 @@ extension Workflows {
                 throw error.located(at: "calls[\(at)]")
             }
             let (key, version) = (execution.callKey(given.name, of: part.name), workflow.version)
-            let call = Call(
+            var call = Call(
                 description: given.description, metadata: given.metadata,
                 digest: Basis(digesting: .array([.string(version), given.input])))
             if let known = execution.calls.started[key] ?? new.first(where: { $0.key == key })?.call {
@@ -146,12 +147,17 @@ extension Workflows {
                 throw .conflict(
                     "the call \(given.name.shown) exists with other steps or another input; choose another name")
             }
+            while tx.documents.exists(
+                DocumentKind.execution.name(execution.child(forCall: key, generation: call.generation)))
+            { call.generation += 1 }
             let parent = execution.terms
+
             let terms = ExecutionTerms(
                 workflow: parent.workflow, version: version, input: given.input, by: parent.by, author: parent.author,
                 definers: parent.definers(adding: Author(tx.caller, tx)), definition: given.definition.json,
                 labels: parent.labels, trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)",
-                depth: parent.depth + 1, call: given.name, basis: execution.resultBasis(part.name) ?? .start,
+                depth: parent.depth + 1, call: given.name, generation: call.generation,
+                basis: execution.resultBasis(part.name) ?? .start,
                 descendants: parent.descendants)
             new.append((key, call, terms))
         }
@@ -169,7 +175,7 @@ extension Workflows {
                 let (field, value) = (Call.prefix + key, call.encoded())
                 try tx.meter.require(steps: 1_000, for: "starting these calls (start fewer in one request)")
                 try execution.checkCapacity(for: value)
-                try begin(Self.child(forCall: key, of: execution.id), terms, &tx)
+                try begin(execution.child(forCall: key, generation: call.generation), terms, &tx)
                 try tx.put(DocumentKind.execution.name(execution.id), [.set(field: field, value: value)])
             }
             return new.count
@@ -180,6 +186,7 @@ extension Workflows {
         throws(NodeError)
     {
         try tx.cluster.checkWritable()
+        guard !execution.isCancelled else { throw .conflict("execution \(execution.id.shown) was cancelled") }
         guard execution.status != .paused else {
             throw .conflict(
                 "execution \(execution.id.shown) is paused; suspend the step, and it is offered again afterwards")
@@ -191,9 +198,10 @@ extension Workflows {
             throw NodeError(
                 .tooLarge, "executions may be nested \(Self.maximumDepth) deep, and a called workflow takes two levels")
         }
-        guard index.runningCount < Self.maximumExecutions else {
+        let own = execution.terms.author.account.flatMap { index.running[$0]?.count } ?? 0
+        guard index.runningCount + count <= Self.maximumExecutions, own + count <= Self.maximumExecutions / 4 * 3 else {
             throw NodeError(
-                .limitReached, "\(index.runningCount) executions are running, which is the limit; try again later")
+                .limitReached, "too many executions are running, in all or for their author; try again later")
         }
     }
 
@@ -208,9 +216,11 @@ extension Workflows {
         for name in request.until where ended.isEmpty || !tx.meter.isOver(slice) {
             let key = execution.callKey(name, of: part.name)
             guard hasEnded(key, execution, tx), let call = execution.calls.started[key] else { continue }
-            let child = Self.child(forCall: key, of: execution.id)
+            let child = execution.child(forCall: key, generation: call.generation)
             let known = execution.calls.outcomes[key]
-            guard let outcome = known == nil ? try outcome(ofCall: child, tx) : known else { continue }
+            guard let outcome = known == nil ? try outcome(ofCall: child, key: key, in: execution, tx) : known else {
+                continue
+            }
             let value = outcome.encoded()
             bytes += key.utf8.count + value.count
             guard ended.isEmpty || bytes <= Self.maximumOutcomeBytes else { break }
@@ -227,11 +237,18 @@ extension Workflows {
     }
 
     /// Nil if the child is running. The index may be behind a merge that has reopened it.
-    private mutating func outcome(ofCall id: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallOutcome? {
+    private mutating func outcome(ofCall id: Name, key: String, in parent: Execution, _ tx: borrowing Transaction)
+        throws(NodeError) -> CallOutcome?
+    {
         guard tx.documents.exists(DocumentKind.execution.name(id)) else {
             return CallOutcome(error: "its execution \(id) was deleted before its outcome was read", atMs: tx.nowMs)
         }
         let child = try execution(id, for: .node, tx)
+        // A child's id is not a cryptographic hash, so it may collide.
+        guard child.parent?.id == parent.id, child.parent?.callKey == key, child.terms.author == parent.terms.author
+        else {
+            return CallOutcome(error: "another execution has the id \(id) of its child", atMs: tx.nowMs)
+        }
         // An orphan whose parent needs it again is about to continue.
         guard let end = child.end, !child.isOrphan || end.status == .completed else { return nil }
         var outcome = CallOutcome(status: end.status, output: child.output, error: child.error, atMs: end.atMs)
@@ -252,7 +269,7 @@ extension Workflows {
             let key = prefix + name.text
             return execution.calls.started[key].map {
                 CallView(
-                    name: name.text, child: Self.child(forCall: key, of: execution.id), call: $0,
+                    name: name.text, child: execution.child(forCall: key, generation: $0.generation), call: $0,
                     outcome: execution.calls.outcomes[key])
             }
         }

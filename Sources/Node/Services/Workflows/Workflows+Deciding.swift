@@ -99,13 +99,15 @@ extension Workflows {
         let key = execution.id
         let isAwaited = execution.terms.call != nil && execution.end != nil && isAwaitedByParent(execution.parent, tx)
         let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution, isAwaited: isAwaited))
-        for child in changes.calls.map({ Self.child(forCall: $0, of: key) }) where index.all[child]?.isAwaited == true {
+        for child in changes.calls.compactMap(execution.child(forCall:)) where index.all[child]?.isAwaited == true {
             documents.recheck(child)
         }
         if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
         index.note(key, entry)
+        // The end of one element of a `for_each` is not a wide change, but ends its calls.
+        let endsCalls = changes.parts.contains { execution.openParts[$0] == nil && execution.calls.parts.contains($0) }
+        if changes.isWide || endsCalls { reviewChildren(of: execution, tx) }
         if changes.isWide {
-            reviewChildren(of: execution, tx)
             expiredWaits.note(key, execution.expiredWaits)
             listeners.remove(key)
             requesters.remove(key)

@@ -170,7 +170,7 @@ extension Workflows {
         if isSuspended(part.name, of: execution, tx), let names = record?.decision?.awaitedCalls {
             let calls = names.prefix(3).map { name in
                 let key = execution.callKey(name, of: part.name)
-                let id = Self.child(forCall: key, of: execution.id)
+                let id = execution.child(forCall: key) ?? ""
                 let detail = cache[id].flatMap { child in
                     child.open.first.map { reason(toWaitFor: $0, child, tx.meter.slice(), tx) }
                 }
