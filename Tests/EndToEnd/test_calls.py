@@ -71,7 +71,7 @@ def test_calls_end_with_their_element_or_a_cancellation(hypha_node):
         return sorted(call.status for call in client.executions(parent="e"))
 
     client.request("POST", "/api/tasks/e:s.0/complete", holders["e:s.0"] | {"result": 1})
-    eventually(lambda: statuses() == ["cancelled", "running"], "the call of the finished element has ended", timeout=10)
+    eventually(lambda: statuses() == ["cancelled", "running"], "the call of the finished element has ended")
     client.cancel("e")
     with pytest.raises(errors.Conflict):
         client.request("POST", "/api/tasks/e:s.1/calls", holders["e:s.1"] | {"calls": [WAIT | {"name": "late"}]})

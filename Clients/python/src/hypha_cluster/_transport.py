@@ -32,6 +32,7 @@ POLL = 5.0
 #: A healthy node responds within its --clock-wait and its --ack-timeout, which are 7 seconds together by default.
 RESPONSE_TIMEOUT = 10.0
 _CONNECT_TIMEOUT = 3.0
+_MAX_IDLE_CONNECTIONS = 64
 #: Half of a node's limit for the Hypha-Clock header.
 _MAX_CLOCK_BYTES = 4096
 #: With these codes, a node has not executed the request.
@@ -65,7 +66,7 @@ class Nodes:
         self._lock = threading.Lock()
         #: The node that issued each Hypha-Clock token, oldest first.
         self._clocks: dict[str, str] = {}
-        self._pools: dict[asyncio.AbstractEventLoop, httpx.AsyncHTTPTransport] = {}
+        self._idle: dict[asyncio.AbstractEventLoop, list[httpx.AsyncHTTPTransport]] = {}
 
     def leave(self, node: str) -> None:
         """Moves to the next node, unless a concurrent request has already left `node`."""
@@ -96,29 +97,36 @@ class Nodes:
         """Sends one request. httpx's transport follows no redirect and uses no proxy, so tokens reach only `url`."""
         limits = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
         request = httpx.Request(method, url, headers=headers, content=content, extensions={"timeout": limits})
-        response = await self._pool().handle_async_request(request)
+        idle = self._idle_connections()
+        connection = idle.pop() if idle else httpx.AsyncHTTPTransport(verify=_tls())
         try:
-            await response.aread()
+            response = await connection.handle_async_request(request)
+            try:
+                await response.aread()
+            finally:
+                await response.aclose()
         finally:
-            await response.aclose()
+            if len(idle) < _MAX_IDLE_CONNECTIONS and self._idle.get(asyncio.get_running_loop()) is idle:
+                idle.append(connection)
+            else:
+                await connection.aclose()
         return response
 
-    def _pool(self) -> httpx.AsyncHTTPTransport:
+    def _idle_connections(self) -> list[httpx.AsyncHTTPTransport]:
+        """Each transport serves one request at a time. A shared one would check all its sockets for every request."""
         # A connection belongs to the event loop that has opened it.
         loop = asyncio.get_running_loop()
         with self._lock:
-            if loop not in self._pools:
-                self._pools = {other: pool for other, pool in self._pools.items() if not other.is_closed()}
-                limits = httpx.Limits(max_connections=None, max_keepalive_connections=32)
-                self._pools[loop] = httpx.AsyncHTTPTransport(verify=_tls(), limits=limits)
-            return self._pools[loop]
+            if loop not in self._idle:
+                self._idle = {other: idle for other, idle in self._idle.items() if not other.is_closed()} | {loop: []}
+            return self._idle[loop]
 
     async def close(self) -> None:
-        """Closes the connections of the current event loop."""
+        """Closes the connections of the current event loop. Those in use are closed after their requests."""
         with self._lock:
-            pool = self._pools.pop(asyncio.get_running_loop(), None)
-        if pool is not None:
-            await pool.aclose()
+            idle = self._idle.pop(asyncio.get_running_loop(), [])
+        for connection in idle:
+            await connection.aclose()
 
 
 class Transport:
