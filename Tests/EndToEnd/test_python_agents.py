@@ -2,11 +2,12 @@
 
 import asyncio
 import datetime
+import functools
 import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import httpx
 import openai
@@ -88,7 +89,41 @@ def test_a_value_arrives_unchanged_or_is_refused(hypha_node):
         return "5"
 
     hypha_node.serve(wrong)
-    assert "cannot be stored: expected int" in finish(hypha_node, "wrong", None).reason
+    assert finish(hypha_node, "wrong", None).result == "5"
+    with pytest.raises(NonRetryableError, match="invalid output of wrong"):
+        client.execute(wrong, None)
+
+
+def test_ordinary_signatures_and_classes(hypha_node):
+    @dataclass
+    class Loose:
+        amount: int
+        note: str = None
+        doubled: int = field(init=False)
+
+        def __post_init__(self):
+            self.doubled = 2 * self.amount
+
+    class Callable:
+        async def __call__(self, value: "Loose", *, task: "AsyncTask") -> "Loose":
+            return value if isinstance(value, Loose) and task.attempt == 1 else None
+
+    agents = {
+        agent(name="nothing")(lambda: 1): 1,
+        agent(name="default")(lambda _, dry_run=False: dry_run): False,
+        agent(name="third")(lambda _, task, model="m": [task.attempt, model]): [1, "m"],
+        agent(name="partial")(functools.partial(lambda value, k: k * value["amount"], k=3)): 6,
+        agent(name="object")(Callable()): Loose(2),
+    }
+    hypha_node.serve(*agents)
+    assert {it: hypha_node.client.execute(it, Loose(2)) for it in agents} == agents
+    assert "doubled" in finish(hypha_node, "object", {"amount": 2, "doubled": 5}).reason
+
+    def unknown(value: "Missing"):
+        pass
+
+    with pytest.raises(TypeError, match="name 'Missing' is not defined"):
+        hypha_node.serve(agent(unknown))
 
 
 @pytest.mark.parametrize("result", [None, "", 0, {"status": "failure", "output": 1}, '{"a": 1}'], ids=repr)

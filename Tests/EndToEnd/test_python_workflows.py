@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 
+import pydantic
 import pytest
 from hypha_cluster import (CallFailed, NonRetryableError, Task, agent, approve, call, errors, gather, now, remote, sleep, wait_for,
                            workflow)
@@ -215,6 +216,19 @@ def test_io_in_a_workflow_is_refused(hypha_node):
         assert problem in failure(hypha_node, impure, kind)
     with pytest.raises(RuntimeError, match="only the function of a @workflow"):
         call(double, 1)
+
+
+def test_a_random_default_is_refused_before_the_first_replay(hypha_node):
+    class Order(pydantic.BaseModel):
+        id: float = pydantic.Field(default_factory=random.random)
+
+    @workflow
+    async def ship(order: Order) -> float:
+        return order.id
+
+    hypha_node.serve(ship)
+    assert hypha_node.client.execute(ship, order := Order()) == order.id
+    assert "Order would differ in each replay" in failure(hypha_node, "ship", {})
 
 
 def test_branches_have_their_own_context_and_inputs_are_copied_at_once(hypha_node):

@@ -333,9 +333,13 @@ def test_a_change_of_an_imported_file_reloads_the_agent(run, client):
         return {found.agent_id: found.metadata["problem"] for found in client.agents() if found.metadata.get("problem")}
 
     folder.add("prompts.py", "TEXT = (")
-    assert "SyntaxError" in eventually(lambda: problems().get("email"), "the problem is shown")
+    eventually(lambda: "email  the process ended with exit code 1: SyntaxError" in folder.log.read_text(), "the problem is logged")
+    assert finish(client, "write").result == [2, 2]
+    folder.add("new.py", "import prompts\nfrom hypha_cluster import agent\nALL = [agent(name='listed')(lambda: 1)]")
+    assert "SyntaxError" in eventually(lambda: problems().get("new"), "the problem of a new file is shown")
     folder.add("prompts.py", "TEXT = 3")
     eventually(lambda: finish(client, "write").result == [3, 2] and not problems(), "it has recovered")
+    assert finish(client, "listed").result == 1
     assert "already defines" not in folder.log.read_text()
 
 

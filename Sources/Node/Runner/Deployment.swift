@@ -14,12 +14,17 @@ final class Deployment: Sendable {
     let draining = Promise<Void>()
     /// Whether it should be replaced by a new deployment of the same program.
     let isStale = Atomic(false)
+    /// Whether its Python process takes tasks.
+    let hasLoaded = Atomic(false)
+    /// Earlier versions of a Python file. They keep taking tasks until this one has loaded.
+    let predecessors: Mutex<[Deployment]>
     private let ended = Promise<Void>()
     private let task = Mutex<Task<Void, Never>?>(nil)
 
     private static let longestPauseMs = 30_000
 
-    init(_ program: AgentProgram, _ context: RunnerContext) {
+    init(_ program: AgentProgram, _ context: RunnerContext, replacing predecessors: [Deployment] = []) {
+        self.predecessors = Mutex(predecessors)
         (self.program, self.context) = (program, context)
         let started = Task {
             await run()
@@ -29,7 +34,20 @@ final class Deployment: Sendable {
     }
 
     var hasEnded: Bool { ended.isFulfilled }
-    func drain() { draining.fulfill(()) }
+    func drain() {
+        draining.fulfill(())
+        drainPredecessors()
+    }
+
+    func drainPredecessors() { for other in predecessors.withLock({ exchange(&$0, with: []) }) { other.drain() } }
+
+    /// Ends a version that has never loaded, and returns the versions that take tasks.
+    func handOver() -> [Deployment] {
+        let earlier = predecessors.withLock { exchange(&$0, with: []) }
+        guard !hasLoaded.load(ordering: .relaxed) else { return earlier + [self] }
+        drain()
+        return earlier
+    }
 
     func abort() {
         drain()
@@ -80,6 +98,7 @@ final class Deployment: Sendable {
     }
 
     func report(problem: String) async {
+        guard predecessors.withLock({ $0.isEmpty }) else { return }
         try? await context.register(
             program.name, capabilities: program.capabilities, description: program.description, problem: problem)
     }

@@ -40,33 +40,50 @@ package struct FolderRunner {
                 changes.filter { $0.file == AgentFolder.gatewayFile },
                 changes.filter { $0.file != AgentFolder.gatewayFile }
             )
-            for (file, _) in changes { retire(file) }
-            for (file, version) in gateway + others { deploy(file, version) }
+            let working = Dictionary(uniqueKeysWithValues: changes.map { ($0.file, retire($0.file)) })
+            for (file, version) in gateway + others {
+                deploy(programs(in: file, version), of: file, replacing: working[file] ?? [])
+            }
             for (file, deployments) in current
             where deployments.contains(where: { $0.isStale.load(ordering: .relaxed) }) {
-                retire(file)
-                current[file] = deployments.map { Deployment($0.program, context) }
+                deploy(deployments.map(\.program), of: file, replacing: retire(file))
             }
             draining.removeAll(where: \.hasEnded)
         } while !signals.wait(milliseconds: 300)
     }
 
-    private mutating func retire(_ file: String) {
+    /// Drains the deployments of a file. Those of a Python file that take tasks are returned instead.
+    private mutating func retire(_ file: String) -> [Deployment] {
         context.releaseNames(of: "\(folder.path)/\(file)")
-        for deployment in current.removeValue(forKey: file) ?? [] {
-            deployment.drain()
-            draining.append(deployment)
-            // The next gateway needs the port.
-            while file == AgentFolder.gatewayFile, !deployment.hasEnded { poll(nil, 0, 10) }
-        }
+        let deployments = current.removeValue(forKey: file) ?? []
+        draining += deployments
+        let working = deployments.flatMap { $0.handOver() }
+        // The next gateway needs the port.
+        while file == AgentFolder.gatewayFile, !deployments.allSatisfy(\.hasEnded) { poll(nil, 0, 10) }
+        return working
     }
 
-    private mutating func deploy(_ file: String, _ version: FileVersion?) {
-        guard let version else { return RunnerContext.log(file, "was deleted") }
+    private mutating func deploy(_ programs: [AgentProgram], of file: String, replacing working: [Deployment]) {
+        let isPython = programs.first?.kind == .python
+        for old in working {
+            old.isStale.store(true, ordering: .relaxed)
+            if !isPython { old.drain() }
+        }
+        current[file] =
+            programs.isEmpty ? nil : programs.map { Deployment($0, context, replacing: isPython ? working : []) }
+    }
+
+    /// Reads a file, and logs its problems.
+    private mutating func programs(in file: String, _ version: FileVersion?) -> [AgentProgram] {
+        guard let version else {
+            RunnerContext.log(file, "was deleted")
+            return []
+        }
+        var programs: [AgentProgram] = []
         let path = "\(folder.path)/\(file)"
         do throws(Problem) {
             guard file != AgentFolder.gatewayFile else {
-                return current[file] = [Deployment(try gateway(at: path), context)]
+                return [try gateway(at: path)]
             }
             // Programs may be larger, and only their first lines matter.
             let text = try readFile(path, enough: 1 << 20)
@@ -77,13 +94,14 @@ package struct FolderRunner {
                 in: path, text, isExecutable: version.isExecutable, variables: variables)
             {
                 switch program {
-                case .success(let program): current[file, default: []].append(Deployment(program, context))
+                case .success(let program): programs.append(program)
                 case .failure(let problem): RunnerContext.log(file, "\(problem)")
                 }
             }
         } catch {
             RunnerContext.log(file, "\(error)")
         }
+        return programs
     }
 
     private mutating func gateway(at path: String) throws(Problem) -> AgentProgram {
@@ -111,7 +129,7 @@ package struct FolderRunner {
 
     /// Lets running tasks finish, and then stops the remaining ones. The gateway serves them until the end.
     private mutating func shutDown(_ signals: borrowing StopSignals) {
-        for file in current.keys where file != AgentFolder.gatewayFile { retire(file) }
+        for file in current.keys where file != AgentFolder.gatewayFile { for old in retire(file) { old.drain() } }
         let deadline = Deadline(milliseconds: Int(options.drainMs))
         RunnerContext.log(
             "hypha", "draining for up to \(durationText(options.drainMs)); press Ctrl-C again to stop running tasks")

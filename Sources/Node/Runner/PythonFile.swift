@@ -49,7 +49,10 @@ final class PythonFile: Sendable {
     func run() async {
         let watcher = Task { try await watchImports() }
         defer { watcher.cancel() }
-        await deployment.keepRunning(onFailure: deployment.report) { try await runProcess() }
+        await deployment.keepRunning(onFailure: deployment.report) {
+            // A replaced version that exits must not load the new code.
+            if !deployment.isStale.load(ordering: .relaxed) { try await runProcess() }
+        }
     }
 
     private func runProcess() async throws {
@@ -69,6 +72,7 @@ final class PythonFile: Sendable {
             let watchdog = Task { try await stopIfFrozen(process) }
             let exit = await process.wait(onMessage: { [self] in handle($0, agents) }, onError: deployment.log)
             watchdog.cancel()
+            deployment.hasLoaded.store(false, ordering: .relaxed)
             let isFrozen = state.withLock { $0.silence ?? 0 >= Self.longestSilence }
             // After a signal, the last line is not the reason.
             let end = if case .signalled = exit.status { exit.status.description } else { exit.description }
@@ -79,6 +83,7 @@ final class PythonFile: Sendable {
             await Task { await returnHeldTasks(reason: reason, isFrozen: isFrozen) }.value
             // A module without agents exits at once.
             guard exit.status == .exited(0), !agents.isFulfilled else { throw Problem(reason) }
+            deployment.drainPredecessors()
             await removeProblem()
             try await deployment.draining.value()
         } _: { [self] in
@@ -111,6 +116,8 @@ final class PythonFile: Sendable {
             }
         }
         process.send(["tokens": .object(tokens)])
+        deployment.hasLoaded.store(true, ordering: .relaxed)
+        deployment.drainPredecessors()
         if !agents.contains(program.name) { await removeProblem() }
     }
 

@@ -90,8 +90,7 @@ def _load(path: Path) -> list[Definition[Any, Any]]:
         raise ImportError(f"{path} is not a Python file; its name must end in .py")
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    values = {id(value): value for value in vars(module).values()}.values()
-    definitions = [value for value in values if isinstance(value, Definition) and value._module == name]
+    definitions = sorted((it for it in Definition._instances if it._module == name), key=lambda it: it.name)
     return definitions or compat._agents_of(module, os.environ["HYPHA_AGENT"])
 
 

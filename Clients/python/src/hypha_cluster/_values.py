@@ -6,7 +6,7 @@ import functools
 import json
 import math
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote
 
 import pydantic
@@ -80,22 +80,47 @@ def to_stable_json(value: Any) -> Any:
     return plain
 
 
-def from_json(value: Any, annotation: Any) -> Any:
+def from_json(value: Any, annotation: Any, *, extra: Literal["forbid", "ignore"] = "forbid") -> Any:
     """Converts JSON to an annotated type, or raises ValueError.
 
-    A Pydantic model follows its own configuration. Other types are strict, so that "5" is not a number and a misspelt
-    field is an error.
+    A Pydantic model follows its own configuration. Other types are strict, so that "5" is not a number, and by default a
+    misspelt field is an error.
     """
     if annotation is Any:
         return value
-    text = json.dumps(value)
+    is_model = isinstance(annotation, type) and pydantic.BaseModel in annotation.__mro__
+    options: dict[str, Any] = {"by_name": True} if is_model else {"by_name": True, "strict": True, "extra": extra}
     try:
-        if isinstance(annotation, type) and pydantic.BaseModel in annotation.__mro__:
-            return _adapter(annotation).validate_json(text, by_name=True)
-        return _adapter(annotation).validate_json(text, strict=True, extra="forbid", by_name=True)
+        return adapter(annotation).validate_json(json.dumps(value), **options)
     except pydantic.ValidationError as error:
-        problems = (f"{'.'.join(map(str, it['loc'])) or 'the value'}: {it['msg']}" for it in error.errors()[:5])
-        raise ValueError(f"expected {getattr(annotation, '__name__', annotation)}; {'; '.join(problems)}") from None
+        errors = error.errors()
+    # A class may refuse a field that it sets itself, such as `field(init=False)` or `name: str = None`.
+    rest = to_json(value)
+    for problem in errors:
+        _remove(rest, problem["loc"])
+    with contextlib.suppress(pydantic.ValidationError, TypeError):
+        parsed = adapter(annotation).validate_json(json.dumps(rest), **options)
+        if _contains(to_json(parsed), value):
+            return parsed
+    problems = (f"{'.'.join(map(str, it['loc'])) or 'the value'}: {it['msg']}" for it in errors[:5])
+    raise ValueError(f"expected {getattr(annotation, '__name__', annotation)}; {'; '.join(problems)}")
+
+
+def _remove(value: Any, location: tuple[int | str, ...]) -> None:
+    """Removes the field at the location of an error, which may also have the names of a union's members."""
+    for key in location[:-1]:
+        with contextlib.suppress(LookupError, TypeError):
+            value = value[key]
+    if location and isinstance(value, dict):
+        value.pop(location[-1], None)
+
+
+def _contains(whole: Any, part: Any) -> bool:
+    if isinstance(whole, dict) and isinstance(part, dict):
+        return all(key in whole and _contains(whole[key], field) for key, field in part.items())
+    if isinstance(whole, list) and isinstance(part, list):
+        return len(whole) == len(part) and all(map(_contains, whole, part))
+    return bool(whole == part)
 
 
 def check_round_trip(value: Any, copy: Any, path: str = "the value") -> None:
@@ -121,5 +146,5 @@ def check_round_trip(value: Any, copy: Any, path: str = "the value") -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-def _adapter(annotation: Any) -> pydantic.TypeAdapter[Any]:
+def adapter(annotation: Any) -> pydantic.TypeAdapter[Any]:
     return pydantic.TypeAdapter(annotation)

@@ -59,6 +59,9 @@ class Worker:
     ) -> None:
         if not definitions or not all(isinstance(definition, Definition) for definition in definitions):
             raise TypeError("expected one or more functions that are decorated with @agent or @workflow")
+        for definition in definitions:
+            # This refuses unusable annotations before the first task.
+            definition._output_type()
         names = [definition.name for definition in definitions]
         if len(set(names)) < len(names):
             raise ValueError(f"two definitions are named {max(names, key=names.count)}; rename one with name=")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -51,7 +52,8 @@ class Workflow(Definition[In, Out]):
         super().__init__("workflow", function, name, concurrency)
         if not self._is_async:
             raise TypeError(f"the workflow {self.name} must be an async function")
-        self._check_parameters(1, "only its input")
+        if self._task_parameter is not None:
+            raise TypeError(f"the workflow {self.name} receives only its input")
         self._is_strict = strict
 
     def _stored_workflow(self) -> dict[str, Any]:
@@ -72,10 +74,10 @@ class Workflow(Definition[In, Out]):
     async def _invoke(self, value: Any, task: AsyncTask) -> Any:
         if task.execution_id is None:
             raise NonRetryableError(f"{self.name} is a workflow; start it as an execution instead of posting a task")
-        attempt, input = task._attempt, self._input(value)
+        attempt, input = task._attempt, _deterministic(self._input, value)
         try:
             records = [record async for record in attempt.transport.pages(f"{attempt.path}/calls", limit=10_000)]
-            replay = Replay(self.function(input), records, task.last_checkpoint or [], self._is_strict)
+            replay = Replay(self._apply(input, None), records, task.last_checkpoint or [], self._is_strict)
             try:
                 await _drive(replay, task)
             finally:
@@ -93,6 +95,16 @@ class Workflow(Definition[In, Out]):
             # A replay would raise the same exception again.
             raise FinalError(replay.root.error)
         return replay.root.result
+
+
+def _deterministic(parse: Callable[[Any], Out], value: Any) -> Out:
+    """Converts JSON, and refuses a type whose defaults or validators would give a replay another value."""
+    parsed = parse(value)
+    if parsed is not value and (again := parse(value)) != parsed and to_stable_json(again) != to_stable_json(parsed):
+        raise NonRetryableError(
+            f"{type(parsed).__name__} would differ in each replay, probably by a default_factory; give those fields a value"
+        )
+    return parsed
 
 
 async def _drive(replay: Replay, task: AsyncTask) -> None:
@@ -199,7 +211,14 @@ def call(
     retry = None if attempts is None else {"attempts": attempts}
     options = callee._step() | present(retry=retry, timeout_ms=time_limit_ms(timeout))
     request = Call(f"call({callee.name})", {callee._kind: callee.name}, callee._encode_input(input), options)
-    return _operation(request, lambda record: callee._output(record["output"]))
+    return _operation(request, functools.partial(_output, callee))
+
+
+def _output(callee: Target[Any, Out], record: Record) -> Out:
+    try:
+        return _deterministic(callee._output, record["output"])
+    except NonRetryableError as error:
+        raise CallFailed(record["description"], str(error), record["execution_id"]) from None
 
 
 @dataclass(frozen=True)
