@@ -345,6 +345,9 @@ def test_the_heal_report_names_the_conflicts(world, options):
     for node, colour in (a, "red"), (b, "blue"):
         call(node, "PUT", "/api/context/global/colour", {"value": colour})
         make_noise(node)
+    if options:
+        # A durable node evicts entries only after it has archived them. Until then it can still send them.
+        poll(lambda: all(node.metric("hypha_log_dropped_total") >= 100 for node in nodes), 30, "the logs have overflowed")
 
     world.heal()
     settle(nodes)

@@ -105,7 +105,7 @@ def test_the_tutorial_with_a_langgraph_graph_as_an_agent(make_cluster, tmp_path)
     python = environments.require("large/langgraph")
     subprocess.run([*environments.UV, "pip", "install", "--python", python, "--editable", PACKAGE], check=True)
     execution, question = refund(make_cluster(3).start(), tmp_path, provider.url, "m", python, steps=steps, refunds=refunds,
-                                 langgraph_writer=(ROOT / "docs/examples/langgraph_writer.py").read_text())
+                                 langgraph_writer=(ROOT / "docs/examples/frameworks/langgraph_writer.py").read_text())
     provider.stop()
     assert "Shorten this: You said: Tell a customer" in question
     # The triage, and the two nodes of the graph.
