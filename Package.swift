@@ -55,8 +55,9 @@ let features: [Target] = [
     service("Accounts"),
     service("Tasks", uses: ["Accounts", "Spending"]),
     service("Votes", uses: ["Chats"]),
-    service("Spending"),
-    service("Workflows", uses: ["Access", "Tasks", "Spending"]),
+    service("Spending", uses: ["ModelAPI"]),
+    service("Workflows", uses: ["Access", "Tasks", "Spending", "ModelAPI"]),
+    service("Models", uses: ["ModelAPI", "Spending", "Tasks", "Workflows"]),
     service("Retention", uses: ["Queues", "Mailboxes", "Workflows"]),
     service("Chats"),
     service("Agents", uses: ["Chats", "Tasks", "Mailboxes"]),
@@ -69,13 +70,13 @@ let features: [Target] = [
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
     adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
     adapter("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
-    adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "SoormaEvents", "Search"]),
+    adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "SoormaEvents", "Search", "Models"]),
     adapter("SoormaPlans", "Soorma/Plans", uses: ["Soorma", "Workflows"]),
     adapter("SoormaTracker", "Soorma/Tracker", uses: ["Soorma", "SoormaMemory"]),
 ]
 
 /// A node without its sockets and files. The simulator and most tests run this.
-let parts = kit + ["Search"] + features.map { .byName(name: $0.name) }
+let parts = kit + ["Search", "ModelAPI"] + features.map { .byName(name: $0.name) }
 let node = parts + ["NodeCore"]
 
 /// The core imports all features, so that a new one needs only its line above and its line in `Services.swift`.
@@ -105,19 +106,20 @@ let package = Package(
         .target(name: "Transport", dependencies: ["CEpoll"], exclude: ["CEpoll"], swiftSettings: strict + [inlinable]),
         module("JSON", "Kit/JSON", uses: ["CRDT"], settings: [optimised]),
         module("Search", "Kit/Search", uses: ["CRDT", "Gossip", "JSON"]),
+        module("ModelAPI", "Kit/ModelAPI", uses: ["CRDT", "JSON"]),
         module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
-        module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search"]),
+        module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search", "ModelAPI"]),
         module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
         module("HyphaClient", "Client", uses: system),
         module("CLISupport", uses: system + ["HyphaClient"], embeds: ["Libraries/hypha.mjs", "Libraries/hypha.d.mts"]),
-        module("Gateway", uses: system + ["HyphaClient", "CLISupport"]),
+        module("Gateway", uses: system + ["HyphaClient", "CLISupport", "ModelAPI"]),
         module("Runner", uses: system + ["HyphaClient", "CLISupport"]),
         module("Bridge", uses: system + ["HyphaClient", "CLISupport"]),
         module("Commands", uses: system + programs),
         .executableTarget(
             name: "Server",
             dependencies: kit + [
-                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access",
+                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "ModelAPI",
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(

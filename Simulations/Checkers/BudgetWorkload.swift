@@ -1,14 +1,10 @@
-import Context
 import Engine
 import Gossip
 import JSON
-import Kit
 import NodeCore
-import Spending
 
-/// Reserves parts of budgets at all nodes, and checks that the sum in each period never exceeds the budget.
-///
-/// Each budget is set only once, because setting it on both sides of a partition starts it twice.
+/// Calls a model at all nodes while budgets are set and changed at any node, and checks the provider's bill: in each
+/// period it never exceeds the highest amount that the budget has had.
 final class BudgetWorkload: Workload {
     private final class Budget {
         let agent: String
@@ -17,45 +13,77 @@ final class BudgetWorkload: Workload {
         /// no share of the budget, so they excuse no overspending. Clones are not counted, because they may still be
         /// running.
         let earlierSetBacks: Int
-        var allowed: [(amount: Int, period: UInt64, source: Acknowledgement)] = []
+        /// The highest amount that any node was sent.
+        var highest = 0
+        var acknowledgements: [Acknowledgement] = []
+        /// How often the budget was created after a node that had it lost its data. It may have been lost altogether,
+        /// and then begins again.
+        var recreations = 0
+        var billed: [(tokens: Int, period: UInt64, source: Acknowledgement)] = []
 
         init(agent: String, isDaily: Bool, earlierSetBacks: Int) {
             (self.agent, self.isDaily, self.earlierSetBacks) = (agent, isDaily, earlierSetBacks)
         }
     }
 
-    private static let limit = 1_000
-
     private unowned let cluster: Cluster
     private var random: SeededRandom
     private var budgets: [Budget] = []
 
-    init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: SeededRandom) {
+        (self.cluster, self.random) = (cluster, random)
+        cluster.gateway.onBill = { [unowned self] (bill) throws(Violation) in try note(bill) }
+    }
 
     func step() {
         guard let node = cluster.anyNode(&random) else { return }
-        if let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) { return reserve(budget, at: node) }
-        let budget = Budget(
-            agent: "spender-\(budgets.count)", isDaily: random.oneIn(3),
-            earlierSetBacks: cluster.setBackDisks - cluster.statistics[.clones])
-        budgets.append(budget)
-        let body = #"{"value":{"tokens":\#(Self.limit),"per":"\#(budget.isDaily ? "day" : "total")"}}"#
-        cluster.send(.put("/api/context/budgets/\(budget.agent)"), body, by: node.operatorClaim, to: node)
+        guard let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) else {
+            budgets.append(
+                Budget(
+                    agent: "spender-\(budgets.count)", isDaily: random.oneIn(3),
+                    earlierSetBacks: cluster.setBackDisks - cluster.statistics[.clones]))
+            return set(budgets[budgets.count - 1], to: 1_000, at: node)
+        }
+        if random.oneIn(8) { return set(budget, to: [0, 300, 1_000, 1_500][Int(random.below(4))], at: node) }
+        for _ in 0...random.below(3) {
+            var call = SimulatedGateway.Call(agent: budget.agent, promptTokens: 1 + Int(random.below(100)))
+            (call.outputTokens, call.durationMs) = (1 + Int(random.below(100)), random.below(1_500))
+            if random.oneIn(6) { call.ending = random.oneIn(2) ? .withoutUsage : .overloaded }
+            cluster.send(call, to: node)
+        }
     }
 
-    private func reserve(_ budget: Budget, at node: Node) {
-        let (amount, sentIn) = (1 + Int(random.below(150)), period(of: budget))
-        let body = #"{"model":"m","prompt_tokens":\#(amount)}"#
-        cluster.send(.post("/api/budgets/\(budget.agent)/reserve"), body, by: node.operatorClaim, to: node) {
-            [self] (response) throws(Violation) in
-            // Count only reservations that got an id, and whose request and response fall in the same budget period. A
-            // node that does not know the budget returns no id.
-            guard response.json["id"] != nil, let sentIn, sentIn == period(of: budget) else { return }
-            budget.allowed.append((amount, sentIn, response.source))
-            let sum = budget.allowed.filter { $0.period == sentIn }.reduce(0) { $0 + $1.amount }
-            guard sum > Self.limit * (1 + cluster.setBackDisks - budget.earlierSetBacks) else { return }
-            throw Violation("no more than a budget is spent", "\(sum) of \(Self.limit) by \(budget.agent)")
+    private func set(_ budget: Budget, to amount: Int, at node: Node) {
+        budget.highest = max(budget.highest, amount)
+        let body = #"{"tokens":\#(amount),"per":"\#(budget.isDaily ? "day" : "total")"}"#
+        cluster.send(.put("/api/budgets/agent/\(budget.agent)"), body, by: node.operatorClaim, to: node) {
+            [self] response in
+            guard response.isSuccess else { return }
+            if response.status == 201, budget.acknowledgements.contains(where: { !cluster.survives($0) }) {
+                budget.recreations += 1
+            }
+            budget.acknowledgements.append(response.source)
         }
+    }
+
+    private func note(_ bill: SimulatedGateway.Bill) throws(Violation) {
+        guard let budget = budgets.first(where: { $0.agent == bill.agent }) else { return }
+        guard bill.isCapped else {
+            // A node that has not learned of a budget cannot apply it.
+            let knows = budget.acknowledgements.contains {
+                $0.node == bill.source.node && $0.history == bill.source.history && $0.at < bill.began
+            }
+            guard knows else { return }
+            throw Violation(
+                "a node applies a budget that it has acknowledged", "\(budget.agent) at node \(bill.source.node)")
+        }
+        guard let period = period(of: budget) else { return }
+        budget.billed.append((bill.tokens, period, bill.source))
+        let sum = budget.billed.filter { $0.period == period }.reduce(0) { $0 + $1.tokens }
+        guard sum > budget.highest * (1 + budget.recreations + cluster.setBackDisks - budget.earlierSetBacks) else {
+            return
+        }
+        throw Violation("no more than a budget is spent", "\(sum) of \(budget.highest) by \(budget.agent)")
     }
 
     /// The current period; nil if clocks may disagree about the day.
@@ -66,17 +94,19 @@ final class BudgetWorkload: Workload {
         return days[0] == days[1] ? days[0] : nil
     }
 
+    func settle() throws(Violation) { try cluster.run(milliseconds: 10_000) }
+
     func check() throws(Violation) {
         for node in cluster.running {
             let list = try cluster.response(.get("/api/budgets"), at: node.index).1.array ?? []
             for budget in budgets {
-                let spent = budget.allowed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
-                    .reduce(0) { $0 + $1.amount }
-                let left = list.first { $0["agent_id"]?.text == budget.agent }?["tokens_left"]?.number
-                guard spent > 0, left.map({ Int($0) > max(0, Self.limit - spent) }) ?? true else { continue }
+                let billed = budget.billed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
+                    .reduce(0) { $0 + $1.tokens }
+                let shown = list.first { $0["name"]?.text == budget.agent }?["tokens_spent"]?.number
+                guard billed > Int(shown ?? 0) else { continue }
                 throw Violation(
-                    "acknowledged spending stays spent",
-                    "\(budget.agent) has spent \(spent), and node \(node.index) shows \(left ?? -1) left")
+                    "billed spending stays spent",
+                    "\(budget.agent) was billed \(billed), and node \(node.index) shows \(shown ?? -1)")
             }
         }
     }

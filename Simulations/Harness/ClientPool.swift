@@ -109,7 +109,7 @@ struct ClientPool {
         [
             "hypha.cluster", "hypha.audit", "AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "hypha.tasks",
             "hypha.context.lab",
-            "hypha.context.pairs", "hypha.context.budgets", "hypha.context.progress", "hypha.accounts", "hypha.votes",
+            "hypha.context.pairs", "hypha.model_calls", "hypha.context.progress", "hypha.accounts", "hypha.votes",
             "hypha.dead_letters.crew", "hypha.dead_letters.soorma",
         ] + executions.map { "hypha.executions.w.\($0)" }
     /// The executions of the workflow `w`.

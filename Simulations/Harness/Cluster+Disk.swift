@@ -118,7 +118,7 @@ extension Cluster {
     /// Returns a violation if a durable node emits an effect before the state that it depends on is synced.
     func unsyncedEffectViolation(_ effect: Effect, _ node: Node) -> Violation? {
         switch effect {
-        case .datagram, .write, .dial, .send, .message, .broadcast, .stream:
+        case .datagram, .write, .dial, .send, .relay, .message, .broadcast, .stream:
             if node.commitsSynced > 0 { return nil }
             return Violation(
                 "a durable node sends nothing before its start is synced", "node \(node.index): \(effect.summary)"

@@ -34,6 +34,7 @@ final class Cluster {
     var collaboration: Collaboration
     var workerPool: WorkerPool
     var workloads = Workloads()
+    var gateway = SimulatedGateway()
     var statistics = Statistics()
     /// Whether a node has left while it could not reach all peers. Its last entries may then be lost.
     var hasLeftWhileCutOff = false
@@ -181,6 +182,7 @@ final class Cluster {
         case .workerConnects(let worker): connect(worker: worker)
         case .job: postJob()
         case .workloads: stepWorkloads()
+        case .gateway(let node, let life, let attempt, let frames): gatewaySends(frames, attempt, to: node, life: life)
         case .worked(let worker, let connection, let place, let nacks):
             finish(worker: worker, connection: connection, place, nacks: nacks)
         case .closed(let id): closed(id)
@@ -260,7 +262,9 @@ final class Cluster {
         if node.disk != nil, let broken = unsyncedEffectViolation(effect, node) {
             return fail(broken.invariant, broken.detail)
         }
+        if carryOutForGateway(effect, node) { return }
         switch effect {
+        case .relay: break
         case .reply(let id, let reply, let body):
             if id.rawValue == 1 << 42 || respondToWorkload(id, reply.status, bytes[body]) { return }
             if id.rawValue == queries {

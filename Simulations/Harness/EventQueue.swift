@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import ModelAPI
 
 /// An event that can be scheduled in the simulation.
 ///
@@ -76,6 +77,8 @@ enum SimulationEvent {
     case social(AgentAction.Kind?)
     /// The workloads send their next requests.
     case workloads
+    /// Frames of a `SimulatedGateway` arrive at its node.
+    case gateway(node: Int, life: Int, attempt: UInt64, frames: [GatewayFrame])
     /// A node is notified that a subscriber has disconnected (`closed`) or reads too slowly (`overran`).
     case closed(SessionID)
     case overran(SessionID)

@@ -13,6 +13,7 @@ extension NodeCore.Input {
         case .sessionOpened(let id, _): 3 ^ id.rawValue << 32
         case .sessionAuthenticated(let id, _, _): 21 ^ id.rawValue << 32
         case .sessionText(let id): 4 ^ id.rawValue << 32
+        case .sessionBinary(let id): 60 ^ id.rawValue << 32
         case .sessionClosed(let id): 5 ^ id.rawValue << 32
         case .datagram(let from): 6 ^ from.low << 32
         case .linkOpened(let id, let dialled, _): 7 ^ id.rawValue << 32 ^ (dialled == nil ? 0 : 1 << 31)
@@ -47,6 +48,7 @@ extension NodeCore.Input {
         case .sessionOpened(let id, _): "session \(id.rawValue) opens"
         case .sessionAuthenticated(let id, _, _): "session \(id.rawValue) authenticates"
         case .sessionText(let id): "text from session \(id.rawValue)"
+        case .sessionBinary(let id): "frames from gateway \(id.rawValue)"
         case .sessionClosed(let id): "session \(id.rawValue) closes"
         case .sessionEmptied(let id): "session \(id.rawValue) has drained"
         case .sessionOverran(let id, _): "session \(id.rawValue) reads too slowly"
@@ -99,6 +101,7 @@ extension Effect {
         case .disk: 34
         case .archive(let job): 49 ^ job.ticket << 32
         case .stream(let id): 35 ^ id.rawValue << 32
+        case .relay(let relayed): 61 ^ relayed.connection << 32 ^ UInt64(relayed.bytes.count) << 8
         case .notify(let id): 36 ^ id.rawValue << 32
         case .message(let id, let subscription, _): 43 ^ id.rawValue << 32 ^ UInt64(subscription) << 8
         }
@@ -111,7 +114,8 @@ extension Effect {
             .datagram(_, let range),
             .write(_, let range):
             range
-        case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .spans, .resolveSeeds, .hangUp, .wake, .keys,
+        case .stream, .relay, .notify, .close, .setChannel, .closeChannel, .dial, .spans, .resolveSeeds, .hangUp, .wake,
+            .keys,
             .tenants, .removed,
             .log,
             .leaving,
@@ -156,6 +160,7 @@ extension Effect {
         case .tenants(let tenants): "tenants: \(tenants.map { $0.id }.joined(separator: ", "))"
         case .leaving: "begins to leave"
         case .stream(let id): "request \(id.rawValue) becomes a stream"
+        case .relay(let relayed): "\(relayed.connection) gets \(relayed.bytes.count) B of a model call"
         case .notify(let id): "notify when session \(id.rawValue) has drained"
         case .disk(let job): "disk: \(job.summary)"
         case .archive(let job): "archive: \(job.summary)"

@@ -54,6 +54,9 @@ struct Workloads {
     /// Request ids lie above those of the agents, and below those of `Cluster.ask`.
     fileprivate var nextID: UInt64 = 1 << 39
     fileprivate var pending: [UInt64: Pending] = [:]
+
+    /// Whether a request to a node has no response yet.
+    func hasPendingRequests(at node: Int) -> Bool { pending.values.contains { $0.source.node == node } }
 }
 
 /// A node's response to a workload's request.

@@ -174,7 +174,7 @@ extension Cluster {
         .get("/api/executions?limit=100")
     }
 
-    fileprivate func submit(_ request: Request, _ body: String, at node: Int = 0) throws(Violation) {
+    func submit(_ request: Request, _ body: String, at node: Int = 0) throws(Violation) {
         try expect(200..<300, "a valid request succeeds", request, Array(body.utf8), at: node)
     }
 

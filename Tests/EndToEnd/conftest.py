@@ -16,7 +16,7 @@ LONG = ["test_network_faults.py", "test_reference.py", "test_packages.py", "test
 # The tests in these files share no cluster, so pytest may spread them over several workers.
 SHARED = [
     "test_soorma_replicas.py", "test_soorma.py", "test_soorma_drain.py", "test_workflow_faults.py", "test_soorma_idle.py",
-    "test_budget_partition.py", "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
+     "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
     "test_limit_probes.py",
     "test_access_model.py", "test_merging.py", "test_docs.py",
 ]

@@ -1,10 +1,15 @@
-"""A provider of models for tests: it answers as OpenAI or Anthropic do, and misbehaves on demand."""
+"""A model provider for tests. It speaks Chat Completions, Responses and Messages, and misbehaves on demand.
+
+test_llm_sdks.py checks its responses against the types of the vendors' SDKs, and runs the same clients against llama.cpp.
+"""
 
 import json
+import select
 import threading
 import time
+from collections.abc import Iterator
+from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
 
 # Words that mean nearly the same.
 TOPICS = [{"car", "automobile", "tyres"}, {"kernel", "containers"}, {"tulips", "flower"}]
@@ -19,97 +24,243 @@ def embedding(text: str) -> list[float]:
     return vector
 
 
+def example(schema: dict):
+    """A value that matches a JSON schema."""
+    if "properties" in schema:
+        return {name: example(field) for name, field in schema["properties"].items()}
+    return {"integer": 7, "number": 7, "boolean": True, "array": [], "object": {}}.get(schema.get("type"), "Oslo")
+
+
+def text_of(content) -> str:
+    return content if isinstance(content, str) else "".join(part.get("text") or text_of(part.get("content", "")) for part in content)
+
+
+@dataclass
+class Reply:
+    """The model's output in no particular dialect. It calls the first tool until it has a result, and else repeats the prompt."""
+
+    model: str
+    text: str = ""
+    tool: str | None = None
+
+    @staticmethod
+    def to(body: dict, messages: list[dict], tools: list[tuple[str, dict]], schema: dict | None) -> "Reply":
+        last = messages[-1]
+        has_result = last.get("role") == "tool" or "output" in last or "tool_result" in json.dumps(last)
+        if tools and not has_result:
+            return Reply(body["model"], json.dumps(example(tools[0][1])), tools[0][0])
+        return Reply(body["model"], json.dumps(example(schema)) if schema else "You said: " + text_of(last.get("content") or last.get("output") or ""))
+
+    @property
+    def pieces(self) -> list[str]:
+        words = self.text.split(" ")
+        return [word + " " for word in words[:-1]] + words[-1:]
+
+
+def chunk(delta: dict | None, reason: str | None = None, **more) -> dict:
+    choices = [] if delta is None else [{"index": 0, "delta": delta, "finish_reason": reason}]
+    return {"id": "c1", "object": "chat.completion.chunk", "created": 1, "model": "m", "choices": choices, **more}
+
+
+def completion(text: str = "Hi", prompt: int = 10, output: int = 5, **usage) -> dict:
+    return {"id": "c1", "object": "chat.completion", "created": 1, "model": "m",
+            "choices": [{"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "stop"}],
+            "usage": {"prompt_tokens": prompt, "completion_tokens": output, "total_tokens": prompt + output, **usage}}
+
+
+def message(content: list[dict], reason: str | None = "end_turn", **usage) -> dict:
+    return {"id": "m1", "type": "message", "role": "assistant", "model": "m", "content": content, "stop_reason": reason,
+            "stop_sequence": None, "usage": {"input_tokens": 7, "output_tokens": 4, **usage}}
+
+
+def chat(body: dict):
+    tools = [(tool["function"]["name"], tool["function"].get("parameters", {})) for tool in body.get("tools") or []]
+    reply = Reply.to(body, body["messages"], tools, (body.get("response_format") or {}).get("json_schema", {}).get("schema"))
+    call, reason = {"id": "call_1", "type": "function"}, "tool_calls" if reply.tool else "stop"
+    whole = completion(reply.text)
+    if not body.get("stream"):
+        if reply.tool:
+            calls = [call | {"function": {"name": reply.tool, "arguments": reply.text}}]
+            whole["choices"][0] |= {"finish_reason": reason, "message": {"role": "assistant", "content": None, "tool_calls": calls}}
+        return whole
+    deltas = [{"role": "assistant", "content": ""}] + [{"content": piece} for piece in reply.pieces]
+    if reply.tool:
+        deltas[1:] = [{"tool_calls": [call | {"index": 0, "function": {"name": reply.tool, "arguments": ""}}]}]
+        deltas += [{"tool_calls": [{"index": 0, "function": {"arguments": piece}}]} for piece in reply.pieces]
+    usage = [chunk(None, usage=whole["usage"])] if body.get("stream_options", {}).get("include_usage") else []
+    return [*map(chunk, deltas), chunk({}, reason), *usage, "[DONE]"]
+
+
+def messages(body: dict):
+    tools = [(tool["name"], tool["input_schema"]) for tool in body.get("tools") or []]
+    reply = Reply.to(body, body["messages"], tools, body.get("output_config", {}).get("format", {}).get("schema"))
+    call, reason = {"type": "tool_use", "id": "toolu_1", "name": reply.tool}, "tool_use" if reply.tool else "end_turn"
+    is_thinking = body.get("thinking", {}).get("type") in ("adaptive", "enabled")
+    thoughts = [{"type": "thinking", "thinking": "Let me see.", "signature": "c2lnbmVk"}] * is_thinking
+    if not body.get("stream"):
+        return message([*thoughts, call | {"input": json.loads(reply.text)} if reply.tool else {"type": "text", "text": reply.text}], reason)
+    blocks = [({"type": "thinking", "thinking": "", "signature": ""},
+               [{"type": "thinking_delta", "thinking": "Let me see."}, {"type": "signature_delta", "signature": "c2lnbmVk"}])] * is_thinking
+    if reply.tool:
+        blocks.append((call | {"input": {}}, [{"type": "input_json_delta", "partial_json": piece} for piece in ["", *reply.pieces]]))
+    else:
+        blocks.append(({"type": "text", "text": ""}, [{"type": "text_delta", "text": piece} for piece in reply.pieces]))
+    events = [{"type": "message_start", "message": message([], None, output_tokens=1)}]
+    for index, (block, deltas) in enumerate(blocks):
+        events += [{"type": "content_block_start", "index": index, "content_block": block},
+                   *({"type": "content_block_delta", "index": index, "delta": delta} for delta in deltas),
+                   {"type": "content_block_stop", "index": index}]
+    return [*events, {"type": "message_delta", "delta": {"stop_reason": reason, "stop_sequence": None}, "usage": {"output_tokens": 4}},
+            {"type": "message_stop"}]
+
+
+def responses(body: dict):
+    items = [{"content": body["input"]}] if isinstance(body["input"], str) else body["input"]
+    tools = [(tool["name"], tool["parameters"]) for tool in body.get("tools") or []]
+    reply = Reply.to(body, items, tools, (body.get("text") or {}).get("format", {}).get("schema"))
+    part = {"type": "output_text", "text": reply.text, "annotations": []}
+    item = {"id": "i1", "status": "completed"} | (
+        {"type": "function_call", "call_id": "call_1", "name": reply.tool, "arguments": reply.text} if reply.tool
+        else {"type": "message", "role": "assistant", "content": [part]})
+    usage = {"input_tokens": 1_000, "output_tokens": 200, "total_tokens": 1_200,
+             "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0}, "output_tokens_details": {"reasoning_tokens": 0}}
+    whole = {"id": "resp_1", "object": "response", "created_at": 1, "model": reply.model, "status": "completed", "output": [item],
+             "parallel_tool_calls": True, "tool_choice": "auto", "tools": [], "usage": usage}
+    if not body.get("stream"):
+        return whole
+    place = {"item_id": "i1", "output_index": 0}
+    if reply.tool:
+        opening = item | {"arguments": ""}
+        middle = [("function_call_arguments.delta", place | {"delta": piece}) for piece in reply.pieces]
+    else:
+        opening, place = item | {"content": []}, place | {"content_index": 0}
+        middle = [("content_part.added", place | {"part": part | {"text": ""}}),
+                  *(("output_text.delta", place | {"delta": piece, "logprobs": []}) for piece in reply.pieces),
+                  ("output_text.done", place | {"text": reply.text, "logprobs": []}), ("content_part.done", place | {"part": part})]
+    events = [("created", {"response": whole | {"status": "in_progress", "output": [], "usage": None}}),
+              ("output_item.added", {"output_index": 0, "item": opening}), *middle,
+              ("output_item.done", {"output_index": 0, "item": item}), ("completed", {"response": whole})]
+    return [{"type": f"response.{name}", "sequence_number": number} | fields for number, (name, fields) in enumerate(events)]
+
+
+@dataclass
+class Request:
+    path: str
+    #: By lower-case name.
+    headers: dict[str, str]
+    #: JSON, or the bytes of another body.
+    body: dict | bytes
+    socket: object
+
+    def is_closed(self, seconds: float) -> bool:
+        """Waits for the caller to hang up."""
+        poller = select.poll()
+        poller.register(self.socket, select.POLLIN)
+        return bool(poller.poll(seconds * 1_000))
+
+
 class Provider:
-    """`plan` says what the next requests meet: `ok`, a status, `(status, headers)`, `break` (a stream that breaks), `slow`, `hang`.
-    `embed` makes the vector of a text."""
+    """`plan` has a step for each of the next requests, and `default` is the step after that.
 
-    def __init__(self, embed=embedding):
-        self.plan, self.seen = [], []
-        provider = self
+    A step is `ok`; an error status; `hang`; `break`, for a stream that ends after its first token; a response; or a function
+    that turns a `Request` into a step. A response is a value, `(status, value or bytes, headers)`, or the events of a stream:
+    a value with a `type` is sent under that name, a text as data, and bytes as they are.
+    """
 
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-            disable_nagle_algorithm = True
-
-            def log_message(self, *_):
-                pass
-
-            def do_POST(self):
-                body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                provider.seen.append((self.path, dict(self.headers), body))
-                step = provider.plan.pop(0) if provider.plan else "ok"
-                if isinstance(step, (int, tuple)):
-                    status, headers = step if isinstance(step, tuple) else (step, {})
-                    return self.send_json({"error": {"message": f"planned {status}"}}, status, headers)
-                if step == "slow":
-                    time.sleep(0.5)
-                if step == "hang":
-                    time.sleep(3)
-                if self.path.endswith("/messages"):
-                    return self.claude(body, step)
-                if self.path.endswith("/embeddings"):
-                    texts = body["input"] if isinstance(body["input"], list) else [body["input"]]
-                    return self.send_json({"data": [{"index": i, "embedding": embed(text)} for i, text in enumerate(texts)],
-                                     "usage": {"prompt_tokens": 3, "total_tokens": 3}, "model": body["model"]})
-                text = "You said: " + body["messages"][-1]["content"]
-                usage = {"prompt_tokens": 10, "completion_tokens": 5, "total_tokens": 15}
-                if not body.get("stream"):
-                    choice = {"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "stop"}
-                    return self.send_json({"id": "c1", "object": "chat.completion", "created": 1, "model": body["model"],
-                                     "choices": [choice], "usage": usage})
-                def chunk(**more):
-                    return {"id": "c1", "object": "chat.completion.chunk", "created": 1, "model": body["model"],
-                            "choices": [], **more}
-                pieces = [chunk(choices=[{"index": 0, "delta": {"content": word + " "}, "finish_reason": None}])
-                          for word in text.split()]
-                pieces.append(chunk(choices=[{"index": 0, "delta": {}, "finish_reason": "stop"}]))
-                if body.get("stream_options", {}).get("include_usage"):
-                    pieces.append(chunk(usage=usage))
-                self.stream([json.dumps(piece) for piece in pieces] + ["[DONE]"], 2 if step == "break" else None)
-
-            def claude(self, body, step):
-                words = "You said: " + body["messages"][-1]["content"][0]["text"]
-                if not body.get("stream"):
-                    return self.send_json({"id": "m1", "type": "message", "model": body["model"], "stop_reason": "end_turn",
-                                     "content": [{"type": "text", "text": words}], "usage": {"input_tokens": 7, "output_tokens": 4}})
-                events = [{"type": "message_start", "message": {"id": "m1", "model": body["model"], "usage": {"input_tokens": 7, "output_tokens": 1}}},
-                          {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}}]
-                events += [{"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": word + " "}}
-                           for word in words.split()]
-                events += [{"type": "content_block_stop", "index": 0},
-                           {"type": "message_delta", "delta": {"stop_reason": "end_turn"}, "usage": {"output_tokens": 4}},
-                           {"type": "message_stop"}]
-                self.stream([json.dumps(event) for event in events], 4 if step == "break" else None)
-
-            def send_json(self, value, status=200, headers={}):
-                text = json.dumps(value).encode()
-                self.send_response(status)
-                for name, content in {"Content-Type": "application/json", "Content-Length": str(len(text)), **headers}.items():
-                    self.send_header(name, content)
-                self.end_headers()
-                self.wfile.write(text)
-
-            def stream(self, events, breaks_after):
-                self.send_response(200)
-                self.send_header("Content-Type", "text/event-stream")
-                self.send_header("Transfer-Encoding", "chunked")
-                self.end_headers()
-                for number, event in enumerate(events):
-                    if number == breaks_after:
-                        self.close_connection = True
-                        return self.connection.close()
-                    piece = f"data: {event}\n\n".encode()
-                    self.wfile.write(f"{len(piece):x}\r\n".encode() + piece + b"\r\n")
-                    self.wfile.flush()
-                    time.sleep(provider.pause)
-                self.wfile.write(b"0\r\n\r\n")
-
+    def __init__(self, embed=embedding, default="ok", models=("big",), tls=None):
+        self.plan, self.seen, self.default, self.models, self.embed = [], [], default, models, embed
+        #: The seconds between two events.
         self.pause = 0.0
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.server.daemon_threads = True
-        self.url = f"http://127.0.0.1:{self.server.server_port}/v1"
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+        #: The requests that have no complete response yet, and the most that there have been.
+        self.active = self.peak = 0
+        self.lock = threading.Lock()
+        self.server = Server(("127.0.0.1", 0), Handler)
+        self.server.provider = self
+        if tls:
+            self.server.socket = tls.wrap_socket(self.server.socket, server_side=True)
+        self.url = f"http{'s' if tls else ''}://127.0.0.1:{self.server.server_port}/v1"
+        threading.Thread(target=self.server.serve_forever, args=(0.05,), daemon=True).start()
+
+    def respond(self, request: Request):
+        with self.lock:
+            self.seen.append(request)
+            step = self.plan.pop(0) if self.plan else self.default
+        if callable(step):
+            step = step(request)
+        if isinstance(step, int):
+            return step, {"error": {"message": f"planned {step}"}}, {}
+        if step == "hang":
+            request.is_closed(60)
+            return iter([None])
+        if step not in ("ok", "break"):
+            return step
+        path, body = request.path.partition("?")[0], request.body
+        if path.endswith("/embeddings"):
+            texts = body["input"] if isinstance(body["input"], list) else [body["input"]]
+            return {"object": "list", "model": body["model"], "usage": {"prompt_tokens": 3, "total_tokens": 3},
+                    "data": [{"object": "embedding", "index": at, "embedding": self.embed(text)} for at, text in enumerate(texts)]}
+        response = {"completions": chat, "messages": messages, "responses": responses}[path.rpartition("/")[2]](body)
+        return [*response[:4], None] if step == "break" else response
+
+    def count(self, change: int):
+        with self.lock:
+            self.active += change
+            self.peak = max(self.peak, self.active)
 
     def stop(self):
         self.server.shutdown()
         self.server.server_close()
+
+
+class Server(ThreadingHTTPServer):
+    daemon_threads, request_queue_size = True, 1_024
+
+    def handle_error(self, *_):
+        """Callers hang up on purpose."""
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+    def log_message(self, *_):
+        pass
+
+    def do_GET(self):
+        self.send_whole(200, {"object": "list", "data": [{"id": name, "object": "model"} for name in self.server.provider.models]}, {})
+
+    def do_POST(self):
+        provider, data = self.server.provider, self.rfile.read(int(self.headers["Content-Length"]))
+        headers = {name.lower(): value for name, value in self.headers.items()}
+        provider.count(1)
+        try:
+            response = provider.respond(Request(self.path, headers, json.loads(data) if data[:1] == b"{" else data, self.connection))
+        finally:
+            provider.count(-1)
+        if isinstance(response, (list, Iterator)):
+            return self.send_events(response)
+        self.send_whole(*(response if isinstance(response, tuple) else (200, response, {})))
+
+    def send_whole(self, status: int, value, headers: dict):
+        data = value if isinstance(value, bytes) else json.dumps(value).encode()
+        self.send_response(status)
+        for name, text in {"Content-Type": "application/json", "Content-Length": len(data), **headers}.items():
+            self.send_header(name, str(text))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def send_events(self, events):
+        """`None` ends the connection."""
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream")
+        self.send_header("Transfer-Encoding", "chunked")
+        self.end_headers()
+        for event in events:
+            if event is None:
+                self.close_connection = True
+                return
+            if not isinstance(event, bytes):
+                name = f"event: {event['type']}\n" if isinstance(event, dict) and "type" in event else ""
+                event = f"{name}data: {event if isinstance(event, str) else json.dumps(event)}\n\n".encode()
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(event), event))
+            time.sleep(self.server.provider.pause)
+        self.wfile.write(b"0\r\n\r\n")

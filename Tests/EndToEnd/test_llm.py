@@ -1,226 +1,281 @@
-"""`hypha llm`: the unmodified OpenAI SDK gets one correct response or one clear error, however the providers fail."""
+"""Model calls through a node: the client gets one correct response or one clear error, however the providers fail."""
 
 import json
+import socket
+import ssl
 import subprocess
+import threading
 import time
 
+import anthropic
 import openai
 import pytest
 import requests
 
-from cluster import Cluster, clean_environment, free_ports, hypha_binary, poll
-from provider import Provider, embedding
+from cluster import hypha_binary, poll
+from gateways import HELLO, anthropic_provider, chat, client, events, gateways, post, providers, spent  # noqa: F401
+from provider import chunk, completion, embedding, message
 
-
-class Gateway:
-    def __init__(self, directory, cluster, configuration: dict, only=None):
-        self.port, self.log = free_ports(1), directory / "llm.log"
-        file = directory / f"llm-{self.port}.json"
-        file.write_text(json.dumps(configuration))
-        nodes = [only] if only else list(cluster)
-        self.process = subprocess.Popen(
-            [hypha_binary(), "llm", "--config", str(file), "--http", f"127.0.0.1:{self.port}",
-             "--node", ",".join(node.url for node in nodes)],
-            stdout=subprocess.DEVNULL, stderr=open(self.log, "a"), env=clean_environment(TEST_KEY="sk-very-secret"))
-        self.url = f"http://127.0.0.1:{self.port}"
-        poll(lambda: requests.get(self.url + "/health", timeout=1).ok, 5, "the gateway answers")
-
-    def client(self, agent: str = "ada") -> openai.OpenAI:
-        return openai.OpenAI(base_url=self.url + "/v1", api_key=f"hypha:{agent}", max_retries=0, timeout=20)
-
-    def stop(self):
-        self.process.terminate()
-        assert self.process.wait(5) == 0
+SAID = "You said: hello there"
+OVERLOADED = {"type": "error", "error": {"type": "overloaded_error", "message": "Overloaded"}}
+START = {"type": "message_start", "message": message([], None)}
 
 
 @pytest.fixture
-def cluster(tmp_path):
-    cluster = Cluster(3, tmp_path).start()
-    yield cluster
-    cluster.stop()
+def pair(three, gateways, providers):
+    """The model `m` at a provider of each kind."""
+    first, second = providers(), providers()
+    gateway = gateways(three, providers={"one": {"url": first.url, "key_env": "TEST_KEY"}, "claude": anthropic_provider(second)},
+                       models={"m": ["one/big", "claude/sonnet"], "embeddings": "one/small"}, timeout_ms=2_000)
+    return gateway, first, second
 
 
-@pytest.fixture
-def first():
-    provider = Provider()
-    yield provider
-    provider.stop()
+def test_every_node_and_the_gateway_serve_the_caller(three, pair):
+    gateway, first, _ = pair
+    for server in (*three, gateway):
+        assert chat(server, "hypha:any") == chat(server, "hypha:any", stream=True) == SAID
+    assert first.seen[0].headers["authorization"] == "Bearer sk-very-secret" and first.seen[0].body["model"] == "big"
+    poll(lambda: spent(three[1], "any")["tokens"] == 8 * 15, 10, "each call is counted once")
+    assert [model.id for model in client(gateway).models.list()] == ["embeddings", "m"]
+    assert [model.id for model in anthropic.Anthropic(base_url=three[0].url, api_key="hypha:any").models.list()] == ["embeddings", "m"]
+    assert client(three[2]).embeddings.create(model="embeddings", input=["a", "de"], encoding_format="float").data[1].embedding == embedding("de")
 
 
-@pytest.fixture
-def second():
-    provider = Provider()
-    yield provider
-    provider.stop()
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("trouble", [402, 404, 429, 500, 529, 401, "hang", [None], (200, {"error": {"message": "no"}}, {})], ids=str)
+def test_a_call_falls_back_before_its_first_token(three, pair, trouble, stream):
+    _, first, second = pair
+    first.plan = [trouble]
+    assert chat(three[0], stream=stream) == SAID and (len(first.seen), len(second.seen)) == (1, 1)
+    assert second.seen[0].headers["x-api-key"] == "sk-very-secret" and second.seen[0].body["max_tokens"] == 4_096
 
 
-def providers(first, second) -> dict:
-    return {"providers": {"one": {"url": first.url, "key_env": "TEST_KEY"}, "claude": {"url": second.url, "kind": "anthropic", "key_env": "TEST_KEY"}},
-            "models": {"writer": ["one/big", "claude/sonnet"], "embeddings": ["one/small"]},
-            "retry": {"attempts": 2, "delays_ms": [50]}, "timeout_ms": 1500}
+def test_an_error_event_before_the_first_token_falls_back_unseen(three, gateways, providers):
+    claude, other = providers(default=[START, {"type": "ping"}, OVERLOADED]), providers()
+    gateways(three, providers={"claude": anthropic_provider(claude), "other": other}, models={"m": ["claude/a", "other/b"]})
+    assert chat(three[0], stream=True) == SAID
+    found = events(post(three[0], {"messages": HELLO, "max_tokens": 9, "stream": True}, "/v1/messages", stream=True))
+    assert [event["type"] for event in found].count("message_start") == 1 and found[-1]["type"] == "message_stop"
 
 
-@pytest.fixture
-def gateway(cluster, tmp_path, first, second):
-    gateway = Gateway(tmp_path, cluster, providers(first, second))
-    yield gateway
-    gateway.stop()
-
-
-def ask(client, stream=False, **more):
-    answer = client.chat.completions.create(model="writer", messages=[{"role": "user", "content": "hello there"}],
-                                            stream=stream, **more)
-    if not stream:
-        return answer.choices[0].message.content
-    return "".join(chunk.choices[0].delta.content or "" for chunk in answer if chunk.choices).strip()
-
-
-def tokens(node) -> int:
-    return node.get("/api/costs/summary").json()["total_tokens"]
-
-
-def test_a_client_gets_one_response_despite_provider_failures(cluster, gateway, first, second):
-    client = gateway.client()
-    assert ask(client) == "You said: hello there"
-    path, headers, body = first.seen[0]
-    assert path == "/v1/chat/completions" and headers["Authorization"] == "Bearer sk-very-secret" and body["model"] == "big"
-    for trouble in ([429], [(429, {"Retry-After": "0"})], [500], ["slow"]):
-        first.plan = trouble
-        assert ask(client) == "You said: hello there"
-        assert ask(client, stream=True) == "You said: hello there"
-    assert not second.seen
-    # The first one is out of order: the second one answers, in its own language.
-    first.plan = [503, 503]
-    assert ask(client) == "You said: hello there"
-    assert second.seen[0][1]["x-api-key"] == "sk-very-secret" and second.seen[0][2]["max_tokens"] == 4096
-    first.plan = [503, 503]
-    assert ask(client, stream=True) == "You said: hello there"
-    first.plan = ["hang", "hang"]
-    assert ask(client) == "You said: hello there"
-    # It rests by now, and is asked only where there is no other.
-    assert len(first.plan) == 2
-    first.plan = []
-    assert client.embeddings.create(model="embeddings", input=["abc", "de"], encoding_format="float").data[1].embedding == embedding("de")
-    counted = 9 * 15 + 3 * 11 + 3
-    poll(lambda: tokens(cluster[1]) == counted, 5, f"{counted} tokens are counted once: {tokens(cluster[1])}")
-    assert "very-secret" not in gateway.log.read_text()
-    for node in cluster:
-        assert "very-secret" not in node.log(10_000)
-
-
-def test_one_clear_error(cluster, gateway, first, second):
-    client = gateway.client()
-    # What was said counts, but a stream that breaks is never taken for a whole one.
-    first.plan = ["break"]
-    with pytest.raises((openai.APIError, openai.APIConnectionError)):
-        ask(client, stream=True)
-    poll(lambda: tokens(cluster[0]) > 0, 5, "it is counted")
-    first.plan, second.plan = [500, 500], [529, 529]
-    with pytest.raises(openai.InternalServerError, match="claude answers with 529"):
-        ask(client)
-    first.plan, second.plan = [429, 429], [429, 429]
-    with pytest.raises(openai.RateLimitError, match="planned 429"):
-        ask(client)
-    first.plan = [400]
-    with pytest.raises(openai.BadRequestError, match="planned 400"):
-        ask(client)
-    first.plan, second.plan = [401], [401]
-    with pytest.raises(openai.InternalServerError, match="refuses the key of this gateway .401.; see TEST_KEY"):
-        ask(client)
+def test_each_dialect_gets_its_own_errors(three, pair):
+    gateway, first, second = pair
+    for statuses, error, text in [
+        ((500, 529), openai.InternalServerError, "claude: it responded with 529"), ((429, 429), openai.RateLimitError, "planned 429"),
+        ((400, 400), openai.BadRequestError, "planned 400"), ((401, 401), openai.InternalServerError, "refuses the gateway's key"),
+    ]:
+        first.default, second.default = statuses
+        with pytest.raises(error, match=text):
+            chat(three[0])
     with pytest.raises(openai.NotFoundError, match="there is no model other"):
-        client.chat.completions.create(model="other", messages=[{"role": "user", "content": "x"}])
-    page = {"Origin": "https://evil.example"}
-    assert requests.post(gateway.url + "/v1/chat/completions", json={"model": "writer"}, headers=page).status_code == 403
+        chat(gateway, model="other")
+    first.default = second.default = (400, {"error": {"message": "bad sk-very-secret"}}, {})
+    for model, status, kind in (("m", 400, "invalid_request_error"), ("other", 404, "not_found_error")):
+        response = post(three[0], {"model": model, "messages": HELLO, "max_tokens": 9}, "/v1/messages")
+        assert (response.status_code, response.json()["error"].get("type", kind)) == (status, kind) and "secret" not in response.text
+    assert "very-secret" not in gateway.log.read_text() + "".join(node.log(10_000) for node in three)
 
 
-def test_a_disconnect_cancels_the_request(cluster, gateway, first):
-    first.pause = 0.2
-    stream = gateway.client().chat.completions.create(model="writer", stream=True, messages=[{"role": "user", "content": "w " * 200}])
-    next(iter(stream))
-    stream.close()
-    poll(lambda: tokens(cluster[0]) > 0, 5, "what was said is counted")
-    assert tokens(cluster[0]) < 300
+@pytest.mark.parametrize("model", ["one/big", "claude/sonnet"])
+def test_a_stream_that_breaks_is_never_taken_as_complete(three, pair, model):
+    _, first, second = pair
+    first.default = second.default = "break"
+    claude = anthropic.Anthropic(base_url=three[0].url, api_key="hypha:broken", max_retries=0)
+    for call in (lambda: chat(three[0], "hypha:broken", True, model),
+                 lambda: list(client(three[0]).responses.create(model=model, input="a b c d", stream=True)),
+                 lambda: list(claude.messages.create(model=model, messages=HELLO, max_tokens=9, stream=True))):
+        with pytest.raises((openai.APIError, anthropic.APIError), match="the connection was lost"):
+            call()
+    assert len(first.seen + second.seen) == 3 and spent(three[0], "broken")["tokens"] > 0
 
 
-def test_nodes_send_clients_to_the_gateway(cluster, gateway):
-    poll(lambda: cluster[2].metric("hypha_workers") >= 1, 5, "node 3 knows the gateway")
-    client = openai.OpenAI(base_url=cluster[2].url + "/v1", api_key="sk-anything", max_retries=0)
-    assert ask(client) == "You said: hello there"
+def test_a_request_in_the_providers_dialect_passes_unchanged(three, pair):
+    _, first, second = pair
+    extras = {"future": {"b": [1.50, 2e3], "a": "é\n"}, "seed": 12345678901234567890}
+    for path, model, provider, body in [
+        ("/v1/chat/completions", "one/big", first, {"messages": HELLO}), ("/v1/responses", "one/big", first, {"input": "x"}),
+        ("/v1/messages", "claude/sonnet", second, {"messages": HELLO, "max_tokens": 9}),
+    ]:
+        reply = {"usage": {"input_tokens": 1}, "novel": [True]}
+        provider.plan = [reply]
+        response = post(three[0], body | extras | {"model": model}, path, headers={"anthropic-beta": "b1", "Cookie": "private"})
+        request = provider.seen[-1]
+        assert response.json() == reply and request.body == body | extras | {"model": model.split("/")[1]}
+        assert request.headers.get("anthropic-beta") == ("b1" if provider is second else None) and "cookie" not in request.headers
+    response = post(three[0], {"input": "x", "stream": True}, "/v1/responses", "hypha:streamer")
+    assert response.text.split("\n\n")[-2].startswith("event: response.completed") and spent(three[0], "streamer")["tokens"] == 1_200
 
 
-def test_an_agent_that_is_a_model_and_a_prompt(cluster, gateway, first):
-    made = cluster[1].post("/compat/aethermind/api/agents", {"name": "poet", "model": "writer", "systemPrompt": "Rhyme."})
-    assert made.status_code == 201
-    poll(lambda: cluster[0].metric("hypha_workers") >= 1, 5, "node 1 knows the gateway")
-    run = cluster[0].post("/api/agents/poet/execute", {"input": "ants", "id": "p1"}).json()
-    assert run["status"] == "completed" and run["output"] == "You said: ants", run
-    assert first.seen[0][2]["messages"][0] == {"role": "system", "content": "Rhyme."}
-    usage = poll(lambda: cluster[2].get("/api/executions/p1").json().get("token_usage"), 5, "its tokens are known")
-    assert usage["total_tokens"] == 15
-    assert cluster[2].get("/api/costs/summary").json()["by_agent"]["poet"]["tokens"] == 15
+@pytest.mark.parametrize("body, text", [
+    ('{"model":"m","model":"one/other"}', "duplicate"), ('{"model":"m","Model":"x"}', "lower case"), ("[]", "object"),
+    ('{"model":"m","max_tokens":"9"}', "max_tokens"), ('{"model":"m","max_tokens":-1}', "max_tokens"),
+    ('{"model":"m","n":1e300}', "n: expected"), ('{"model":"m","n_predict":5}', "max_tokens: required"), ('{"model":"m","background":true}', "background"),
+])
+def test_a_request_that_a_provider_could_read_differently_is_refused(three, pair, body, text):
+    response = requests.post(three[0].url + "/v1/chat/completions", data=body, headers={"Content-Type": "application/json"}, timeout=20)
+    assert response.status_code == 400 and text in response.json()["error"]["message"] and not pair[1].seen
 
 
-def test_a_budget(cluster, gateway):
-    assert requests.put(cluster[0].url + "/api/context/budgets/ada?ack=mem:3", json={"value": {"tokens": 100, "per": "day"}}).status_code < 300
-    client, answers = gateway.client(), 0
-    with pytest.raises(openai.RateLimitError, match="budget of ada is used up"):
-        while answers < 50:
-            ask(client, max_tokens=10)
-            answers += 1
-    assert 4 <= answers <= 6, "100 tokens are six questions at most"
-    left = cluster[1].get("/api/budgets").json()
-    assert left[0]["agent_id"] == "ada" and left[0]["tokens_left"] >= 0, left
-    assert ask(gateway.client("bob")) == "You said: hello there", "bob has no budget"
+def test_only_listed_paths_and_models_reach_a_provider(three, pair):
+    gateway, first, _ = pair
+    for server in (three[0], gateway):
+        for path in ("/v1/fine_tuning/jobs", "/v1/%2e%2e/admin/keys", "/v1/files", "/v1/chat/completions/x"):
+            assert post(server, path=path).status_code == 404
+        assert post(server, {"model": "one/most-expensive"}).status_code == 404
+    assert post(gateway, path="/v1/memory/semantic").status_code == 404
+    assert post(gateway, headers={"Origin": "https://evil.example"}).status_code == 403 and not first.seen
 
 
-def test_no_number_is_too_large(cluster, gateway):
-    """Prices, budgets and lengths come from clients."""
-    cluster[0].request("PUT", "/api/context/budgets/eve", json={"value": {"usd": 1e300, "per": "day"}})
-    for price in (-5, 1e300):
-        cluster[0].request("PUT", "/api/context/prices/big", json={"value": {"input": price}})
-        for length in (-1, 1e300):
-            asked = {"model": "writer", "max_tokens": length, "messages": [{"role": "user", "content": "hi"}]}
-            answer = requests.post(gateway.url + "/v1/chat/completions", json=asked,
-                                   headers={"Authorization": "Bearer hypha:eve"}, timeout=20)
-            assert answer.status_code in (200, 429), answer.text
-        body = {"model": "big", "prompt_tokens": 1 << 40, "completion_tokens": 1 << 40}
-        assert cluster[0].post("/api/budgets/eve/reserve", body).status_code in (200, 429)
-    assert all(node.get("/health").ok for node in cluster) and requests.get(gateway.url + "/health", timeout=5).ok
+def test_audio_passes_through(three, pair):
+    _, first, _ = pair
+    sound = bytes(range(256)) * 12_000
+    first.plan = [(200, sound, {"Content-Type": "audio/mpeg"}), (200, b"hello\n", {"Content-Type": "text/plain"})]
+    assert client(three[0]).audio.speech.create(model="m", voice="a", input="Hello").content == sound
+    assert client(three[0]).audio.transcriptions.create(model="m", file=("a.mp3", sound), response_format="text") == "hello\n"
+    assert sound in first.seen[1].body and b'name="model"\r\n\r\nbig\r\n' in first.seen[1].body and len(first.seen) == 2
 
 
-def test_a_cached_response_is_paid_for_once(cluster, gateway, first, tmp_path):
-    """The agent that does the task of a lost one gets what that one was told, also at another gateway."""
-    def ask_for(gateway, attempt):
-        # `hypha run` gives agents such keys.
-        client = gateway.client(f"ada:t/1@{attempt}")
-        return ask(client), ask(client, stream=True)
+@pytest.mark.parametrize("entry", ["node", "gateway"])
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_client_that_leaves_stops_the_provider(three, gateways, providers, entry, stream):
+    closed = []
 
-    other = Gateway(tmp_path, cluster, json.loads(next(tmp_path.glob("llm-*.json")).read_text()))
-    said = ("You said: hello there",) * 2
-    assert ask_for(gateway, "1") == said and len(first.seen) == 2
-    poll(lambda: len(cluster[2].get("/api/context/answers").json()) == 2, 5, "the cluster keeps both")
-    assert ask_for(other, "1") == said and len(first.seen) == 2
-    assert ask_for(other, "2") == said and len(first.seen) == 4, "an attempt after a failure asks anew"
-    client = openai.OpenAI(base_url=other.url + "/v1", api_key="hypha:ada", default_headers={"Hypha-Cache": "60"})
-    assert [ask(client) for _ in range(5)] == [said[0]] * 5 and len(first.seen) == 5
-    other.stop()
+    def think(request):
+        yield chunk({"content": "Hi"})
+        closed.append(request.is_closed(30))
+
+    provider = providers(default=think if stream else lambda request: closed.append(request.is_closed(30)) or completion())
+    gateway = gateways(three, providers={"p": provider})
+    body = json.dumps({"model": "m", "messages": HELLO, "stream": stream}).encode()
+    with socket.create_connection(("127.0.0.1", gateway.port if entry == "gateway" else three[0].http)) as connection:
+        connection.sendall(b"POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+                           b"Authorization: Bearer hypha:leaver\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        poll(lambda: provider.seen, 10, "the provider is called")
+        if stream:
+            connection.recv(10_000)
+    assert poll(lambda: closed, 40, "the provider stops") == [True] and spent(three[0], "leaver")["tokens"] > 0
 
 
-def test_memory_is_searched_by_embeddings(cluster, gateway):
-    """What is stored at one node is found at another by what it means, and by its words where nobody can say that."""
-    poll(lambda: all(node.metric("hypha_workers") >= 3 for node in cluster), 10, "the gateway serves all nodes")
+def test_keep_alives_reach_the_client(three, gateways, providers):
+    received = threading.Event()
+
+    def think(_):
+        yield b": thinking\n\n"
+        received.wait(30)
+        yield from (chunk({"content": "Hi"}, "stop"), "[DONE]")
+
+    gateway = gateways(three, providers={"p": providers(default=think)})
+    response = post(gateway, {"stream": True}, stream=True)
+    assert next(response.iter_content(None)).startswith(b":")
+    received.set()
+
+
+def test_a_provider_may_have_a_query_and_headers(three, gateways, providers):
+    provider = providers()
+    url = provider.url.removesuffix("/v1") + "/openai/deployments/d?api-version=2024-10-21"
+    gateways(three, providers={"azure": {"url": url, "key_env": "TEST_KEY", "key_header": "api-key", "headers": {"X-Team": "a"}}})
+    assert chat(three[0]) == SAID
+    [request] = provider.seen
+    assert request.path == "/openai/deployments/d/chat/completions?api-version=2024-10-21"
+    assert (request.headers["api-key"], request.headers["x-team"]) == ("sk-very-secret", "a") and "authorization" not in request.headers
+
+
+@pytest.fixture
+def certificate(tmp_path):
+    """The files of a self-signed certificate for 127.0.0.1."""
+    files = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
+    subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1",
+                    "-out", files[0], "-keyout", files[1]], check=True, capture_output=True)
+    return files
+
+
+def test_a_proxy_tunnels_to_the_provider(three, gateways, providers, certificate):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*certificate)
+    provider, heads = providers(tls=context), []
+
+    def pump(source, sink):
+        while data := source.recv(65_536):
+            sink.sendall(data)
+
+    def serve(listener):
+        with listener.accept()[0] as inner, socket.create_connection(provider.server.server_address) as outer:
+            heads.append(inner.recv(65_536).decode())
+            inner.sendall(b"HTTP/1.1 200 Connection established\r\n\r\n")
+            threading.Thread(target=pump, args=(outer, inner), daemon=True).start()
+            pump(inner, outer)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, args=(listener,), daemon=True).start()
+        proxy = f"http://me:p%40ss@127.0.0.1:{listener.getsockname()[1]}"
+        gateways(three, providers={"p": provider}, environment={"https_proxy": proxy, "no_proxy": "", "SSL_CERT_FILE": certificate[0]})
+        assert chat(three[0]) == chat(three[0], stream=True) == SAID
+    assert heads[0].startswith(f"CONNECT 127.0.0.1:{provider.server.server_port} ") and "Basic bWU6cEBzcw==" in heads[0]
+
+
+def test_the_gateways_endpoint_needs_tls_beyond_loopback(three, gateways, providers, certificate, tmp_path):
+    refused = subprocess.run([hypha_binary(), "llm", "--http", "0.0.0.0:1"], capture_output=True, text=True, cwd=tmp_path, timeout=20, env={})
+    assert refused.returncode == 1 and "--tls-cert" in refused.stderr
+    gateway = gateways(three, "--tls-cert", certificate[0], "--tls-key", certificate[1], links=0, providers={"p": providers()})
+    gateway.url = gateway.url.replace("http:", "https:")
+    poll(lambda: post(gateway, verify=certificate[0]).ok, 20, "the gateway serves over TLS")
+
+
+def test_without_a_cluster_the_status_is_503(make_cluster, gateways, providers):
+    cluster = make_cluster(2).start()
+    assert post(cluster[0]).status_code == 503
+    gateway = gateways(cluster, providers={"p": providers()})
+    cluster[0].kill()
+    assert chat(gateway) == SAID
+    cluster[1].kill()
+    assert post(gateway).status_code == 503
+
+
+def test_a_stream_without_usage_is_counted_by_its_text(three, gateways, providers):
+    gateways(three, providers={"p": providers(default=[chunk({"content": " ant"})] * 300 + [chunk({}, "stop"), "[DONE]"])})
+    chat(three[0], "hypha:guessed", stream=True)
+    assert 300 <= spent(three[0], "guessed")["tokens"] <= 320
+
+
+def test_an_agent_that_is_a_model_and_a_prompt(three, pair):
+    assert three[1].post("/compat/aethermind/api/agents?ack=mem:3", {"name": "poet", "model": "m", "systemPrompt": "Rhyme."}).ok
+    run = three[0].post("/api/agents/poet/execute", {"input": "ants", "id": "p1"}).json()
+    assert (run["status"], run["output"]) == ("completed", "You said: ants"), run
+    assert pair[1].seen[0].body["messages"][0] == {"role": "system", "content": "Rhyme."}
+    poll(lambda: three[2].get("/api/executions/p1").json()["token_usage"]["total_tokens"] == 15, 10, "its tokens are known")
+    assert spent(three[2], "poet")["tokens"] == 15
+
+
+def test_responses_are_replayed_in_order_and_only_to_a_worker_that_takes_over(three, gateways, providers):
+    provider = providers(default=lambda _: completion(f"animal {len(provider.seen)}"))
+    gateways(three, providers={"p": provider})
+    assert three[0].request("PUT", "/api/agents/voter?ack=mem:3", json={"status": "active"}).ok
+    assert three[0].post("/api/tasks", {"id": "vote", "description": "d", "created_by": "voter", "max_attempts": 3, "retry_ms": 0}).ok
+
+    def work(node, calls: int, **failure) -> list[str]:
+        claim = poll(lambda: node.post("/api/tasks/vote/claim", {"agent_id": "voter"}).json()["token"], 10, "the task is open")
+        found = [chat(node, f"hypha:voter:vote@{claim}")[7:] for _ in range(calls)]
+        assert node.post("/api/tasks/vote/fail?ack=mem:3", {"agent_id": "voter", "token": claim, "reason": "r"} | failure).ok
+        return found
+
+    assert work(three[0], 2, lost=True) == ["1", "2"]
+    assert work(three[1], 3) == ["1", "2", "3"]
+    assert work(three[2], 1) == ["4"], "an attempt after a failure calls the model again"
+    assert post(three[0], key="hypha:other:vote").status_code == 403 and len(provider.seen) == 4
+
+
+def test_semantic_search_waits_for_embeddings_or_says_that_it_used_words(three, gateways, providers):
+    provider = providers(default=lambda _: time.sleep(0.6) or "ok")
+    gateways(three, providers={"p": provider}, models={"embeddings": "p/small"})
+    poll(lambda: all(node.metric("hypha_workers") >= 3 for node in three), 10, "the gateway works at all nodes")
     texts = ["The automobile needs new tyres", "Containers share a kernel", "She likes tulips"]
     for text in texts:
-        assert cluster[0].post("/v1/memory/semantic", {"content": text, "isPublic": True}).status_code == 200
+        assert three[0].post("/v1/memory/semantic?ack=mem:3", {"content": text, "isPublic": True}).ok
 
-    def search(node, words):
-        return node.post(f"/v1/memory/semantic/query?query={words}", {}).json()
+    def search(words: str):
+        response = three[1].post(f"/v1/memory/semantic/query?query={words}", {}, timeout=30)
+        return response.headers["Hypha-Searched-By"], [one["content"] for one in response.json() if one["score"] > 0.4]
 
-    found = poll(lambda: [one for one in search(cluster[1], "car") if one["score"] > 0.7], 10, "the car is found")
-    assert [one["content"] for one in found] == texts[:1] and found[0]["searchedBy"] == "meaning"
-    assert all(one["score"] < 0.5 for one in search(cluster[2], "car")[1:])
-    gateway.process.kill()
-    poll(lambda: search(cluster[1], "kernel")[0]["searchedBy"] == "words", 5, "words are enough")
-    assert search(cluster[1], "kernel")[0]["content"] == texts[1] and search(cluster[1], "car") == []
-    gateway.process.wait()
-    gateway.stop = lambda: None
+    assert search("car") == ("meaning", texts[:1])
+    provider.default = 400
+    assert search("car") == ("words", [])

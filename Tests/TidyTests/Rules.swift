@@ -108,7 +108,7 @@ enum Rules {
         }
     }()
 
-    private static let parts = kit.union(["Search"]).union(features.map(\.name))
+    private static let parts = kit.union(["Search", "ModelAPI"]).union(features.map(\.name))
     private static let test: Set = ["Testing", "Foundation", "Soak"]
 
     /// The modules that the files of a directory may import besides the standard library. The longest matching prefix
@@ -122,18 +122,19 @@ enum Rules {
         ("Sources/Transport/", ["CEpoll", "Glibc", "Synchronization"]),
         ("Sources/Node/Kit/JSON/", ["CRDT"]),
         ("Sources/Node/Kit/Search/", base),
+        ("Sources/Node/Kit/ModelAPI/", ["CRDT", "JSON"]),
         ("Sources/Node/Engine/", base),
         ("Sources/Node/Kit/", base.union(["Engine"])),
         ("Sources/Node/Core/", parts),
         ("Sources/Node/Client/", system),
         ("Sources/Node/CLISupport/", system.union(["HyphaClient"])),
-        ("Sources/Node/Gateway/", system.union(["HyphaClient", "CLISupport"])),
+        ("Sources/Node/Gateway/", system.union(["HyphaClient", "CLISupport", "ModelAPI"])),
         ("Sources/Node/Runner/", system.union(["HyphaClient", "CLISupport"])),
         ("Sources/Node/Bridge/", system.union(["HyphaClient", "CLISupport"])),
         ("Sources/Node/Commands/", system.union(programs)),
         (
             "Sources/Node/Server/",
-            kit.union(system).union(["NodeCore", "Access", "Console", "CLISupport", "Commands"])
+            kit.union(system).union(["NodeCore", "Access", "ModelAPI", "Console", "CLISupport", "Commands"])
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),

@@ -28,7 +28,7 @@ public struct Client: Sendable {
     /// Receives errors that the client handles itself, such as a lost connection. Use it for logging.
     public var onError: @Sendable (any Error) -> Void = { _ in }
 
-    private let token: String?
+    private var token: String?
     private let tenant: String?
     private let pool: ConnectionPool
     private let shared = Shared()
@@ -46,6 +46,13 @@ public struct Client: Sendable {
         precondition(!nodes.isEmpty, "a client needs at least one node")
         (self.nodes, self.agent, self.token, self.tenant) = (nodes, agent, token, tenant)
         pool = ConnectionPool(trust: trust, connectTimeout: connectTimeout)
+    }
+
+    /// A copy that sends another token over the same connections.
+    package func withToken(_ token: String) -> Client {
+        var copy = self
+        copy.token = token
+        return copy
     }
 
     // MARK: - Requests

@@ -31,6 +31,8 @@ extension NodeCore {
         case subjects(SubjectInput)
         /// A client sent one text message, which is the bytes.
         case sessionText(SessionID)
+        /// A client sent one binary message, which is the bytes. Only model gateways may.
+        case sessionBinary(SessionID)
         /// A client's connection is gone.
         case sessionClosed(SessionID)
         /// The result of `Effect.notify`: all data for the client has left this process.

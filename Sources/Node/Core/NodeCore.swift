@@ -156,6 +156,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .sessionAuthenticated(let session, let credential, let ref):
             authenticate(session, credential, ref, &reaction)
         case .sessionText(let session): perform(session, bytes, &reaction)
+        case .sessionBinary(let session): services.take(binary: bytes, from: session, &engine, &reaction)
         case .subjects(let input): services.take(input, bytes, &engine, &reaction)
         case .sessionClosed(let session): engine.closed(session, &reaction)
         case .sessionEmptied(let session): engine.emptied(session, &reaction)

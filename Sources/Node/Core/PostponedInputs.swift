@@ -21,6 +21,7 @@ struct PostponedInputs: Sendable {
         switch input {
         case .request(_, let request, _, _, _) where request.isAboutNode: return false
         case .request, .burst, .requestAbandoned, .requestClosing, .sessionOpened, .sessionAuthenticated, .sessionText,
+            .sessionBinary,
             .sessionClosed, .subjects:
             inputs.append((input, bytes.array))
             byteCount += bytes.byteCount

@@ -101,6 +101,16 @@ extension ServiceSet {
         for error in subjects.service.takeRefusals() { _ = denied(error, engine, reaction) }
     }
 
+    /// Handles a binary message on `/ws`. `Models` checks that the session is a gateway's.
+    mutating func take(
+        binary message: RawSpan, from session: SessionID, _ engine: inout Engine, _ reaction: inout Reaction
+    ) {
+        guard engine.sessions[session] != nil else { return }
+        let models = directory[Models.self]
+        engine.withTransaction(directory, &reaction) { models.service.receive(message, from: session, &$0) }
+        due = nil
+    }
+
     /// Counts requests of the current caller, and refuses those beyond its limits.
     mutating func charge(
         requests: Int = 1, bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction

@@ -27,6 +27,7 @@ enum Services {
         Workflows.self,
         // It assigns the steps that `Workflows` has offered in the same turn.
         Tasks.self,
+        Models.self,
         Aethermind.self,
         Contexts.self,
         Graph.self,

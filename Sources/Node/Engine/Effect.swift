@@ -33,6 +33,8 @@ package enum Effect: Sendable {
     /// Deliver a message to a publish-subscribe client. The server inserts the subscription's number into the message,
     /// at the offset that the first two bytes of the range specify.
     case message(SessionID, subscription: UInt32, Range<Int>)
+    /// Pass on part of a model call to its client or its gateway.
+    indirect case relay(Relayed)
     /// Report `sessionEmptied` once all output for this session has left this process.
     case notify(SessionID)
     /// End a session with a WebSocket close code and a reason; an event stream just ends. Code 1006 means a lost

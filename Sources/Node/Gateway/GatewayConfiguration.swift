@@ -1,74 +1,40 @@
-import HyphaClient
 import CLISupport
+import HyphaClient
 import JSON
+import ModelAPI
+import Transport
 
-/// The file of `hypha llm`: the providers, and which of their models stand behind which name.
+/// The file of `hypha llm`: the providers, and the routes for each model name (docs/reference/models.md).
 package struct GatewayConfiguration: JSONRecord {
-    struct Provider: JSONRecord {
-        enum Kind: String, CaseIterable, Sendable { case openai, anthropic }
+    /// A tenant that may use the providers.
+    struct Tenant: JSONRecord {
+        /// The environment variable with a token of that tenant; nil to use the operator's token.
+        var tokenVariable: String?
+        var token: String?
 
-        var kind = Kind.openai
-        private var url: String?
-        /// The environment variable that holds the key.
-        var keyVariable = ""
-
-        /// These follow from the fields.
-        var name = ""
-        var node = NodeURL.local
-        /// The prefix of the API's paths, such as `/v1`.
-        var path = ""
-        var key = ""
-
-        static let fields: [JSONField<Self>] = [
-            .field("url", \.url, .optional(.text)),
-            .field("kind", \.kind, .choice),
-            .field("key_env", \.keyVariable, .shortText),
-        ]
-
-        mutating func validate() throws(NodeError) {
-            guard let url = url ?? (kind == .anthropic ? "https://api.anthropic.com/v1" : nil) else {
-                throw .invalid(field: "url", "required, for example http://127.0.0.1:11434/v1")
-            }
-            guard let parts = NodeURL.split(url), url.hasPrefix("http") else {
-                throw .invalid(field: "url", "\(url): expected http:// or https:// and a host")
-            }
-            (node, path) = parts
-            if path.hasSuffix("/") { path.removeLast() }
-        }
-    }
-
-    /// One model at one provider.
-    struct Route: Equatable, Sendable {
-        let provider: String
-        let model: String
-    }
-
-    struct Retry: JSONRecord {
-        /// How often one provider is asked, and the pauses in between.
-        var attempts = 3
-        var delaysMs = [500, 2_000]
-
-        static let fields: [JSONField<Self>] = [
-            .field("attempts", \.attempts, .integer(1...10)),
-            .field("delays_ms", \.delaysMs, .list(of: .integer(0...60_000))),
-        ]
+        static let fields: [JSONField<Self>] = [.ifSet("token_env", \.tokenVariable, .shortText)]
     }
 
     private var declaredProviders: [(key: Name, value: Provider)] = []
     private var declaredModels: [(key: Name, value: Either<String, [String]>)]?
-    var retry = Retry()
-    /// How long a provider may take to begin its response, and between two pieces of it.
-    var timeoutMs = 120_000
+    var retry = Announcement.Retry()
+    /// How long a provider may take to begin its response, and between two pieces of it. The vendors' SDKs wait as long.
+    var timeoutMs = 600_000
+    var tenants: [Name: Tenant] = [:]
 
-    private(set) var providers: [String: Provider] = [:]
-    /// The routes for each name, the first choice first. `*` stands for all other names.
-    private(set) var models: [String: [Route]] = [:]
+    private(set) var providers: [Name: Provider] = [:]
+    /// The routes for each name, the preferred one first.
+    private(set) var models: [Name: [ModelRoute]] = [:]
 
     package static let fields: [JSONField<Self>] = [
-        .field("providers", \.declaredProviders, .entries(of: .record)),
-        .field("models", \.declaredModels, .optional(.entries(of: .either(.text, .list(of: .text))))),
-        .field("retry", \.retry, .record),
-        .field("timeout_ms", \.timeoutMs, .integer(100...3_600_000)),
+        .field("providers", \.declaredProviders, .entries(of: .record, atMost: 64, keyBytes: 1...64)),
+        .field(
+            "models", \.declaredModels,
+            .optional(
+                .entries(of: .either(.shortText, .list(of: .shortText, count: 1...64)), atMost: 500, keyBytes: 1...256))
+        ),
+        .field("retry", \.retry, .record), .field("timeout_ms", \.timeoutMs, .integer(100...3_600_000)),
+        .field("tenants", \.tenants, .map(of: .record, atMost: 255)),
     ]
 
     package static let example = """
@@ -76,91 +42,181 @@ package struct GatewayConfiguration: JSONRecord {
          "models": {"*": ["openai/*"]}}
         """
 
+    /// The file for a gateway that has none: the model servers on this machine, at their default ports.
+    package static let localServers = """
+        {"providers": {"ollama": {"kind": "ollama"}, "llama.cpp": {"kind": "llama.cpp"}, "vllm": {"kind": "vllm"}}}
+        """
+
     package init() {}
 
     /// Reads the file. `variable` returns the value of an environment variable.
     package init(_ text: String, variable: (String) -> String?) throws(Problem) {
         try self.init(file: Array(text.utf8))
-        for (name, var provider) in declaredProviders {
-            provider.name = name.text
-            if !provider.keyVariable.isEmpty {
-                guard let key = variable(provider.keyVariable), !key.isEmpty else {
-                    throw Problem(
-                        "providers.\(name).key_env: the variable \(provider.keyVariable) is not set; set it to the key of \(name)"
-                    )
-                }
-                provider.key = key
+        func secret(_ name: String, for field: String) throws(Problem) -> String {
+            guard let value = variable(name), !value.isEmpty, value.utf8.allSatisfy({ $0 > 32 }) else {
+                throw Problem("\(field): the variable \(name) is not set, or contains white space")
             }
-            providers[name.text] = provider
+            return value
+        }
+        for (name, var provider) in declaredProviders {
+            provider.name = name
+            if let key = provider.keyVariable { provider.key = try secret(key, for: "providers.\(name).key_env") }
+            providers[name] = provider
+        }
+        for (name, tenant) in tenants {
+            if let token = tenant.tokenVariable {
+                tenants[name]?.token = try secret(token, for: "tenants.\(name).token_env")
+            }
         }
     }
 
     package mutating func validate() throws(NodeError) {
-        guard let first = declaredProviders.first else {
+        guard !declaredProviders.isEmpty else {
             throw .invalid(field: "providers", "required, for example \(Self.example)")
         }
-        guard let declaredModels else { return models["*"] = [Route(provider: first.key.text, model: "*")] }
+        if let name = declaredProviders.first(where: { $0.key.text.contains("/") })?.key {
+            throw .invalid(field: "providers.\(name)", "a provider's name must not contain a slash")
+        }
+        guard let declaredModels else {
+            let first = declaredProviders.first { !$0.value.isDiscovered }
+            return models[ModelRoute.wildcard] = first.map {
+                [ModelRoute(provider: $0.key, model: ModelRoute.wildcard)]
+            }
+        }
         for (name, choices) in declaredModels {
-            let texts =
-                switch choices {
-                case .first(let text): [text]
-                case .second(let texts): texts
-                }
-            models[name.text] = try texts.map { (text) throws(NodeError) in
-                let parts = text.split(separator: "/", maxSplits: 1).map { String($0) }
-                guard parts.count == 2, declaredProviders.contains(where: { $0.key == Name(parts[0]) }) else {
+            models[name] = try choices.all.map { (text) throws(NodeError) in
+                let parts = text.split(separator: "/", maxSplits: 1).map { Name(String($0)) }
+                guard parts.count == 2, declaredProviders.contains(where: { $0.key == parts[0] }) else {
                     throw .invalid(
                         field: "models.\(name)", "\(text): expected PROVIDER/MODEL with one of the providers above")
                 }
-                return Route(provider: parts[0], model: parts[1])
+                return ModelRoute(provider: parts[0], model: parts[1])
             }
-        }
-    }
-
-    /// What stands behind a name; empty if nothing does.
-    func routes(_ model: String) -> [Route] {
-        // `PROVIDER/MODEL` names one directly.
-        let parts = model.split(separator: "/", maxSplits: 1).map { String($0) }
-        if models[model] == nil, parts.count == 2, providers[parts[0]] != nil {
-            return [Route(provider: parts[0], model: parts[1])]
-        }
-        return (models[model] ?? models["*"] ?? []).map {
-            Route(provider: $0.provider, model: $0.model == "*" ? model : $0.model)
         }
     }
 }
 
-/// Which provider is asked next: those that have failed several times in a row rest for a while.
-struct ModelRouter: Sendable {
-    private static let patience = 3
-    private static let restMs: UInt64 = 30_000
+/// A server that runs models.
+struct Provider: JSONRecord {
+    enum Kind: String, CaseIterable, Sendable {
+        case openai, anthropic, ollama, vllm
+        case llamaCpp = "llama.cpp"
 
-    let configuration: GatewayConfiguration
-    private var failures: [String: Int] = [:]
-    private var restingUntil: [String: UInt64] = [:]
-
-    init(_ configuration: GatewayConfiguration) { self.configuration = configuration }
-
-    /// What to try for a model, in order: those that rest come last, as they may be all there is.
-    func routes(_ model: String, nowMs: UInt64) -> [GatewayConfiguration.Route] {
-        let all = configuration.routes(model)
-        func rests(_ route: GatewayConfiguration.Route) -> Bool { restingUntil[route.provider] ?? 0 > nowMs }
-        return all.filter { !rests($0) } + all.filter(rests)
-    }
-
-    mutating func note(_ provider: String, succeeded: Bool, nowMs: UInt64) {
-        guard !succeeded else {
-            (failures[provider], restingUntil[provider]) = (nil, nil)
-            return
+        var defaultURL: String? {
+            switch self {
+            case .openai: nil
+            case .anthropic: "https://api.anthropic.com/v1"
+            case .ollama: "http://127.0.0.1:11434/v1"
+            case .llamaCpp: "http://127.0.0.1:8080/v1"
+            case .vllm: "http://127.0.0.1:8000/v1"
+            }
         }
-        failures[provider, default: 0] += 1
-        if failures[provider] ?? 0 >= Self.patience { restingUntil[provider] = nowMs + Self.restMs }
     }
 
-    /// The pause before another attempt, in milliseconds.
-    func delayMs(after attempt: Int, asked: Int?) -> Int {
-        if let asked { return min(asked, 60_000) }
-        let delays = configuration.retry.delaysMs
-        return delays.isEmpty ? 0 : delays[min(attempt, delays.count) - 1]
+    enum Dialect: String, CaseIterable, Sendable { case chat, responses, messages }
+
+    /// The field of a Chat Completions request that limits its length.
+    enum LengthField: String, CaseIterable, Sendable {
+        case maxTokens = "max_tokens"
+        case maxCompletionTokens = "max_completion_tokens"
     }
+
+    private var kind = Kind.openai
+    private var url: String?
+    private var declaredDialects: [Dialect]?, declaredLengthField: LengthField?, discovers: Bool?
+    private var keyHeader: String?
+    private var headers: [Name: String] = [:]
+    fileprivate(set) var keyVariable: String?
+    var status = ProviderStatus()
+    /// The length cap for a request that sets none.
+    private(set) var maxOutputTokens = 4_096
+
+    fileprivate(set) var name: Name = "", key = ""
+    private(set) var server = NodeURL.local
+    /// The parts of the URL before and after an endpoint's path, such as `/v1` and `?api-version=1`.
+    private var path = "", query = ""
+
+    static let fields: [JSONField<Self>] = [
+        .field("kind", \.kind, .choice), .ifSet("url", \.url, .text), .ifSet("key_env", \.keyVariable, .shortText),
+        .ifSet("key_header", \.keyHeader, .shortText), .field("headers", \.headers, .map(of: .shortText, atMost: 32)),
+        .ifSet("dialects", \.declaredDialects, .list(of: .choice, count: 1...3)),
+        .ifSet("discover", \.discovers, .bool),
+        .ifSet("concurrency", \.status.concurrency, .integer(1...100_000)),
+        .field("priority", \.status.priority, .integer(-1_000...1_000)),
+        .field("max_output_tokens", \.maxOutputTokens, .integer(16...10_000_000)),
+        .ifSet("length_field", \.declaredLengthField, .choice),
+    ]
+
+    mutating func validate() throws(NodeError) {
+        guard let url = url ?? kind.defaultURL else {
+            throw .invalid(field: "url", "required, for example https://api.openai.com/v1")
+        }
+        let mark = url.firstIndex(of: "?") ?? url.endIndex
+        guard url.hasPrefix("http"), url.utf8.allSatisfy({ $0 > 32 }), let parts = NodeURL.split(String(url[..<mark]))
+        else {
+            throw .invalid(field: "url", "\(url): expected http:// or https:// and a host")
+        }
+        (server, path, query) = (
+            parts.node, parts.path.hasSuffix("/") ? String(parts.path.dropLast()) : parts.path, String(url[mark...])
+        )
+        if keyHeader != nil, keyVariable == nil { throw .invalid(field: "key_header", "needs key_env") }
+        for (name, value) in headers.map({ ($0.key.text, $0.value) }) + (keyHeader.map { [($0, "")] } ?? []) {
+            let isReserved = [
+                "host", "content-length", "content-type", "transfer-encoding", "connection", "accept-encoding",
+            ].contains(name.lowercased())
+            guard !isReserved, !name.isEmpty, name.utf8.allSatisfy({ $0 > 32 && $0 < 127 && $0 != 58 }),
+                value.utf8.allSatisfy({ $0 >= 32 })
+            else {
+                throw .invalid(field: "headers", "\(name.shown) is not a header that can be set here")
+            }
+        }
+    }
+
+    /// Whether the gateway announces the models that this provider lists, and watches its health.
+    var isDiscovered: Bool { discovers ?? (kind != .openai && kind != .anthropic) }
+
+    /// Local servers have had Chat Completions longest, so requests in other dialects are translated for them by default.
+    func speaks(_ dialect: Dialect) -> Bool {
+        (declaredDialects ?? (kind == .anthropic ? [.messages] : kind == .openai ? [.chat, .responses] : [.chat]))
+            .contains(dialect)
+    }
+
+    var isAnthropic: Bool { kind == .anthropic }
+
+    /// OpenAI's reasoning models refuse `max_tokens`, and some other servers ignore its successor.
+    var lengthField: String {
+        let isOpenAI = [".openai.com", ".azure.com"].contains(where: server.target.host.hasSuffix)
+        return (declaredLengthField ?? (isOpenAI ? .maxCompletionTokens : .maxTokens)).rawValue
+    }
+
+    /// A request to this provider. `features` are the client's headers, which the file's own override.
+    func request(
+        _ method: String, _ endpoint: String, features: [Name: String] = [:], contentType: String = "",
+        body: [UInt8] = []
+    ) -> [UInt8] {
+        var lines = features
+        if isAnthropic || endpoint.hasPrefix("/messages") {
+            lines["anthropic-version"] = lines["anthropic-version"] ?? "2023-06-01"
+        }
+        for (name, value) in headers { lines[Name(name.text.lowercased())] = value }
+        if !key.isEmpty {
+            let header = keyHeader?.lowercased() ?? (isAnthropic ? "x-api-key" : "authorization")
+            lines[Name(header)] = header == "authorization" ? "Bearer \(key)" : key
+        }
+        if method != "GET" { (lines["content-type"], lines["content-length"]) = (contentType, "\(body.count)") }
+        return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines) + body
+    }
+
+    /// A provider's text without its key, which some providers repeat in their errors.
+    func redacting(_ bytes: [UInt8]) -> [UInt8] { key.isEmpty ? bytes : bytes.replacing(key.utf8, with: "[key]".utf8) }
+}
+
+/// The head of an HTTP/1.1 request. Line breaks are dropped from all parts, so that no value can inject a header.
+func httpHead(_ methodAndTarget: String, to server: NodeURL, _ headers: [Name: String]) -> [UInt8] {
+    let standardPort = server.isSecure ? ":443" : ":80"
+    let host =
+        "\(server.target)".hasSuffix(standardPort)
+        ? String("\(server.target)".dropLast(standardPort.count)) : "\(server.target)"
+    let lines = ["\(methodAndTarget) HTTP/1.1", "host: \(host)"] + headers.map { "\($0): \($1)" }.sorted() + [""]
+    return lines.flatMap { $0.utf8.filter { $0 != 13 && $0 != 10 } + [13, 10] }
 }

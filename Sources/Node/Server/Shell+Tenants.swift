@@ -119,6 +119,9 @@ extension Shell {
             case .reply(let id, _, _):
                 tenants[id.rawValue] = nil
                 clients.perform(effect, bytes)
+            case .relay(let relayed):
+                if case .response = relayed.kind { tenants[relayed.connection] = nil }
+                clients.perform(effect, bytes)
             case .write, .hangUp: perform([effect], bytes)
             case .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel:
                 clients.perform(tenant.forClients(effect), bytes)

@@ -640,7 +640,8 @@ final class Shell {
             case .left:
                 own.hasLeft = true
                 stopIfDone()
-            case .reply, .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel, .leaving:
+            case .reply, .stream, .relay, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel,
+                .leaving:
                 clients.perform(effect, bytes)
             }
         }

@@ -81,7 +81,8 @@ struct Tenants {
         case .requestClosing(let id): return clients[id.rawValue]
         case .requestAbandoned(let id): return clients.removeValue(forKey: id.rawValue)
         case .sessionClosed(let session): return clients.removeValue(forKey: session.rawValue)
-        case .sessionText(let session), .sessionEmptied(let session), .sessionOverran(let session, _):
+        case .sessionText(let session), .sessionBinary(let session), .sessionEmptied(let session),
+            .sessionOverran(let session, _):
             return clients[session.rawValue]
         default: return nil
         }

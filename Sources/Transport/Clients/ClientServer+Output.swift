@@ -126,15 +126,18 @@ extension ClientServer {
     /// it. The caller formats the events. Returns false if no stream was started: there is no pending request, the
     /// method is `HEAD`, or the server is draining (503).
     ///
-    /// - Parameter headers: More header lines, each ending with CR LF.
-    package func stream(_ id: ConnectionID, headers: RawSpan = RawSpan()) -> Bool {
+    /// - Parameter relayed: The headers, including `Content-Type`, of a body that comes from another server. Such a stream
+    ///   gets no keep-alive comments, because it may hold anything.
+    package func stream(_ id: ConnectionID, relaying relayed: HTTPHeaderLines? = nil) -> Bool {
+        let headers = relayed?.bytes ?? []
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return false }
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
         let isBare = connection.isHTTP10
         connection.waiting -= 1
         countResponse(connection, status: 200)
         head.append(
-            to: &connection.output, status: 200, contentType: "text/event-stream; charset=utf-8", headers: headers,
+            to: &connection.output, status: 200, contentType: relayed == nil ? "text/event-stream; charset=utf-8" : nil,
+            headers: headers.span.bytes,
             length: isBare ? .untilClose : .chunked, persistence: connection.isHead ? persistence(connection) : .close,
             second: seconds, also: "Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n",
             origin: connection.originLines)
@@ -143,7 +146,7 @@ extension ClientServer {
             didRespond(connection)
             return false
         }
-        connection.phase = .eventStream
+        (connection.phase, connection.isRelayed) = (.eventStream, relayed != nil)
         connection.framing = isBare ? .bare : .chunks
         connection.lastActivity = seconds
         Socket.setUserTimeout(connection.descriptor, seconds: settings.unacknowledgedSeconds)

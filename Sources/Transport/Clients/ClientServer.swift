@@ -485,7 +485,7 @@ package final class ClientServer: EventHandler, LoopObserver {
                 }
             case .eventStream:
                 // Send an empty comment as a keep-alive (WHATWG HTML, section 9.2.6).
-                if silence >= settings.pingSeconds, !connection.isFull {
+                if silence >= settings.pingSeconds, !connection.isFull, !connection.isRelayed {
                     connection.lastActivity = now
                     let comment: StaticString = ":\n\n"
                     appendPiece(connection, UnsafeRawBufferPointer(start: comment.utf8Start, count: 3).bytes)

@@ -201,6 +201,8 @@ final class ClientConnection {
     /// Whether the connection will be destroyed by the end of this iteration.
     var isDead = false
     var wasPinged = false
+    /// Whether its stream is another server's response, into which nothing may be inserted.
+    var isRelayed = false
     /// How messages are framed. Nil while the connection carries plain HTTP requests.
     var framing: Framing?
     /// Whether the handler has requested a call of `emptied` once this connection's pending output has been written.

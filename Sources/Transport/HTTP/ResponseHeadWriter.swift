@@ -6,6 +6,14 @@ package struct HTTPHeaderLines: Sendable {
 
     package init() {}
 
+    /// The lines for headers whose names are not constants. A header whose name is not a token is left out.
+    package init(_ headers: [(name: String, value: String)]) {
+        for (name, value) in headers where !name.isEmpty && name.utf8.allSatisfy({ $0 > 32 && $0 < 127 && $0 != 58 }) {
+            bytes += name.utf8
+            add("", value)
+        }
+    }
+
     /// Adds a header. Control characters in `value` are replaced by spaces to prevent header injection.
     package mutating func add(_ name: StaticString, _ value: String) {
         var value = value

@@ -1,4 +1,5 @@
 import Glibc
+import Synchronization
 
 /// The certificate authorities that a TLS client trusts.
 public enum TLSTrust: Equatable, Sendable {
@@ -14,24 +15,26 @@ public enum TLSTrust: Equatable, Sendable {
 /// to the socket directly.
 package final class TLSClient {
     private let library: OpenSSL
+    private static let systemContext = Mutex(0)
+
     private let context: OpaquePointer?
+    private let isContextShared: Bool
     private let stream: TLSStream
 
     /// `host` is the DNS name or IP address that the server's certificate must match.
     package init(_ library: OpenSSL, descriptor: Int32, host: String, trust: TLSTrust) {
         self.library = library
-        context = library.SSL_CTX_new(library.TLS_method())
-        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
-        switch trust {
-        case .system(let file):
-            _ = library.SSL_CTX_set_default_verify_paths(context)
-            if let file { _ = library.SSL_CTX_load_verify_locations(context, file, nil) }
-        case .only(let text):
-            let store = library.SSL_CTX_get_cert_store(context)
-            library.forEachCertificate(in: Array(text.utf8)) { _ = library.X509_STORE_add_cert(store, $0) }
-        case .unverified: break
+        // Loading the system's certificates takes about 30 ms and a megabyte, so connections share that context.
+        isContextShared = trust == .system(andFile: nil)
+        if isContextShared {
+            let address = Self.systemContext.withLock { address in
+                if address == 0 { address = Int(bitPattern: Self.makeContext(library, trust)) }
+                return address
+            }
+            context = OpaquePointer(bitPattern: address)
+        } else {
+            context = Self.makeContext(library, trust)
         }
-        library.SSL_CTX_set_verify(context, trust == .unverified ? 0 : 1, nil)  // SSL_VERIFY_NONE, SSL_VERIFY_PEER
         stream = TLSStream(library, context: context, descriptor: descriptor, isClient: true)
         // Ignore the common name when a private CA is trusted. OpenSSL would match a wildcard there without applying
         // the name constraints.
@@ -46,7 +49,23 @@ package final class TLSClient {
         library.ERR_clear_error()
     }
 
-    deinit { library.SSL_CTX_free(context) }
+    deinit { if !isContextShared { library.SSL_CTX_free(context) } }
+
+    private static func makeContext(_ library: OpenSSL, _ trust: TLSTrust) -> OpaquePointer? {
+        let context = library.SSL_CTX_new(library.TLS_method())
+        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
+        switch trust {
+        case .system(let file):
+            _ = library.SSL_CTX_set_default_verify_paths(context)
+            if let file { _ = library.SSL_CTX_load_verify_locations(context, file, nil) }
+        case .only(let text):
+            let store = library.SSL_CTX_get_cert_store(context)
+            library.forEachCertificate(in: Array(text.utf8)) { _ = library.X509_STORE_add_cert(store, $0) }
+        case .unverified: break
+        }
+        library.SSL_CTX_set_verify(context, trust == .unverified ? 0 : 1, nil)  // SSL_VERIFY_NONE, SSL_VERIFY_PEER
+        return context
+    }
 
     /// Buffers encrypted bytes that the caller has read from the socket.
     package func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }

@@ -52,6 +52,7 @@ extension Aethermind {
         _ agent: NewAgent, _ workflows: borrowing Workflows, _ tx: inout Transaction
     ) throws -> Response<RunnableAgent> {
         try tx.check(.act, .agent, agent.name)
+        try tx.check(.use, .model, agent.settings.model)
         let document = DocumentKind.prompt.name(agent.name)
         let isNew = !tx.documents.exists(document)
         guard !isNew || tx.keys(of: .prompt).count < maximumPrompts else {

@@ -13,7 +13,7 @@ package struct Aethermind: Service {
     package static let prefix = "/compat/aethermind"
 
     package static let routes =
-        gatewayRoutes + ownRoutes + (agentRoutes + workflowRoutes + historyRoutes).map(respelled)
+        ownRoutes + (agentRoutes + workflowRoutes + historyRoutes).map(respelled)
         + native(Workflows.routes).map(respelled) + native(Spending.routes).map(respelled)
 
     static let tag = Tag("Aethermind", label: "aethermind")
@@ -63,26 +63,6 @@ package struct Aethermind: Service {
         },
     ]
 
-    /// The paths of OpenAI's API. The gateway authenticates the caller.
-    private static let gatewayRoutes = [
-        (Method.get, "models"), (.post, "chat/completions"), (.post, "embeddings"), (.post, "responses"),
-        (.post, "completions"),
-    ].map { method, name in
-        Route<Self>(
-            method, "/v1/\(name)", "Redirect to a model gateway", tag: Tag("Models", readsAgent: false), needs: [],
-            traits: .read,
-            statuses: [307: "Repeat the request there.", 503: "No gateway is connected; start one with `hypha llm`."],
-            rawBody: JSONValue.self
-        ) { (_, _: NoInput, _, tx) -> Response<Redirect> in
-            guard let url = try tx.with(Workflows.self, { $0.gatewayURL($1) }) else {
-                throw NodeError(.unavailable, "no gateway to models is connected; start one with hypha llm")
-            }
-            return .with(Reply(status: 307), Redirect(location: "\(url)/v1/\(name)"))
-        }.with {
-            $0.skipsAuthentication = true
-            if method == .get { $0.body = nil }
-        }
-    }
 }
 
 /// The dashboard follows no `Link`, so its lists have as many items as possible by default.
@@ -90,12 +70,6 @@ struct CompletePage: JSONRecord {
     var page = Page<Name>(limit: Paging.maximumLimit)
 
     static let fields: [JSONField<Self>] = [.inline(\.page)]
-}
-
-private struct Redirect: JSONView {
-    let location: String
-
-    static let fields: [JSONField<Self>] = [.computed("location", \.location, .text)]
 }
 
 private struct Health: JSONView {

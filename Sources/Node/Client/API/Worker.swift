@@ -48,12 +48,12 @@ public actor Worker {
     ///   - register: Registers the agent. It runs before each connection, because a restarted cluster may have
     ///     forgotten the agent, and because a node recognizes a gateway by its manifest when it connects.
     ///   - onConnect: Called for each new connection.
-    ///   - onMessage: Handles the messages that are not about tasks, and may return a reply.
+    ///   - onMessage: Handles the messages that are not about tasks, and may return a reply. Calls may overlap.
     package func run(
         connectingWith connector: Client? = nil,
         register: @escaping @Sendable () async throws -> Void,
         onConnect: @escaping @Sendable (NodeURL) -> Void = { _ in },
-        onMessage: @Sendable (JSONValue) async -> JSONValue? = { _ in nil }
+        onMessage: @escaping @Sendable (JSONValue) async -> JSONValue? = { _ in nil }
     ) async throws {
         let session = Session(connector ?? client, agent: client.agentID, prepare: register) { node, _ in
             onConnect(node)
@@ -66,7 +66,7 @@ public actor Worker {
                 switch message["type"]?.string {
                 case "task": if let assignment = message["data"] { start(assignment) }
                 case "cancel": withdraw(message["task"]?.string ?? "")
-                default: if let reply = await onMessage(message) { await session.send(reply) }
+                default: Task { if let reply = await onMessage(message) { await session.send(reply) } }
                 }
             }
         } catch {

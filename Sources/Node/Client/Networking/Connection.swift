@@ -14,12 +14,15 @@ package actor Connection {
 
     /// Connects to the first of the node's addresses that accepts. The timeout applies to the name lookup and to each
     /// address separately.
-    package static func open(to node: NodeURL, trust: TLSTrust, timeout: Duration) async throws -> Connection {
+    package static func open(
+        to node: NodeURL, trust: TLSTrust, timeout: Duration, through proxy: HTTPProxy? = nil
+    ) async throws -> Connection {
         var reason = "the host has no address"
-        for address in try await resolve(node, timeout: timeout) {
+        for address in try await resolve(proxy?.server ?? node, timeout: timeout) {
             do {
                 let connection = try Connection(node, family: address.family)
                 try await connection.connect(to: address, until: .now + timeout)
+                if let proxy { try await connection.openTunnel(through: proxy, until: .now + timeout) }
                 if node.isSecure { try await connection.startTLS(trust: trust, until: .now + timeout) }
                 return connection
             } catch let error as ConnectionError where error.kind == .unreachable {
@@ -71,6 +74,19 @@ package actor Connection {
             }
             try await Poller.shared.wait(descriptor, for: EPOLLOUT, until: deadline)
         }
+    }
+
+    private func openTunnel(through proxy: HTTPProxy, until deadline: ContinuousClock.Instant) async throws {
+        var reason: String
+        do {
+            try await send(proxy.connectRequest(to: node), until: deadline)
+            let status = try await ResponseReader.readHead(self, until: deadline).0.status
+            if (200..<300).contains(status) { return }
+            reason = "responded with \(status)"
+        } catch let error as ConnectionError {
+            reason = "failed: \(error.reason)"
+        }
+        throw ConnectionError(.unreachable, node, "the proxy \(proxy.server) \(reason)")
     }
 
     private func startTLS(trust: TLSTrust, until deadline: ContinuousClock.Instant) async throws {

@@ -13,10 +13,11 @@ package final class ConnectionPool: Sendable {
 
     private let trust: TLSTrust
     let connectTimeout: Duration
+    private let proxy: HTTPProxy?
     private let idle = Mutex<[NodeURL: [Idle]]>([:])
 
-    package init(trust: TLSTrust, connectTimeout: Duration) {
-        (self.trust, self.connectTimeout) = (trust, connectTimeout)
+    package init(trust: TLSTrust, connectTimeout: Duration, proxy: HTTPProxy? = nil) {
+        (self.trust, self.connectTimeout, self.proxy) = (trust, connectTimeout, proxy)
     }
 
     /// Sends a serialized request and waits for the response's head.
@@ -31,7 +32,8 @@ package final class ConnectionPool: Sendable {
                 return try await ResponseReader(sending: request, on: connection, pool: self, until: deadline)
             } catch let error as ConnectionError where error.kind == .closed && mayResend {}
         }
-        let connection = try await Connection.open(to: node, trust: trust, timeout: connectTimeout)
+        let connection = try await Connection.open(
+            to: node, trust: trust, timeout: connectTimeout, through: proxy?.applies(to: node) == true ? proxy : nil)
         return try await ResponseReader(sending: request, on: connection, pool: self, until: deadline)
     }
 

@@ -13,6 +13,7 @@ final class Poller: Sendable {
     private struct Waiter {
         let id: Int
         let events: UInt32
+        let deadline: ContinuousClock.Instant
         let continuation: CheckedContinuation<Void, Never>
     }
 
@@ -21,31 +22,46 @@ final class Poller: Sendable {
     private let epoll = epoll_create1(Int32(EPOLL_CLOEXEC))
     private let waiters = Mutex<[Int32: [Waiter]]>([:])
     private let lastID = Atomic(0)
+    /// When the thread next looks for expired waiters. It is never later than any deadline.
+    private let nextExpiry = Mutex<ContinuousClock.Instant?>(nil)
+    /// Interrupts the thread's wait when `nextExpiry` moves forward.
+    private let alarm = eventfd(0, Int32(EFD_NONBLOCK | EFD_CLOEXEC))
 
     private init() {
-        precondition(epoll >= 0, "epoll_create1 failed: \(systemMessage(errno))")
+        var event = epoll_event(events: EPOLLIN.rawValue | EPOLLET.rawValue, data: epoll_data(fd: alarm))
+        precondition(
+            epoll_ctl(epoll, EPOLL_CTL_ADD, alarm, &event) == 0, "cannot set up epoll: \(systemMessage(errno))")
         BackgroundThread.start { self.run() }
     }
 
     /// Returns when the descriptor may be ready or the deadline has passed.
     func wait(_ descriptor: Int32, for events: EPOLL_EVENTS, until deadline: ContinuousClock.Instant) async throws {
         let id = lastID.add(1, ordering: .relaxed).newValue
-        var timer: Task<Void, any Error>?
+
         await withTaskCancellationHandler {
             await withCheckedContinuation { continuation in
-                let isArmed = add(Waiter(id: id, events: events.rawValue, continuation: continuation), to: descriptor)
+                let isArmed = add(
+                    Waiter(id: id, events: events.rawValue, deadline: deadline, continuation: continuation),
+                    to: descriptor)
                 // The cancellation handler may have run before the waiter was in the table.
                 guard isArmed, !Task.isCancelled else { return resume(descriptor) { $0.id == id } }
-                timer = Task {
-                    try await Task.sleep(until: deadline)
-                    resume(descriptor) { $0.id == id }
-                }
+                expire(by: deadline)
             }
         } onCancel: {
             resume(descriptor) { $0.id == id }
         }
-        timer?.cancel()
+
         try Task.checkCancellation()
+    }
+
+    /// Deadlines are kept here, because a cancelled `Task.sleep` holds its memory until it would have ended.
+    private func expire(by deadline: ContinuousClock.Instant) {
+        let isEarlier = nextExpiry.withLock { next in
+            guard next.map({ deadline < $0 }) ?? true else { return false }
+            next = deadline
+            return true
+        }
+        if isEarlier { eventfd_write(alarm, 1) }
     }
 
     /// Arms the descriptor for one notification. A reader and a writer may wait on it at the same time.
@@ -73,8 +89,16 @@ final class Poller: Sendable {
     private func run() {
         var events = [epoll_event](repeating: epoll_event(), count: 64)
         while true {
-            let count = epoll_wait(epoll, &events, 64, -1)
+            let left = nextExpiry.withLock { $0 }.map { min(max(.zero, $0 - .now), .seconds(3_600)) }
+            let count = epoll_wait(epoll, &events, 64, left.map { Int32(($0 / .milliseconds(1)).rounded(.up)) } ?? -1)
             for event in events.prefix(max(0, Int(count))) { resume(event.data.fd) { _ in true } }
+            let now = ContinuousClock.now
+            guard nextExpiry.withLock({ next in next.map { $0 <= now } == true && next.take() != nil }) else {
+                continue
+            }
+            let deadlines = waiters.withLock { $0.flatMap { descriptor, all in all.map { (descriptor, $0.deadline) } } }
+            for (descriptor, deadline) in deadlines where deadline <= now { resume(descriptor) { $0.deadline <= now } }
+            if let next = deadlines.map(\.1).filter({ $0 > now }).min() { expire(by: next) }
         }
     }
 }

@@ -32,7 +32,7 @@ package actor ResponseReader {
         remainingBytes = head.contentLength
     }
 
-    private static func readHead(
+    static func readHead(
         _ connection: Connection, until deadline: ContinuousClock.Instant
     ) async throws -> (HTTPResponseHead, received: [UInt8]) {
         var received: [UInt8] = []

@@ -1,10 +1,16 @@
+import Glibc
 import JSON
 import Transport
 
-/// The client side of a WebSocket (RFC 6455) that carries JSON messages.
+/// The client side of a WebSocket (RFC 6455). Its text messages are JSON.
 ///
 /// It reads from the socket only while `receive` is being called, so a slow consumer exerts backpressure through TCP.
-actor WebSocket {
+package actor WebSocket {
+    package enum Message: Sendable {
+        case text([UInt8])
+        case binary([UInt8])
+    }
+
     /// After this much silence the client sends a ping. After twice as much it considers the connection lost.
     private static let pingInterval = Duration.seconds(10)
 
@@ -14,17 +20,24 @@ actor WebSocket {
     private var offset = 0
 
     /// Takes over the connection of a completed opening handshake.
-    init(upgrading response: ResponseReader) async {
+    package init(upgrading response: ResponseReader) async {
         connection = response.connection
         buffer = await response.buffer
     }
 
     func send(_ message: JSONValue) async throws { try await send(.text, message.encoded()) }
 
-    func receive() async throws -> JSONValue {
+    package func send(binary message: [UInt8]) async throws { try await send(.binary, message) }
+
+    /// Ends the connection, and with it a `receive` that is waiting.
+    package nonisolated func shutDown() { shutdown(connection.descriptor, Int32(SHUT_RDWR)) }
+
+    func receive() async throws -> JSONValue { try parse(await receiveMessage()) }
+
+    package func receiveMessage() async throws -> Message {
         var hasPinged = false
         while true {
-            if let message = try await receiveBuffered() { return message }
+            if let message = try await bufferedMessage() { return message }
             do {
                 guard let bytes = try await connection.receive(until: .now + Self.pingInterval) else {
                     throw ConnectionError(.closed, connection.node, "the server closed the connection")
@@ -39,15 +52,18 @@ actor WebSocket {
     }
 
     /// Returns the next message if it has already arrived in full.
-    func receiveBuffered() async throws -> JSONValue? {
+    func receiveBuffered() async throws -> JSONValue? { try await bufferedMessage().map(parse) }
+
+    private func bufferedMessage() async throws -> Message? {
         while true {
             switch readFrame() {
             case .needMore:
                 buffer.removeFirst(offset)
                 offset = 0
                 return nil
-            case .message(_, let range): return try parse(Array(buffer[range]))
-            case .assembled: return try parse(receiver.assembly)
+            case .message(let kind, let range):
+                return (kind == .text ? Message.text : Message.binary)(Array(buffer[range]))
+            case .assembled(let kind): return (kind == .text ? Message.text : Message.binary)(receiver.assembly)
             case .ping(let range): try await send(.pong, Array(buffer[range]))
             case .pong: continue
             case .close(let code, let range):
@@ -59,7 +75,10 @@ actor WebSocket {
         }
     }
 
-    private func parse(_ text: [UInt8]) throws -> JSONValue {
+    private func parse(_ message: Message) throws -> JSONValue {
+        guard case .text(let text) = message else {
+            throw ConnectionError(.invalidResponse, connection.node, "a message is binary")
+        }
         do { return try JSONValue(text) } catch {
             throw ConnectionError(.invalidResponse, connection.node, "a message is not JSON: \(error)")
         }

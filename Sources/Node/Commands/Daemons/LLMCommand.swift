@@ -1,54 +1,65 @@
-import HyphaClient
-import Transport
 import CLISupport
 import Gateway
 import Glibc
+import HyphaClient
+import Transport
 
 struct LLMCommand: Command {
-    var file = "llm.json"
-    var address = HostPort(host: "127.0.0.1", port: 4_000)
-    var nodes = [NodeURL.local]
-    var name = ""
+    private static let defaultFile = "llm.json"
+
+    var file = ""
+    var options = GatewayOptions()
 
     static let page = HelpPage(
-        name: "llm", summary: "Run an OpenAI-compatible gateway that holds the providers' keys and records usage.",
+        name: "llm", summary: "Run a model gateway, which holds the providers' keys and serves all nodes.",
         detail: """
-            The configuration file lists providers and models:
+            Every node then serves OpenAI's and Anthropic's APIs at /v1. Without a configuration file, the gateway
+            announces the models of Ollama, llama.cpp and vLLM on this machine. The file lists providers and models:
             {"providers": {"openai": {"url": "https://api.openai.com/v1", "key_env": "OPENAI_API_KEY"}},
             "models": {"*": ["openai/*"]}}
-            If a name maps to several models, they are tried in order. Clients on other machines need a cluster token.
             If the nodes require tokens, set HYPHA_TOKEN to one with the role gateway.
             """,
         examples: [
-            ("llm", "with ./llm.json, at http://127.0.0.1:4000/v1"),
-            ("llm --config models.json --http 10.0.0.5:4000", "reachable from other machines"),
+            ("llm", "with ./llm.json if it exists, and else with the local model servers"),
+            ("llm --config models.json --node https://10.0.0.5:5000", "for a cluster on other machines"),
         ])
     static var flags: [Flag<Self>] {
         [
-            .value("config", "FILE", \.file, "Providers and models", default: "llm.json", Read.text),
+            .value("config", "FILE", \.file, "Providers and models", default: defaultFile, Read.text),
+            nodesFlag(\.options.nodes, "Nodes, tried in this order; the gateway finds the others"),
             .value(
-                "http", "HOST:PORT", \.address, "The address to listen on", default: "127.0.0.1:4000", Read.hostPort),
-            nodesFlag(\.nodes, "Nodes, tried in this order"),
+                "name", "NAME", \.options.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT",
+                Read.name),
             .value(
-                "name", "NAME", \.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT", Read.name),
+                "http", "HOST:PORT", \.options.address, "The gateway's own endpoint, which forwards to any node",
+                default: "127.0.0.1:4000", Read.hostPort),
+            .value(
+                "tls-cert", "FILE", \.options.tlsCertificate, "The certificate chain of that endpoint, as PEM",
+                default: "none", Read.text),
+            .value(
+                "tls-key", "FILE", \.options.tlsKey, "The certificate's private key, as PEM", default: "none", Read.text
+            ),
+            .toggle("insecure", \.options.isInsecure, "Allow that endpoint beyond loopback without TLS"),
         ]
     }
 
     func run() throws {
         ProcessEnvironment.hideVariables()
-        let text: String
-
-        do { text = try ProcessEnvironment.current.readFile(file) } catch {
-            throw Problem(
-                "\(file): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)"
-            )
+        let path = file.isEmpty ? Self.defaultFile : file
+        var text = GatewayConfiguration.localServers
+        if !file.isEmpty || access(path, F_OK) == 0 {
+            do { text = try ProcessEnvironment.current.readFile(path) } catch {
+                throw Problem(
+                    "\(path): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)"
+                )
+            }
         }
         let configuration: GatewayConfiguration
         do throws(Problem) {
             configuration = try GatewayConfiguration(text) { name in getenv(name).map { String(cString: $0) } }
         } catch {
-            throw Problem("\(file): \(error)")
+            throw Problem("\(path): \(error)")
         }
-        try ModelGateway.serve(configuration, at: address, nodes: nodes, name: name)
+        try ModelGateway.serve(configuration, options)
     }
 }

@@ -37,7 +37,7 @@ package final class Endpoint: Sendable {
     /// their own protocols.
     var checksIdempotencyKey: Bool {
         if case .exchange = target { return false }
-        return operation.tag.dialect.strictness == .strict && !operation.skipsAuthentication
+        return operation.tag.dialect.strictness == .strict
     }
 
     /// Adds the URL of the next page to the head of a list that continues.
@@ -91,7 +91,7 @@ package final class Request: Sendable, CustomStringConvertible {
             directHandler = nil
         }
         let operation = endpoint?.operation
-        needsAuthentication = operation?.skipsAuthentication == false
+        needsAuthentication = operation != nil
         (traits, needsAttachment) = (operation?.traits ?? .status, operation?.attachment != nil)
     }
 

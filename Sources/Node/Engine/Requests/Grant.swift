@@ -11,6 +11,8 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case manage
         /// Publish on a topic or in a scope with any agent's name as the source, as a bridge does.
         case relay
+        /// Call a model.
+        case use
     }
 
     /// The kind of resource that a pattern names.
@@ -33,6 +35,9 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case agent
         /// Parts of the cluster, such as `status`, `audit`, `budgets` and `gateway` (docs/reference/access.md).
         case cluster
+        /// Models, by the name in a request.
+        case model
+
     }
 
     /// Whether this is a `not` grant, which overrides other grants.
@@ -114,7 +119,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 
 /// All grants of a caller. Anything that is not granted is refused, and `not` is stronger than any other grant.
 ///
-/// Some namespaces of shared context are reserved: they are private to one agent, or they govern agents. A pattern that
+/// Some namespaces of shared context are reserved: they are private to one agent. A pattern that
 /// starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
 /// `read context >` excludes `agent.ada`, and `read context agent.>` includes it. Denials match every name.
 package struct Grants: Sendable {
@@ -124,11 +129,6 @@ package struct Grants: Sendable {
     static let agentNamespaceTopics = AddressPattern(
         SystemTopic.contextPrefix.utf8.split(separator: UInt8(ascii: ".")).map { .text(Array($0)) }
             + agentNamespaces.segments)
-    /// The namespaces that govern agents. A cluster grant such as `write cluster budgets` gives access to each.
-    private static let governing: [(verb: Grant.Verb, namespace: String, part: String)] = [
-        (.write, "budgets", "budgets"), (.write, "prices", "prices"), (.read, "answers", "gateway"),
-        (.write, "answers", "gateway"),
-    ]
 
     /// The granted, denied and reserved names for one verb and kind.
     private struct Rule: Sendable {
@@ -167,14 +167,7 @@ package struct Grants: Sendable {
         var rules = Array(repeating: Rule(), count: Grant.Verb.allCases.count * Grant.Kind.allCases.count)
         for grant in all { rules[Self.place(grant.verb, grant.kind)].add(grant.pattern, isDenial: grant.isDenial) }
         for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
-        for (verb, name, part) in Self.governing {
-            let (at, namespace) = (Self.place(verb, .context), AddressPattern([.text(Array(name.utf8))]))
-            rules[at].reserved.append(namespace)
-            let cluster = AddressPattern([.text(Array(part.utf8))])
-            for grant in all where grant.verb == verb && grant.kind == .cluster && grant.pattern.covers(cluster) {
-                rules[at].add(namespace, isDenial: grant.isDenial)
-            }
-        }
+
         for at in rules.indices {
             let isOpen = rules[at].allows(all: .everything)
             rules[at].isOpen = isOpen
@@ -184,9 +177,11 @@ package struct Grants: Sendable {
     }
 
     /// The grants that decide which events the caller sees; nil if it sees all. Subscribers with equal results can
-    /// share a delivery channel. Grants of the kind `memory` affect no event, so they are left out.
+    /// share a delivery channel. Grants of the kinds `memory` and `model` affect no event, so they are left out.
     package var reading: Grants? {
-        let isOpen = Grant.Kind.allCases.allSatisfy { $0 == .memory || rules[Self.place(.read, $0)].isOpen }
+        let isOpen = Grant.Kind.allCases.allSatisfy {
+            $0 == .memory || $0 == .model || rules[Self.place(.read, $0)].isOpen
+        }
         return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory })
     }
 

@@ -29,6 +29,7 @@ package struct Need: Sendable {
 
     package static func read(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.read, kind, name) }
     package static func write(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.write, kind, name) }
+    package static func use(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.use, kind, name) }
     package static func act(as agent: Name) -> Need { Need(.act, .agent, agent) }
     package static func manage(_ part: Name) -> Need { Need(.manage, .cluster, part) }
 }

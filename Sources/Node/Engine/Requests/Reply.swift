@@ -33,6 +33,8 @@ import CRDT
         package var retrySeconds: Int?
         /// For a list: how much of the cluster this node can reach (`Hypha-Reachable`).
         package var reach: Reach?
+        /// For a search: whether it compared `meaning`, or only `words` (`Hypha-Searched-By`).
+        package var searchedBy: String?
     }
 
     /// Nil if no optional header was set.

@@ -117,7 +117,7 @@ extension Reaction {
         case .broadcast(let channel, let range, let mark): effects.append(.broadcast(channel, moved(range), mark: mark))
         case .datagram(let to, let range): effects.append(.datagram(to: to, moved(range)))
         case .write(let link, let range): effects.append(.write(link, moved(range)))
-        case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
+        case .stream, .relay, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
             .tenants, .removed,
             .log, .spans, .disk, .archive, .leaving, .left:
             effects.append(effect)
@@ -130,6 +130,7 @@ extension Effect {
     var passesBarrier: Bool {
         switch self {
         case .datagram, .dial, .resolveSeeds, .wake, .log, .disk: true
+        case .relay(let relayed): !relayed.waitsForDisk
         // These error responses reveal no state, so they need not wait for the disk. A 504 (too few acknowledgements)
         // must wait, because it tells the client that its write was made.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)

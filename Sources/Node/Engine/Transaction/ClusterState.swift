@@ -58,6 +58,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether a node is a member that is alive or suspect.
     package func isPresent(_ node: ReplicaID) -> Bool { engine.isPresent(node) }
 
+    /// Whether an operator has removed a node from the cluster.
+    package func isRemoved(_ node: ReplicaID) -> Bool { engine.cluster.removed.contains(node) }
+
     /// This node and the members that are present.
     package var presentNodes: Set<ReplicaID> { Set(members.filter(\.isPresent).map(\.replica)).union([me]) }
 

@@ -19,6 +19,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case tooMuchWork = "too_much_work"
     case upgradeRequired = "upgrade_required"
     case rateLimited = "rate_limited"
+    case budgetExceeded = "budget_exceeded"
     case headersTooLarge = "headers_too_large"
     case internalError = "internal_error"
     case unreadableValue = "unreadable_value"
@@ -52,7 +53,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .misdirected: 421
         case .tooMuchWork: 422
         case .upgradeRequired: 426
-        case .rateLimited: 429
+        case .rateLimited, .budgetExceeded: 429
         case .headersTooLarge: 431
         case .internalError, .unreadableValue: 500
         case .notImplemented: 501

@@ -27,6 +27,10 @@ package indirect enum Schema: Sendable {
         package let schema: Schema
         package let isRequired: Bool
         package let about: String
+
+        package init(name: String, schema: Schema, isRequired: Bool, about: String) {
+            (self.name, self.schema, self.isRequired, self.about) = (name, schema, isRequired, about)
+        }
     }
 }
 

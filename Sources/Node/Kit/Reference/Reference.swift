@@ -180,7 +180,10 @@ extension Operation {
                         + "`Hypha-Clock`."))
         }
         let own = Set(statuses.map(\.code))
-        return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }
+        return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }.map { status in
+            guard status.code >= 400, let schema = tag.dialect.errorSchema else { return status }
+            return Status(code: status.code, about: status.about, schema: schema)
+        }
     }
 
     /// The path in OpenAPI's template syntax.

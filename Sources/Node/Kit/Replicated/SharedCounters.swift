@@ -8,8 +8,7 @@ import JSON
 ///
 /// A node's slot is the sum of one field per log, each holding the JSON `{added, spent, given, inherited}`. The field
 /// is `NAME/<node>` for the node's first log and `NAME/<node>/<log>` for later ones. A new log therefore has its node's
-/// share immediately, and a clone of a node cannot overwrite the original's spending. The field `NAME/opening` holds
-/// the initial amount, and names its node in the key `node`.
+/// share immediately, and a clone of a node cannot overwrite the original's spending.
 extension DocumentMap {
     /// Reads the bounded counter `name` from a document; nil if there is none.
     ///
@@ -22,7 +21,7 @@ extension DocumentMap {
         for field in fields(of: document, prefix: name + "/") where field.name != skipped {
             let stored = try StoredSlot.jsonType.read(stored: field.value, at: "\(field.name) of \(document)")
             let writer = field.name.dropping(bytes: name.utf8.count + 1).prefix(16)
-            guard let node = stored.node ?? ReplicaID(text: String(writer)) else {
+            guard let node = ReplicaID(text: String(writer)) else {
                 throw .unreadable("\(field.name) of \(document)", "it names no node")
             }
             var slot = slots[node] ?? BoundedCounter.Slot()
@@ -37,7 +36,7 @@ extension DocumentMap {
 }
 
 private struct StoredSlot: JSONRecord {
-    var node: ReplicaID?, slot = BoundedCounter.Slot()
+    var slot = BoundedCounter.Slot()
 
     private static let amount = JSONType<UInt64>.integer(0...1 << 53)
     private static let byNode = JSONType.map(of: amount).converting { all in
@@ -47,36 +46,17 @@ private struct StoredSlot: JSONRecord {
     }
 
     static let fields: [JSONField<Self>] = [
-        .field("node", \.node, .optional(.replica)).omittingNull, .field("added", \.slot.added, amount),
+        .field("added", \.slot.added, amount),
         .field("spent", \.slot.spent, amount), .field("given", \.slot.given, byNode),
         .field("inherited", \.slot.inherited, byNode).omitting(json: "{}"),
     ]
 }
 
 extension BoundedCounter {
-    fileprivate static let noTakeOverField = "strict"
-    /// The change that marks a document's counters as strict: the share of a departed node passes to another node only
-    /// after an operator has removed it. The departed node may have spent its share in writes that no peer received, so
-    /// reassigning it automatically could overdraw the counter.
-    package static var noTakeOver: DocumentMap.Change { .set(field: noTakeOverField, value: Array("true".utf8)) }
 
     /// The nodes that have a share, by id.
     package var holders: [ReplicaID] {
         Set(slots.keys).union(slots.values.flatMap(\.given.keys)).sorted().filter { share(of: $0) > 0 }
-    }
-
-    /// The change that creates a counter with a fixed amount. `node` keeps half of it, and `others` share the rest
-    /// equally.
-    ///
-    /// All nodes write the same field, so the amount counts once even if the counter is created twice, for example on
-    /// both sides of a partition.
-    package static func opening(
-        _ name: String, amount: UInt64, by node: ReplicaID, sharedWith others: [ReplicaID]
-    ) -> DocumentMap.Change {
-        var stored = StoredSlot(node: node)
-        stored.slot.added = amount
-        for other in others { stored.slot.given[other] = amount / 2 / UInt64(others.count) }
-        return .set(field: "\(name)/opening", value: stored.encoded())
     }
 
     /// The change that stores this node's totals (added, spent, given and inherited) of the counter in a document. It
@@ -103,7 +83,7 @@ extension BoundedCounter {
         guard var counter = try tx.documents.counter(name, of: document) else { return nil }
         let succession = tx.cluster.succession(
             of: counter.holders, in: document,
-            needsRemoval: tx.documents.value(of: Self.noTakeOverField, in: document) != nil)
+            needsRemoval: false)
         if let (gone, heir) = succession { for node in gone { counter.inherit(from: node, by: heir) } }
         self = counter
     }
@@ -128,11 +108,9 @@ package struct ShareRequest: Sendable {
 
     package let document: String
     package let amounts: [(name: String, amount: UInt64)]
-    /// A log of the node that creates the counters. Requests go to that node until the counters exist.
-    private var maker: ReplicaID?
 
-    package init(_ document: String, _ amounts: [(name: String, amount: UInt64)], madeBy maker: ReplicaID? = nil) {
-        (self.document, self.amounts, self.maker) = (document, amounts, maker)
+    package init(_ document: String, _ amounts: [(name: String, amount: UInt64)]) {
+        (self.document, self.amounts) = (document, amounts)
     }
 
     /// Gives a peer the requested part of this node's share, and half of the rest, so that it need not ask again soon.
@@ -153,7 +131,7 @@ package struct ShareRequest: Sendable {
     fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) throws -> ReplicaID? {
         let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me && !asked.contains($0) }
         let counters = try amounts.compactMap { try BoundedCounter($0.name, of: document, tx) }
-        guard !counters.isEmpty else { return others.first { $0 == maker.map { tx.cluster.node(of: $0) } } }
+        guard !counters.isEmpty else { return nil }
         return others.max { a, b in
             (counters.map { $0.share(of: a) }.min() ?? 0, a) < (counters.map { $0.share(of: b) }.min() ?? 0, b)
         }

@@ -29,10 +29,14 @@ package struct Dialect: Sendable {
     /// The status of a validation error.
     package var invalidStatus: UInt16 = 400
     package var errorBody: @Sendable (NodeError) -> JSONValue = { $0.json }
+    /// The shape of `errorBody`, if it does not extend that of `NodeError`.
+    package var errorSchema: Schema?
     /// Whether this API's streams are opened by a browser's `EventSource`. Such a stream accepts a ticket instead of a
     /// header, and gets a retry instruction instead of a 503, after which a browser would give up (HTML standard,
     /// section 9.2.3).
     package var streamsToBrowsers = true
+    /// Whether the credential is an API key that may also name an agent and a task (`ModelKey`).
+    package var readsModelKey = false
 
     package init() {}
 
@@ -113,8 +117,7 @@ package struct Operation: Sendable {
     package var maximumBodyBytes: Int?
     /// The type of the value that the server attaches to each request, such as measurements or random bytes.
     package var attachment: (any Sendable.Type)?
-    /// Whether the request's credential is meant for another system, so that the node neither reads nor checks it.
-    package var skipsAuthentication = false
+
     /// The service whose index this list route reads, if that is not the route's own service. A request waits until
     /// that service has indexed all earlier writes.
     package var listSource: (any Service.Type)?

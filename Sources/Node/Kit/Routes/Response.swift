@@ -78,6 +78,13 @@ package struct Response<Body: JSONRepresentable> {
     /// The handler has opened a stream or sent its own frame.
     package static var sent: Self { Self(outcome: .sent) }
 
+    /// The same response with other headers.
+    package func changingHead(_ change: (inout Reply) -> Void) -> Self {
+        guard case .reply(var head, let body) = outcome else { return self }
+        change(&head)
+        return Self(outcome: .reply(head, body: body))
+    }
+
     /// The same response for a route with a wider type, such as an `Either` that includes `Body`.
     package func widened<Other>() -> Response<Other> { Response<Other>(outcome: outcome) }
 

@@ -3,6 +3,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import ModelAPI
 import NodeCore
 import Transport
 
@@ -34,6 +35,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     var members: [String] = []
     /// Reads the credentials of requests.
     private(set) var credentials = Credentials()
+    /// The connections that carry the chunked response of a model call.
+    var relays: Set<ConnectionID> = []
     private var failures = FailedCredentials()
     /// The JSON Web Token keys last reported to the core, and when to check their file again, in microseconds.
     private var reportedSigners: Set<String> = []
@@ -96,6 +99,21 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     ) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
             try credentials.read(head, bytes, query: key, isStream: isStream)
+        }
+    }
+
+    /// The credential in a model call's API key.
+    func authenticatedCredential(
+        _ connection: ConnectionID, _ key: ModelKey, _ head: HTTPRequestHead, _ bytes: RawSpan
+    ) throws(Refusal) -> Credential {
+        try check(connection) { () throws(Refusal) in
+            // SDKs insist on some key. In a cluster with keys, a made-up one is refused like any invalid credential.
+            if key.isPlaceholder, !credentials.operatorTokens.isEmpty {
+                throw Refusal(
+                    .unauthenticated, "the API key is not a token of this cluster; `hypha token create` creates one")
+            }
+            return try credentials.selectingTenant(
+                of: key.token.map { (token) throws(Refusal) in try credentials.check(token) }, head, bytes)
         }
     }
 
@@ -208,12 +226,16 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             server.setMetricsLabel(connection, endpoint.label)
             if server.isSpare(connection), !request.isForCore { throw Self.connectionLimit }
             switch endpoint.target {
+            case .service where endpoint.operation.tag.dialect.readsModelKey:
+                let (claim, task) = try modelCaller(
+                    connection, head, bytes, named: agent, endpoint.operation.tag.dialect)
+                let request = task.map(request.attaching) ?? request
+                feed(
+                    .request(RequestID(connection.rawValue), request, by: claim, after: try head.causalToken(bytes)),
+                    body)
             case .service, .node:
                 let isStream = request.traits.kind == .stream
-                let claim = Claim(
-                    agent,
-                    endpoint.operation.skipsAuthentication
-                        ? .network : try authenticatedCredential(connection, head, bytes, isStream: isStream))
+                let claim = Claim(agent, try authenticatedCredential(connection, head, bytes, isStream: isStream))
                 if isStream, cause == .unnamed {
                     throw Refusal(
                         .forbidden,
@@ -356,9 +378,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan) {
         if echoes.contains(connection) { return server.send(connection, kind, bytes) }
-        guard kind == .text else {
-            return server.close(connection, code: 1003, reason: "send text: messages are JSON")
-        }
+        guard kind == .text else { return feed(.sessionBinary(SessionID(connection.rawValue)), bytes) }
         if bytes.contains("authenticate"), authenticate(connection, bytes) { return }
         feed(.sessionText(SessionID(connection.rawValue)), bytes)
     }
@@ -390,6 +410,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             return server.close(connection, code: 1013, reason: "too slow: read faster, then connect again")
         }
         guard !exchanges.has(connection) else { return server.close(connection, code: 1_013, reason: "") }
+        guard !relays.contains(connection) else { return endRelay(connection, isComplete: false) }
         guard !nats.has(connection) else { return nats.overran(connection) }
         feed(.sessionOverran(SessionID(connection.rawValue), mark: mark), RawSpan())
     }
@@ -399,6 +420,9 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     func closed(_ connection: ConnectionID, code: UInt16) {
         if exchanges.has(connection) { return exchanges.end(connection) }
         if nats.has(connection) { return nats.closed(connection) }
+        if relays.remove(connection) != nil {
+            return feed(.requestAbandoned(RequestID(connection.rawValue)), RawSpan())
+        }
         if companions.removeValue(forKey: connection) != nil { exchanges.end(for: connection) }
         if echoes.remove(connection) == nil { feed(.sessionClosed(SessionID(connection.rawValue)), RawSpan()) }
     }
@@ -437,6 +461,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             if let (exchange, credential) = companions[connection] {
                 exchanges.begin(exchange, for: connection, credential, answeringTo: "")
             }
+        case .relay(let relayed): relay(relayed)
         case .notify(let session): server.notify(ConnectionID(session.rawValue))
         case .close(let session, let code, let reason):
             // 1006 stands for a lost connection, and no close frame may contain it (RFC 6455, section 7.4.1).
@@ -471,9 +496,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         if !tokens.lost.isEmpty { lines.add("Hypha-Clock-Lost", bytes.extracting(tokens.lost)) }
         if let headers = reply.headers { add(headers) }
         if reply.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
-        if reply.status == 307, let location = (try? JSONValue(bytes.extracting(body)))?["location"]?.string {
-            lines.add("Location", location)
-        }
+
         let headers = lines.bytes
         server.respond(
             connection, status: reply.status, contentType: body.isEmpty ? nil : reply.content.type,
@@ -488,6 +511,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         if let tag = headers.tag { lines.add("ETag", "\"\(tag)\"") }
         if let url = headers.nextPage { lines.add("Link", "<\(url)>; rel=\"next\"") }
         if let seconds = headers.retrySeconds { lines.add("Retry-After", "\(seconds)") }
+        if let method = headers.searchedBy { lines.add("Hypha-Searched-By", method) }
         if let reach = headers.reach { lines.add("Hypha-Reachable", "\(reach)") }
     }
 

@@ -92,6 +92,7 @@ final class ClientThreads: Clients, LoopObserver {
         case .reply(let id, _, _), .stream(let id): add(effect, for: id.rawValue)
         case .send(let id, _), .message(let id, _, _), .notify(let id), .close(let id, _, _), .setChannel(let id, _):
             add(effect, for: id.rawValue)
+        case .relay(let relayed): add(effect, for: relayed.connection)
         default: for index in current.indices { current[index].append(effect) }
         }
     }

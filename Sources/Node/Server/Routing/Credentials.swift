@@ -32,7 +32,13 @@ struct Credentials {
     mutating func read(
         _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool = false
     ) throws(Refusal) -> Credential? {
-        let found = try find(head, bytes, query: key, isStream: isStream)
+        try selectingTenant(of: find(head, bytes, query: key, isStream: isStream), head, bytes)
+    }
+
+    /// Applies the header `Hypha-Tenant` to a request's credential.
+    func selectingTenant(of found: Credential?, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal)
+        -> Credential?
+    {
         guard let header = head.header("hypha-tenant", in: bytes) else { return found }
         let tenant = bytes.text(header)
         switch found {

@@ -6,7 +6,7 @@ import Transport
 
 /// Parses the request headers that a node uses.
 extension HTTPRequestHead {
-    private static let knownHeaders = ["Hypha-Ack", "Hypha-Agent", "Hypha-Cache", "Hypha-Clock", "Hypha-Tenant"]
+    private static let knownHeaders = ["Hypha-Ack", "Hypha-Agent", "Hypha-Clock", "Hypha-Tenant"]
 
     /// Refuses a misspelt `Hypha-…` header, and a second value for a header that takes one. Both would have no effect.
     func checkOwnHeaders(_ bytes: RawSpan) throws(Refusal) {

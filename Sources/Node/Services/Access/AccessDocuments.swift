@@ -82,7 +82,7 @@ package enum AgentGrants {
     /// Grants for the data that all agents share. The wildcard in `context >` does not match the reserved namespaces
     /// (see `Grants`).
     package static let shared: [String] =
-        ["read cluster status", "read cluster registry", "write cluster registry"]
+        ["read cluster status", "read cluster registry", "write cluster registry", "use model >"]
         + readAndWrite([
             "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >",
         ])
@@ -105,7 +105,8 @@ struct Role: JSONView {
     private static let agent: [String] = AgentGrants.own + AgentGrants.shared + AgentGrants.memory
     /// The grants of `hypha llm`. It reads and writes tasks because it runs prompt-only agents.
     private static let gateway: [String] =
-        ["act agent {me}", "read cluster status"] + AgentGrants.readAndWrite(["cluster gateway", "task >"])
+        ["act agent {me}", "read cluster status", "use model >"]
+        + AgentGrants.readAndWrite(["cluster gateway", "task >"])
     /// The built-in roles.
     static let standard: [(name: Name, grants: [String])] = [
         ("operator", []), ("agent", agent), ("reader", agent.filter { $0.hasPrefix("read ") }), ("gateway", gateway),

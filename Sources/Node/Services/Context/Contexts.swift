@@ -142,6 +142,11 @@ package struct Contexts: Service {
         _ action: Action, _ write: Write, _ tx: inout Transaction
     ) throws(NodeError) -> (reply: Reply, entry: Entry) {
         let (key, agent, nowMs) = (write.key, try write.writer(tx), tx.nowMs)
+        // A budget that is written here would look set, and limit nothing.
+        if action != .delete, key.namespace == "budgets" || key.namespace == "prices" {
+            throw .invalid(
+                field: "namespace", "\(key.namespace) are not shared context; use PUT /api/\(key.namespace)/…")
+        }
         let old = try key.entry(tx)
         if old == nil {
             guard action == .set else { throw key.unknown }

@@ -1,74 +1,152 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
-    /// The model usage of one day.
-    static let spend = DocumentKind(rawValue: "spend")
-    /// An agent's budget for one period, by `AGENT@TIME`: one `BoundedCounter` slot per unit and node.
-    static let budget = DocumentKind(rawValue: "budget")
+    /// A budget, by `BudgetScope.key`.
+    package static let budget = DocumentKind(rawValue: "budget")
+    /// The kind under which `Workflows` keeps an execution. A budget's period can be an execution.
+    static let execution = DocumentKind(rawValue: "execution")
 }
 
-/// An agent's spending limits, stored in the shared context `budgets/AGENT`.
-struct Budget: Equatable, Sendable {
-    enum Period: String, CaseIterable, Sendable {
-        case day, month, total
+/// The model calls that a budget covers.
+package struct BudgetScope: Hashable, Sendable, CustomStringConvertible {
+    package enum Kind: String, CaseIterable, Sendable { case cluster, agent, workflow, execution }
 
-        /// The period's name, as used in document names, for the day that is `offset` days after `nowMs`.
-        func name(_ nowMs: UInt64, days offset: UInt64 = 0) -> String {
-            let text = ISOTime.text(milliseconds: nowMs + offset * 86_400_000)
-            return switch self {
-            case .day: String(text.prefix(10))
-            case .month: String(text.prefix(7))
-            case .total: "all"
+    let kind: Kind
+    /// Empty for the cluster.
+    let name: Name
+
+    package static let cluster = BudgetScope(.cluster, "")
+
+    package init(_ kind: Kind, _ name: Name) { (self.kind, self.name) = (kind, name) }
+
+    init?(key: Name) {
+        guard let (word, name) = key.splitAtSlash, let kind = Kind(rawValue: word.text) else { return nil }
+        self.init(kind, name)
+    }
+
+    var key: Name { "\(kind.rawValue)/\(name)" }
+    var path: String { "/api/budgets/" + (kind == .cluster ? "cluster" : "\(kind.rawValue)/\(name.shown)") }
+    package var description: String { kind == .cluster ? "the cluster" : "\(kind.rawValue) \(name.shown)" }
+}
+
+extension Name {
+    /// The parts before and after the first slash.
+    package var splitAtSlash: (Name, Name)? {
+        text.utf8.firstIndex(of: UInt8(ascii: "/")).map {
+            (Name(bytes: text.utf8[..<$0]), Name(bytes: text.utf8[$0...].dropFirst()))
+        }
+    }
+}
+
+/// A unit of spending. Dollars are counted in millionths.
+enum Unit: String, CaseIterable, Sendable { case tokens, usd }
+
+/// The amounts that may be spent in each period.
+struct Budget: JSONRecord {
+    enum Period: String, CaseIterable, Sendable { case day, month, total, execution }
+
+    static let stored = Stored(.budget, "terms", jsonType)
+    /// One field for each node that has created the budget. The earliest stamp is when spending may have begun.
+    static let creations = Table(.budget, "created", .bool)
+
+    var tokens: UInt64?, microdollars: UInt64?
+    var period = Period.total
+
+    static let dollars = JSONType<Double>.number(0...1_000_000).converting(
+        read: { UInt64(($0 * 1_000_000).rounded()) }, write: { Double($0) / 1_000_000 })
+    static let fields: [JSONField<Self>] = [
+        .ifSet("usd", \.microdollars, dollars, "The most dollars. Models without a price are then refused."),
+        .ifSet("tokens", \.tokens, .integer(0...1_000_000_000_000), "The most prompt and completion tokens."),
+        .field(
+            "per", \.period, .choice,
+            "Days and months are in UTC. `execution` gives each execution of a workflow the full amounts."),
+    ]
+
+    func validate() throws(NodeError) {
+        guard tokens != nil || microdollars != nil else { throw .invalid(field: "usd", "set usd, tokens or both") }
+    }
+
+    func limit(_ unit: Unit) -> UInt64? { unit == .usd ? microdollars : tokens }
+
+    var limits: [(unit: Unit, amount: UInt64)] { Unit.allCases.compactMap { unit in limit(unit).map { (unit, $0) } } }
+
+    /// Whether an amount is 0, which stops even calls that cost nothing.
+    var isStop: Bool { tokens == 0 || microdollars == 0 }
+}
+
+/// An execution under which a model call is made.
+package struct ExecutionReference: Sendable {
+    let id: Name, workflow: Name
+    /// On the hybrid logical clock.
+    let createdMs: UInt64
+
+    package init(id: Name, workflow: Name, createdMs: UInt64) {
+        (self.id, self.workflow, self.createdMs) = (id, workflow, createdMs)
+    }
+}
+
+/// A budget in one period.
+package struct Allowance: Sendable {
+    /// The most by which the clocks of two nodes may disagree about the start of a day.
+    private static let clockSkewMs: UInt64 = 60_000
+
+    let scope: BudgetScope
+    let budget: Budget
+    /// The key of its `Ledger`: the period's name, a slash, and the key of the budget.
+    let key: Name
+    /// No node can have spent from it before this time on the hybrid logical clock, in milliseconds.
+    let beganMs: UInt64
+
+    /// The current period of a scope's budget; nil if it has none. `execution` selects the period of a budget per
+    /// execution.
+    init?(_ scope: BudgetScope, execution: ExecutionReference? = nil, _ tx: borrowing Transaction) throws(NodeError) {
+        guard let budget = try Budget.stored.value(of: scope.key, tx) else { return nil }
+        let date = ISOTime.text(milliseconds: tx.nowMs)
+        let period: Name =
+            switch budget.period {
+            case .day: "day \(date.prefix(10))"
+            case .month: "month \(date.prefix(7))"
+            case .total: "total"
+            case .execution: "execution \(execution?.id ?? "")"
             }
-        }
+        let calendarMs = Self.interval(of: period).map { $0.lowerBound - min($0.lowerBound, Self.clockSkewMs) }
+        let startMs = budget.period == .execution ? execution?.createdMs : calendarMs
+        let createdMs = try Budget.creations.entries(of: scope.key, tx).map(\.field.stamp.milliseconds).min() ?? 0
+        (self.scope, self.budget, key) = (scope, budget, "\(period)/\(scope.key)")
+        beganMs = max(createdMs, startMs ?? 0)
     }
 
-    /// Dollars are counted in millionths.
-    enum Unit: String, CaseIterable, Sendable { case usd, tokens }
-
-    let agent: Name
-    let period: Period
-    let limits: [Unit: UInt64]
-    /// The node that wrote the budget. Only it creates each period's initial shares: two creators would double the
-    /// budget.
-    let owner: ReplicaID
-
-    init?(_ agent: Name, _ documents: borrowing DocumentMap) {
-        guard let field = documents.field("key/\(agent)", of: "context/budgets"),
-            let value = (try? JSONValue(field.value))?["value"]
+    /// The start of a day or month with this name, and a time by which it has ended; nil for other periods.
+    static func interval(of period: Name) -> Range<UInt64>? {
+        let day = period.text.dropping(prefix: "day ")
+        guard let date = day ?? period.text.dropping(prefix: "month ").map({ $0 + "-01" }),
+            let startMs = ISOTime.milliseconds(date + "T00:00:00Z")
         else { return nil }
-        (self.agent, owner) = (agent, field.stamp.replica)
-        period = value["per"]?.string.flatMap { Period(rawValue: $0) } ?? .total
-        var limits: [Unit: UInt64] = [:]
-        if let usd = value["usd"]?.double, usd >= 0 { limits[.usd] = UInt64(min(usd, 1e9) * 1_000_000) }
-        if let tokens = value["tokens"]?.double, tokens >= 0 { limits[.tokens] = UInt64(min(tokens, 1e15)) }
-        guard !limits.isEmpty else { return nil }
-        self.limits = limits
+        return startMs..<startMs + (day == nil ? 31 : 1) * 86_400_000
     }
 
-    /// The budget that a period's document belongs to; nil for any other document.
-    init?(of document: String, _ documents: borrowing DocumentMap) {
-        guard let key = document.dropping(prefix: DocumentKind.budget.prefix)?.utf8,
-            let end = key.lastIndex(of: UInt8(ascii: "@"))
-        else { return nil }
-        self.init(Name(bytes: key[..<end]), documents)
-    }
-
-    /// The budgets of all agents.
-    static func all(_ documents: borrowing DocumentMap) -> [Budget] {
-        var all: [Budget] = []
-        for field in documents.fields(of: "context/budgets", prefix: "key/") {
-            if let budget = Budget(Name(field.name.dropping(bytes: 4)), documents) { all.append(budget) }
+    /// The budgets that cover a call of an agent under an execution and its ancestors.
+    package static func all(
+        for agent: Name, under executions: [ExecutionReference], _ tx: borrowing Transaction
+    ) throws(NodeError) -> [Allowance] {
+        var found = [try Allowance(.cluster, tx), try Allowance(BudgetScope(.agent, agent), tx)]
+        for (index, execution) in executions.enumerated() {
+            found.append(try Allowance(BudgetScope(.execution, execution.id), tx))
+            // A child of the same workflow, such as a call of a workflow as code, spends from its ancestor's period.
+            guard !executions[(index + 1)...].contains(where: { $0.workflow == execution.workflow }) else { continue }
+            found.append(try Allowance(BudgetScope(.workflow, execution.workflow), execution: execution, tx))
         }
-        return all
+        return found.compactMap(\.self)
     }
 
-    func document(_ time: String) -> String { DocumentKind.budget.name("\(agent)@\(time)") }
+    package var limitsDollars: Bool { budget.microdollars != nil }
 
-    /// The documents of the periods that today and tomorrow belong to.
-    func documents(_ nowMs: UInt64) -> [String] {
-        Set([period.name(nowMs), period.name(nowMs, days: 1)]).sorted().map(document)
+    /// The error for all calls if an operator has set the budget to 0.
+    package var stop: NodeError? {
+        budget.isStop
+            ? NodeError(.budgetExceeded, "the budget of \(scope) is 0; an operator can raise it at \(scope.path)") : nil
     }
 }

@@ -4,37 +4,27 @@ import Gossip
 import JSON
 import Kit
 
+extension DocumentKind {
+    /// The model usage of one day.
+    static let spend = DocumentKind(rawValue: "spend")
+}
+
 /// Model calls and their costs, counted by agent, model and day.
 extension Spending {
+    /// The limit on the fields of one day. Further pairs of agent and model are counted under the model `others`.
     private static let maximumSpendFields = 1_000
-
-    /// Reads model prices from the context `prices`: `{input, output}` in dollars per million tokens.
-    package static func prices(_ tx: borrowing Transaction) -> Prices {
-        var prices = Prices()
-        for field in tx.documents.fields(of: "context/prices", prefix: "key/") {
-            guard let value = (try? JSONValue(field.value))?["value"], let input = value["input"]?.double else {
-                continue
-            }
-            // Clients write the prices. Clamp them so that every cost can be counted in whole microdollars.
-            func price(_ value: Double) -> Double { min(max(0, value), 1_000_000) }
-            prices.byModel[Name(field.name.dropping(bytes: 4))] = (
-                price(input), price(value["output"]?.double ?? input)
-            )
-        }
-        return prices
-    }
 
     /// Adds model calls to today's counts. `isFirst` means that they are the first calls of an execution.
     package static func count(
-        _ usages: [Usage], by asker: Name, isFirst: Bool, _ tx: inout Transaction
+        _ usages: [Usage], by agent: Name, isFirst: Bool, _ tx: inout Transaction
     ) throws(NodeError) {
         guard !usages.isEmpty else { return }
         var isFirst = isFirst
-        let day = Name(Budget.Period.day.name(tx.nowMs))
+        let day = Name(String(ISOTime.text(milliseconds: tx.nowMs).prefix(10)))
         let document = DocumentKind.spend.name(day)
         var counts: [String: SpendCount] = [:]
         for usage in usages {
-            var blank = SpendCount(model: usage.model, agent: asker)
+            var blank = SpendCount(model: usage.model, agent: agent)
             var field = blank.field(of: tx.cluster.myLog)
             if tx.documents.value(of: field.name, in: document) == nil, counts[field.name] == nil,
                 tx.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
@@ -44,8 +34,7 @@ extension Spending {
             }
             if counts[field.name] == nil { counts[field.name] = try field.value(of: day, tx) }
             var count = counts[field.name] ?? blank
-            count.add(usage)
-            if exchange(&isFirst, with: false) { count.executions += 1 }
+            count.add(SpendCount(usage, executions: exchange(&isFirst, with: false) ? 1 : 0))
             counts[field.name] = count
         }
         try tx.putOrCreate(
@@ -53,8 +42,29 @@ extension Spending {
     }
 }
 
-extension SpendCount {
-    fileprivate func field(of log: ReplicaID) -> Stored<SpendCount> {
+/// One field of the document `spend/<day>`: one log's counts for one agent and model on that day. Only that log writes
+/// the field, so the sums are exact after any partition.
+private struct SpendCount: JSONRecord {
+    var model: Name = "", agent: Name = ""
+    var calls = 0, tokens = 0, unpricedTokens = 0, cost = 0.0
+    /// The executions whose first call is among these.
+    var executions = 0
+
+    static let fields: [JSONField<Self>] = [
+        .required("model", \.model, .anyName), .required("agent", \.agent, .anyName), .field("calls", \.calls, count),
+        .field("executions", \.executions, count), .field("tokens", \.tokens, count),
+        .field("unpriced", \.unpricedTokens, count), .field("cost", \.cost, .number),
+    ]
+    private static let count = JSONType<Int>.integer(0...Usage.maximum)
+
+    mutating func add(_ other: SpendCount) {
+        for path in [\Self.calls, \.tokens, \.unpricedTokens, \.executions] {
+            self[keyPath: path] = min(self[keyPath: path] + other[keyPath: path], Usage.maximum)
+        }
+        cost += other.cost
+    }
+
+    func field(of log: ReplicaID) -> Stored<SpendCount> {
         let key = model.bytes + [0] + agent.bytes
         var hash: [UInt8] = []
         hash.append(hex: XXH64.hash(key.span.bytes), digits: 16)
@@ -62,48 +72,47 @@ extension SpendCount {
     }
 }
 
+extension SpendCount {
+    init(_ call: Usage, executions: Int) {
+        self.init(
+            calls: 1, tokens: call.tokens, unpricedTokens: call.cost == nil ? call.tokens : 0, cost: call.cost ?? 0,
+            executions: executions)
+    }
+}
+
 /// The costs of all model calls, in dollars.
 struct CostSummary: JSONView {
     private struct Sum: JSONView {
-        var calls = 0, usage = Usage(), cost = 0.0
+        var count = SpendCount()
 
         static let fields: [JSONField<Self>] = [
-            .computed("count", \.calls, .count), .computed("tokens", \.usage.tokens, .count),
-            .computed("cost", \.cost, .number),
+            .computed("count", \.count.calls, .count), .computed("tokens", \.count.tokens, .count),
+            .computed("cost", \.count.cost, .number),
         ]
-
-        mutating func add(_ spent: SpendCount, _ cost: Double?) {
-            calls += spent.calls
-            usage = usage + spent.usage
-            self.cost += cost ?? 0
-        }
     }
 
-    private var total = Sum(), unpriced = Usage(), executions = 0
+    private var total = SpendCount()
     private var byModel: [Name: Sum] = [:], byAgent: [Name: Sum] = [:], byDay: [Name: Sum] = [:]
 
     static let schemaName: String? = "CostSummary"
     static let fields: [JSONField<Self>] = [
-        .computed("total", \.total.cost, .number), .computed("total_tokens", \.total.usage.tokens, .count),
-        .computed("execution_count", \.executions, .count), .computed("unpriced_tokens", \.unpriced.tokens, .count),
+        .computed("total", \.total.cost, .number), .computed("total_tokens", \.total.tokens, .count),
+        .computed("execution_count", \.total.executions, .count),
+        .computed("unpriced_tokens", \.total.unpricedTokens, .count),
         .computed("by_model", \.byModel, .map(of: .record)), .computed("by_agent", \.byAgent, .map(of: .record)),
         .computed("by_day", \.byDay, .map(of: .record)),
     ]
 
     init(_ tx: borrowing Transaction) throws(NodeError) {
-        let prices = Spending.prices(tx)
-        for day in tx.keys(of: .spend) {
+        for day in tx.keys(of: .spend).sorted() {
             let fields = tx.documents.fields(of: DocumentKind.spend.name(day))
             tx.meter.charge(steps: fields.parseSteps)
             for field in fields {
                 let count = try SpendCount.jsonType.read(stored: field.value, at: "\(field.name) of spend/\(day)")
-                let cost = prices.cost(of: count.usage)
-                if cost == nil { unpriced = unpriced + count.usage }
-                total.add(count, cost)
-                executions += count.executions
-                byModel[count.model, default: Sum()].add(count, cost)
-                byAgent[count.agent, default: Sum()].add(count, cost)
-                byDay[day, default: Sum()].add(count, cost)
+                total.add(count)
+                byModel[count.model, default: Sum()].count.add(count)
+                byAgent[count.agent, default: Sum()].count.add(count)
+                byDay[day, default: Sum()].count.add(count)
             }
         }
     }

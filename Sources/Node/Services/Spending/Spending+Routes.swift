@@ -5,69 +5,193 @@ import Kit
 
 extension Spending {
     package static let tag = Tag("Costs and budgets", label: "spending", readsAgent: false)
+    /// The grant for reading costs and the settings that limit them.
+    package static let reading: [Need] = [.all(.read, .task, ">")]
+    /// The limit on budgets, on prices, and on limits of model calls.
+    private static let maximumSettings = 10_000
 
-    package static let routes: [Route<Self>] = [
-        Route(
-            .get, "/api/costs/summary", "Sum up the costs of all models",
-            about: "Includes executions that were deleted. Tokens of models without a price are in `unpriced_tokens`.",
-            tag: tag, needs: [.all(.read, .task, ">")], statuses: [200: "The costs in dollars."]
-        ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
-        Route(
-            .get, "/api/budgets", "List budgets and their remainders",
-            about: "The context `budgets` has `{usd, tokens, per}` for each agent with a budget.", tag: tag,
-            needs: [.all(.read, .task, ">")], statuses: [200: "The budgets."]
-        ) { (_, page: Page<Name>, tx) in try budgets(page, tx) },
-        Route(
-            .post, "/api/budgets/{agent_id}/reserve", "Reserve the expected cost of a model call",
-            about: "For gateways: it needs `write cluster gateway`. `POST /api/costs` returns the unused amount.",
-            tag: tag, needs: [.write(.cluster, "gateway")],
-            statuses: [200: "The reservation. It has no `id` if the agent has no budget.", 429: "Too little is left."]
-        ) { try $0.reserve($1, &$2) },
-    ]
+    package static let routes: [Route<Self>] =
+        [
+            Route(
+                .get, "/api/costs/summary", "Sum up the costs of all models",
+                about:
+                    "Includes executions that were deleted. Tokens of models without a price are in `unpriced_tokens`.",
+                tag: tag, needs: reading, statuses: [200: "The costs in dollars."]
+            ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
+            Route(.get, "/api/budgets", "List budgets and their remainders", tag: tag, needs: reading) {
+                (spending, page: Page<Name>, tx) in
+                try page.response(sorting: tx.keys(of: .budget), tx.meter) { key in
+                    try BudgetScope(key: key).flatMap { try spending.view(of: $0, tx) }
+                }
+            },
+        ] + budgetRoutes("/api/budgets/cluster", "the cluster's budget", NoInput.self) { _ in .cluster }
+        + budgetRoutes(
+            "/api/budgets/{scope}/{name...}", "the budget of an agent, workflow or execution", NamedScope.self
+        ) {
+            BudgetScope($0.kind, $0.name)
+        } + priceRoutes
 
-    struct Estimate: JSONRecord {
-        var agent: Name = "", usage = Usage()
-
-        static let fields: [JSONField<Self>] = [
-            .required("agent_id", \.agent, .anyName, "The budget's owner."), .inline(\.usage),
-        ]
-    }
-
-    struct Reserved: JSONView {
-        let id: String?
-
-        static let fields: [JSONField<Self>] = [.computed("id", \.id, .optional(.text)).omittingNull]
-    }
-
-    private struct Remainder: JSONView {
-        let budget: Budget
-        var left: [Budget.Unit: UInt64] = [:]
-
-        private static let dollars = JSONType<Double>.number.converting(
-            read: { UInt64($0 * 1_000_000) }, write: { Double($0) / 1_000_000 })
-        static let fields: [JSONField<Self>] = [
-            .computed("agent_id", \.budget.agent, .anyName), .computed("per", \.budget.period, .choice),
-            .computed("usd", { $0.budget.limits[.usd] }, .optional(dollars)).omittingNull,
-            .computed("usd_left", { $0.left[.usd] }, .optional(dollars)).omittingNull,
-            .computed("tokens", { $0.budget.limits[.tokens] }, .optional(.count)).omittingNull,
-            .computed("tokens_left", { $0.left[.tokens] }, .optional(.count)).omittingNull,
-        ]
-    }
-
-    private static func budgets(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
-        [Remainder]
-    > {
-        let agents = tx.documents.fields(of: "context/budgets", prefix: "key/").map { Name($0.name.dropping(bytes: 4)) }
-        return try page.response(sorting: agents, tx.meter) { agent in
-            let stored = tx.documents.value(of: "key/\(agent)", in: "context/budgets") ?? []
-            tx.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
-            guard let budget = Budget(agent, tx.documents) else { return nil }
-            var remainder = Remainder(budget: budget)
-            for (unit, limit) in budget.limits {
-                let counter = try tx.documents.counter(unit.rawValue, of: budget.document(budget.period.name(tx.nowMs)))
-                remainder.left[unit] = counter.map { UInt64(max(0, $0.value)) } ?? limit
-            }
-            return remainder
+    /// Refuses to create a setting beyond `maximumSettings`. Returns whether the document is new.
+    package static func checkCapacity(
+        for key: Name, of kind: DocumentKind, _ plural: String, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Bool {
+        guard !tx.documents.exists(kind.name(key)) else { return false }
+        guard tx.keys(of: kind).count < maximumSettings else {
+            throw NodeError(.limitReached, "there are \(maximumSettings) \(plural), which is the limit; delete some")
         }
+        return true
     }
+
+    // MARK: - Budgets
+
+    private struct NamedScope: JSONRecord {
+        var kind = BudgetScope.Kind.agent, name: Name = ""
+
+        private static let named = JSONType<String>.oneOf(["agent", "workflow", "execution"]).converting(
+            read: { BudgetScope.Kind(rawValue: $0) ?? .agent }, write: { $0.rawValue })
+        static let fields: [JSONField<Self>] = [
+            .required("scope", \.kind, named, "The kind of the budget's owner."),
+            .required("name", \.name, .name, "The id of the agent or execution, or the name of the workflow."),
+        ]
+    }
+
+    private static func budgetRoutes<Path: JSONRecord>(
+        _ path: String, _ subject: String, _: Path.Type, scope: @escaping @Sendable (Path) -> BudgetScope
+    ) -> [Route<Self>] {
+        let (writing, missing) = ([Need.write(.cluster, "budgets")], "There is no such budget.")
+        return [
+            Route(
+                .put, path, "Set \(subject)",
+                about: "A change keeps the spending so far. An amount of 0 also stops the calls that are running.",
+                tag: tag, needs: writing,
+                statuses: [200: "It was changed.", 201: "It was created.", 507: "There are too many."]
+            ) { (spending, request: Setting<Path, Budget>, tx) in
+                try spending.set(request.value, for: scope(request.path), &tx)
+            }.example(#"{"usd": 5, "per": "day"}"#),
+            Route(.get, path, "Get \(subject)", tag: tag, needs: reading, statuses: [404: missing]) {
+                (spending, path: Path, tx) -> Response<BudgetView> in
+                guard let view = try spending.view(of: scope(path), tx) else { throw unknown(scope(path)) }
+                return .ok(view)
+            },
+            Route(
+                .delete, path, "Delete \(subject)", about: "This lifts the limit, and forgets the spending against it.",
+                tag: tag, needs: writing, traits: .end, statuses: [404: missing]
+            ) { (_, path: Path, tx) in try delete(scope(path), &tx) },
+        ]
+    }
+
+    private static func unknown(_ scope: BudgetScope) -> NodeError {
+        .notFound("\(scope) has no budget; set one with PUT")
+    }
+
+    private mutating func set(_ budget: Budget, for scope: BudgetScope, _ tx: inout Transaction) throws -> Response<
+        BudgetView
+    > {
+        guard budget.period != .execution || scope.kind == .workflow else {
+            throw NodeError.invalid(field: "per", "only a workflow can have a budget per execution")
+        }
+        let isNew = try Self.checkCapacity(for: scope.key, of: .budget, "budgets", tx)
+        try Slots.createIfMissing(&tx)
+        let creation = isNew ? [Budget.creations[Name("\(tx.cluster.myLog)")].set(true)] : []
+        let stamp = try tx.putOrCreate(DocumentKind.budget.name(scope.key), [Budget.stored.set(budget)] + creation)
+        return .with(
+            Reply(status: isNew ? 201 : 200, stamp: stamp),
+            try view(of: scope, tx) ?? BudgetView(scope: scope, budget: budget))
+    }
+
+    private static func delete(_ scope: BudgetScope, _ tx: inout Transaction) throws -> Response<NoContent> {
+        guard tx.documents.exists(DocumentKind.budget.name(scope.key)) else { throw unknown(scope) }
+        for key in tx.keys(of: .ledger).sorted() where key.splitAtSlash?.1 == scope.key {
+            try tx.put(DocumentKind.ledger.name(key), [.remove])
+        }
+        return .noContent(stamp: try tx.put(DocumentKind.budget.name(scope.key), [.remove]))
+    }
+
+    private struct BudgetView: JSONView {
+        let scope: BudgetScope, budget: Budget
+        var shares: [Unit: Shares] = [:]
+
+        private static let dollars = JSONType<Double?>.optional(.number)
+        static let schemaName: String? = "Budget"
+        static let fields: [JSONField<Self>] = [
+            .computed("scope", \.scope.kind, .choice), .computed("name", \.scope.name, .anyName).omitting(json: "\"\""),
+            .inline(computed: \.budget),
+            .computed(
+                "usd_spent", { $0.shares[.usd].map { Double($0.spent) / 1_000_000 } }, dollars,
+                "In the current period, including the reservations of running calls."
+            ).omittingNull,
+            .computed("usd_left", { $0.shares[.usd].map { Double($0.left) / 1_000_000 } }, dollars).omittingNull,
+            .computed("tokens_spent", { $0.shares[.tokens]?.spent }, .optional(.count)).omittingNull,
+            .computed("tokens_left", { $0.shares[.tokens]?.left }, .optional(.count)).omittingNull,
+        ]
+    }
+
+    private mutating func view(of scope: BudgetScope, _ tx: borrowing Transaction) throws(NodeError) -> BudgetView? {
+        guard let allowance = try Allowance(scope, tx) else { return nil }
+        var view = BudgetView(scope: scope, budget: allowance.budget)
+        guard allowance.budget.period != .execution else { return view }
+        let ledger = try ledger(of: allowance, tx)
+        for (unit, amount) in allowance.budget.limits { view.shares[unit] = ledger.shares(unit, amount: amount) }
+        return view
+    }
+
+    // MARK: - Prices
+
+    private struct PricePath: JSONRecord {
+        var model: Name = ""
+
+        static let fields: [JSONField<Self>] = [
+            .required(
+                "model", \.model, .name, "The provider's name for the model, or `PROVIDER/MODEL` for one provider.")
+        ]
+    }
+
+    private struct PriceView: JSONView {
+        let model: Name, price: Price
+
+        static let schemaName: String? = "Price"
+        static let fields: [JSONField<Self>] = [.computed("model", \.model, .anyName), .inline(computed: \.price)]
+    }
+
+    private static func price(_ model: Name, _ tx: borrowing Transaction) throws(NodeError) -> PriceView {
+        guard let price = try Price.of(model, tx) else {
+            throw .notFound("\(model.shown) has no price; set one with PUT")
+        }
+        return PriceView(model: model, price: price)
+    }
+
+    private static let priceRoutes: [Route<Self>] = [
+        Route(.get, "/api/prices", "List the prices of models", tag: tag, needs: reading) { (_, page: Page<Name>, tx) in
+            try page.response(sorting: tx.keys(of: .price), tx.meter) { try price($0, tx) }
+        },
+        Route(
+            .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
+            tag: tag, needs: [.write(.cluster, "prices")],
+            statuses: [200: "It was changed.", 201: "It was created.", 507: "There are too many."]
+        ) { (_, request: Setting<PricePath, Price>, tx) -> Response<PriceView> in
+            let isNew = try checkCapacity(for: request.path.model, of: .price, "prices", tx)
+            let stamp = try tx.set(Price.stored, in: request.path.model, to: request.value)
+            return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try price(request.path.model, tx))
+        },
+        Route(
+            .get, "/api/prices/{model...}", "Get the price of a model", tag: tag, needs: reading,
+            statuses: [404: "The model has no price."]
+        ) { (_, path: PricePath, tx) in .ok(try price(path.model, tx)) },
+        Route(
+            .delete, "/api/prices/{model...}", "Delete the price of a model", tag: tag,
+            needs: [.write(.cluster, "prices")], traits: .end, statuses: [404: "The model has no price."]
+        ) { (_, path: PricePath, tx) -> Response<NoContent> in
+            _ = try price(path.model, tx)
+            return .noContent(stamp: try tx.put(DocumentKind.price.name(path.model), [.remove]))
+        },
+    ]
+}
+
+/// The input of a `PUT`: the parameters of its path, and its body.
+package struct Setting<Path: JSONRecord, Value: JSONRecord>: JSONRecord {
+    package var path = Path(), value = Value()
+
+    package static var fields: [JSONField<Self>] { [.inline(\.path), .inline(\.value)] }
+
+    package init() {}
 }

@@ -3,187 +3,282 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import ModelAPI
 
-/// Model prices, usage, and budgets that hold during partitions (docs/guides/models.md).
+/// Prices, the counts of model calls, and budgets that hold during partitions (docs/internals/models.md).
 ///
-/// A budget is a `BoundedCounter`: each node spends only its own share. If that is too small, the node requests more
-/// from the node with the largest share.
+/// Before a provider is called, the most that the call can cost is reserved from this node's share of each budget that
+/// covers it (`Shares`). If that share is too small, the node requests more from its peers. The unused part is refunded
+/// when the call ends. A reservation that is never settled, for example after a crash, stays spent.
 package struct Spending: Service {
-    /// The topic on which nodes publish each model call that a gateway reports.
+    /// The topic on which nodes publish each model call.
     package static let topic = "hypha.model_calls"
 
-    private static let maximumReservations = 10_000
-    /// An unsettled reservation may be evicted after this long, if there are more than `maximumReservations`.
-    private static let settleMs: UInt64 = 3_600_000
+    package static let reconcilers = [
+        Reconciler<Self>(\.slotChecks) { (service, _, _, tx) in try service.checkSlots(&tx) },
+        Reconciler<Self>(\.ledgers) { (_, key, _, tx) in try checkLedger(key, &tx) },
+    ]
 
-    private struct Reservation: Sendable {
-        let document: String
-        let amounts: [Budget.Unit: UInt64]
-        let until: Instant
-    }
+    /// The pause before peers are asked again for shares of the same ledger.
+    private static let requestIntervalMs: UInt64 = 100
+    /// How long a ledger is kept after its period, for nodes whose clocks are behind.
+    private static let ledgerKeptMs: UInt64 = 2 * 86_400_000
 
-    private var reservations: [Int: Reservation] = [:]
-    private var number = 0
-    private var refused = 0
+    private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
+    private var cachedSlots: (version: UInt64?, slots: Slots)?
+    /// The number of unsettled reservations of this node, by ledger.
+    private var openReservations: [Name: Int] = [:]
+    private var lastRequests: [Name: Instant] = [:]
+    private var counters = (reserved: 0, transfers: 0)
 
     package init() {}
 
+    mutating func ledger(of allowance: Allowance, _ tx: borrowing Transaction) throws(NodeError) -> Ledger {
+        let version = tx.documents.version(of: DocumentKind.budgetSlots.name(Slots.key))
+        let slots = if let cachedSlots, cachedSlots.version == version { cachedSlots.slots } else { try Slots(tx) }
+        cachedSlots = (version, slots)
+        return try Ledger(allowance.key, opening: (slots, allowance.beganMs), tx)
+    }
+
     // MARK: - Reserving
 
-    mutating func reserve(_ call: Estimate, _ tx: inout Transaction) throws -> Response<Reserved> {
-        let (agent, usage) = (call.agent, call.usage)
-        guard let budget = Budget(agent, tx.documents) else { return .ok(Reserved(id: nil)) }
-        var amounts: [Budget.Unit: UInt64] = [:]
-        if budget.limits[.tokens] != nil { amounts[.tokens] = UInt64(usage.tokens) }
-        if budget.limits[.usd] != nil {
-            guard let cost = Self.prices(tx).microdollars(for: usage) else {
-                throw NodeError(
-                    .rateLimited,
-                    "\(usage.model.shown) has no price, so nobody knows whether the budget of \(agent.shown) allows it; set "
-                        + "one with PUT /api/context/prices/\(usage.model.shown)")
-            }
-            amounts[.usd] = cost + 1
+    /// The amounts that a running call holds in some ledgers.
+    package struct Reservation: Sendable {
+        fileprivate let ledgers: [Name]
+        fileprivate let charge: Charge
+    }
+
+    package enum Verdict: Sendable {
+        /// `outputTokens` is the length that was reserved for each choice.
+        case reserved(Reservation, outputTokens: Int)
+        /// Peers were asked for shares. The error applies if they do not respond.
+        case awaitingPeers(NodeError)
+        /// Running calls of this node hold the rest, and will refund a part of it.
+        case awaitingRefunds(NodeError)
+        case refused(NodeError)
+    }
+
+    /// A call in both units.
+    fileprivate struct Charge: Sendable {
+        let tokens: UInt64, microdollars: UInt64
+
+        init(_ usage: TokenUsage, _ price: Price?) {
+            tokens = UInt64(usage.total)
+            microdollars = UInt64(min(price?.microdollars(for: usage) ?? 0, 1e18).rounded(.up))
         }
-        return try .spending(&self, &tx, refusals: \Self.refused) { [amounts] spending, tx in
-            let wanted = ShareRequest(
-                budget.document(budget.period.name(tx.nowMs)),
-                amounts.map { ($0.key.rawValue, $0.value) }.sorted(by: <), madeBy: budget.owner)
-            try spending.open(budget, &tx)
-            guard let id = try spending.take(wanted, amounts, &tx) else {
-                return try .lacking(
-                    wanted, refusal: NodeError(.rateLimited, Self.refusal(of: budget, wanted, tx)))
+
+        subscript(unit: Unit) -> UInt64 { unit == .usd ? microdollars : tokens }
+    }
+
+    /// A cap below this would cut off nearly every response, so the call is refused instead.
+    private static let shortestCap = 16
+    /// A call waits for refunds rather than run with a cap below this.
+    private static let comfortableCap = 1_024
+
+    /// Reserves a call in all of its budgets, or in none. If the request has no limit on its length, the reserved length
+    /// shrinks as the budgets run out.
+    package mutating func reserve(
+        _ estimate: GatewayFrame.Estimate, at price: Price?, from allowances: [Allowance], _ tx: inout Transaction
+    ) throws(NodeError) -> Verdict {
+        if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
+        try tx.cluster.checkWritable()
+        func charge(_ length: Int) -> Charge {
+            Charge(TokenUsage(promptTokens: estimate.inputTokens, completionTokens: length * estimate.choices), price)
+        }
+        var ledgers: [Ledger] = []
+        var limits: [(allowance: Allowance, unit: Unit, shares: Shares)] = []
+        for allowance in allowances {
+            let ledger = try ledger(of: allowance, tx)
+            ledgers.append(ledger)
+            limits += allowance.budget.limits.map { (allowance, $0.unit, ledger.shares($0.unit, amount: $0.amount)) }
+        }
+        let (me, present) = (tx.cluster.me, tx.cluster.presentNodes)
+        let reachable = limits.map { $0.shares.free(among: present) }
+        func firstShort(_ length: Int) -> Int? {
+            limits.indices.first { reachable[$0] < charge(length)[limits[$0].unit] }
+        }
+
+        var length = estimate.outputTokens
+        while estimate.needsCap, length > Self.shortestCap, let short = firstShort(length) {
+            if length <= Self.comfortableCap, openReservations[limits[short].allowance.key] != nil { break }
+            length = max(Self.shortestCap, length / 2)
+        }
+        let wanted = charge(length)
+        if let short = firstShort(length) {
+            let (allowance, unit, shares) = limits[short]
+            let error = Self.shortage(of: wanted[unit], unit, in: shares, allowance.scope, tx)
+            let mayFitLater = openReservations[allowance.key] != nil && wanted[unit] <= shares.amount
+            return mayFitLater ? .awaitingRefunds(error) : .refused(error)
+        }
+        let lacking = limits.filter { $0.shares.free(at: me) < wanted[$0.unit] }
+        if let first = lacking.first {
+            requestShares(lacking.map { ($0.allowance, $0.unit, $0.shares, wanted[$0.unit]) }, &tx)
+            return .awaitingPeers(
+                .unavailable(
+                    "the nodes that hold the rest of the budget of \(first.allowance.scope) do not respond; retry, or use another node"
+                ))
+        }
+        try tx.atomically { tx in
+            for var ledger in ledgers {
+                for unit in Unit.allCases { ledger.spend(Int64(wanted[unit]), unit) }
+                try ledger.write(&tx)
             }
-            return .done(.ok(Reserved(id: id)))
+        }
+        for ledger in ledgers { openReservations[ledger.key, default: 0] += 1 }
+        counters.reserved += 1
+        return .reserved(Reservation(ledgers: ledgers.map(\.key), charge: wanted), outputTokens: length)
+    }
+
+    /// The reason why the nodes that are present cannot provide an amount.
+    private static func shortage(
+        of wanted: UInt64, _ unit: Unit, in shares: Shares, _ scope: BudgetScope, _ tx: borrowing Transaction
+    ) -> NodeError {
+        func text(_ amount: UInt64) -> String { unit == .usd ? "$\(Double(amount) / 1_000_000)" : "\(amount) tokens" }
+        let roster = tx.cluster.availability.roster
+        guard shares.free(among: roster) < wanted else {
+            let absent = roster.subtracting(tx.cluster.presentNodes).filter { shares.free(at: $0) > 0 }
+            return .unavailable(
+                "the rest of the budget of \(scope) is held by \(tx.cluster.names(of: absent.sorted())), which is "
+                    + "unreachable; call there, wait for it, or run `hypha members remove` if it will not return")
+        }
+        let reason =
+            shares.left < wanted
+            ? "has \(text(shares.left)) left, and this call may use \(text(wanted)); lower the call's length limit, or raise"
+            : "is used up, except for the share of a node that lost its data and may have spent it; delete and set again"
+        return NodeError(.budgetExceeded, "the budget of \(scope) \(reason) the budget at \(scope.path)")
+    }
+
+    /// Replaces a reservation with the call's real usage. Pass nil if that is unknown: the provider may then have billed
+    /// all that was reserved, so nothing is refunded.
+    package mutating func settle(
+        _ reservation: Reservation, used: TokenUsage?, at price: Price?, _ tx: inout Transaction
+    ) throws(NodeError) {
+        for key in reservation.ledgers {
+            openReservations[key] = openReservations[key].flatMap { $0 > 1 ? $0 - 1 : nil }
+        }
+        guard let charge = used.map({ Charge($0, price) }) else { return }
+        for key in reservation.ledgers where tx.documents.exists(DocumentKind.ledger.name(key)) {
+            var ledger = try Ledger(key, tx)
+            for unit in Unit.allCases { ledger.spend(Int64(charge[unit]) - Int64(reservation.charge[unit]), unit) }
+            try ledger.write(&tx)
         }
     }
 
-    /// Takes the amounts from this node's share, and returns the id of the reservation; nil if the share is too small.
-    private mutating func take(
-        _ wanted: ShareRequest, _ amounts: [Budget.Unit: UInt64], _ tx: inout Transaction
-    ) throws(NodeError) -> String? {
-        var changes: [DocumentMap.Change] = []
-        for (name, amount) in wanted.amounts {
-            guard var counter = try BoundedCounter(name, of: wanted.document, tx),
-                counter.spend(amount, by: tx.cluster.me)
-            else { return nil }
-            // Refunded reservations stay in this total. From 2⁵³ on it could not be read any more.
-            guard counter[tx.cluster.me].spent <= UInt64(Usage.maximum) else { return nil }
-            changes.append(try counter.change(name, in: wanted.document, tx))
-        }
-        try tx.put(wanted.document, changes)
-        number += 1
-        reservations[number] = Reservation(
-            document: wanted.document, amounts: amounts,
-            until: tx.now.advanced(milliseconds: Self.settleMs))
-        if reservations.count > Self.maximumReservations {
-            reservations = reservations.filter { $0.value.until > tx.now }
-        }
-        return "\(tx.cluster.me):\(number)"
+    // MARK: - Moving shares
+
+    /// A frame that requests a part of a peer's share. The peer responds by writing to the ledger.
+    private struct SharesWanted: JSONRecord {
+        static let frame = Frame.FrameType(rawValue: 27)
+
+        var ledger: Name = "", beganMs: UInt64 = 0, unit = Unit.tokens, amount: UInt64 = 0
+
+        static let fields: [JSONField<Self>] = [
+            .required("ledger", \.ledger, .anyName), .required("began", \.beganMs, .count),
+            .required("unit", \.unit, .choice), .required("amount", \.amount, .count),
+        ]
     }
 
-    /// Creates the initial shares for the current and the next period, if this node owns the budget. It keeps half and
-    /// divides the rest among its peers, which may be partitioned away later.
-    private func open(_ budget: Budget, _ tx: inout Transaction) throws(NodeError) {
-        guard tx.cluster.node(of: budget.owner) == tx.cluster.me else { return }
-        let nowMs = tx.nowMs
-        let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me }.sorted()
-        for document in budget.documents(nowMs) where !tx.documents.exists(document) {
-            let changes = budget.limits.sorted { $0.key.rawValue < $1.key.rawValue }.map { unit, limit in
-                BoundedCounter.opening(unit.rawValue, amount: limit, by: tx.cluster.me, sharedWith: others)
-            }
-            try tx.create(document, changes + [BoundedCounter.noTakeOver])
-        }
-    }
-
-    /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards.
-    private func handOver(_ tx: inout Transaction) {
-        guard let peer = tx.cluster.presentNodes.subtracting([tx.cluster.me]).min() else { return }
-        let nowMs = tx.nowMs
-        for budget in Budget.all(tx.documents) {
-            let everything = budget.limits.keys.map(\.rawValue).sorted().map { (name: $0, amount: UInt64.max) }
-            for document in budget.documents(nowMs) {
-                do throws(NodeError) {
-                    try ShareRequest(document, everything).give(to: peer, &tx)
-                } catch {
-                    tx.log(.warning, "this node keeps its part of \(document): \(error.message)")
-                }
+    /// Asks the peers with the largest shares, as many as it takes. If an earlier request had no effect, it asks all.
+    private mutating func requestShares(
+        _ wants: [(allowance: Allowance, unit: Unit, shares: Shares, amount: UInt64)], _ tx: inout Transaction
+    ) {
+        let (me, now) = (tx.cluster.me, tx.now)
+        let earlier = lastRequests.filter { now.milliseconds(since: $0.value) < 10 * Self.requestIntervalMs }
+        lastRequests = earlier
+        for (allowance, unit, shares, amount) in wants {
+            let last = earlier[allowance.key]
+            guard last.map({ now.milliseconds(since: $0) >= Self.requestIntervalMs }) ?? true else { continue }
+            lastRequests[allowance.key] = now
+            let missing = amount - shares.free(at: me)
+            let request = SharesWanted(ledger: allowance.key, beganMs: allowance.beganMs, unit: unit, amount: missing)
+            var asked: Set = [me]
+            for peer in tx.cluster.presentNodes.sorted(by: { (shares.free(at: $1), $0) < (shares.free(at: $0), $1) })
+            where peer != me && (last != nil || shares.free(among: asked) < amount) {
+                if tx.cluster.send(SharesWanted.frame, to: peer, { $0 += request.encoded() }) { asked.insert(peer) }
             }
         }
     }
 
-    // MARK: - Peers
+    private mutating func give(_ request: SharesWanted, to peer: ReplicaID, _ tx: inout Transaction) throws(NodeError) {
+        guard tx.cluster.canDecide, let (period, key) = request.ledger.splitAtSlash, let scope = BudgetScope(key: key)
+        else { return }
+        let execution = period.text.dropping(prefix: "execution ").map {
+            ExecutionReference(id: Name($0), workflow: scope.name, createdMs: request.beganMs)
+        }
+        guard let allowance = try Allowance(scope, execution: execution, tx), allowance.key == request.ledger,
+            let amount = allowance.budget.limit(request.unit)
+        else { return }
+        var ledger = try ledger(of: allowance, tx)
+        let parts = ledger.shares(request.unit, amount: amount).gift(from: tx.cluster.me, wanted: request.amount)
+        guard parts > 0 else { return }
+        ledger.give(parts: parts, request.unit, to: peer)
+        try ledger.write(&tx)
+        counters.transfers += 1
+    }
+
+    /// Gives all that this node holds to peers before it stops, so that they can spend it meanwhile.
+    private func handOver(_ tx: inout Transaction) throws(NodeError) {
+        let me = tx.cluster.me
+        let peers = tx.cluster.availability.available.subtracting([me]).sorted()
+        guard !peers.isEmpty else { return }
+        try Slots(tx).handOver(to: peers, &tx)
+        for key in tx.keys(of: .ledger).sorted() {
+            var ledger = try Ledger(key, tx)
+            guard ledger.holders.contains(me) else { continue }
+            ledger.moveStake(of: me, to: peers[0])
+            try ledger.write(&tx)
+        }
+    }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        switch occurrence {
-        case .frame(ShareRequest.frame, let peer, let bytes):
-            guard let wanted = try? ShareRequest(bytes.span.bytes),
-                let budget = Budget(of: wanted.document, tx.documents)
-            else { return }
-            do throws(NodeError) {
-                try tx.cluster.checkWritable()
-                try open(budget, &tx)
-                try wanted.give(to: peer, &tx)
-            } catch {
-                tx.log(.warning, "a peer gets nothing of a budget: \(error.message)")
+        do throws(NodeError) {
+            switch occurrence {
+            case .frame(SharesWanted.frame, let peer, let bytes):
+                try give(SharesWanted.jsonType.read(stored: bytes, at: "a peer's request for shares"), to: peer, &tx)
+            case .stopping: try handOver(&tx)
+            default: break
             }
-        case .stopping: handOver(&tx)
-        default: break
+        } catch {
+            tx.report(error, while: "moving shares of budgets to a peer")
         }
     }
 
-    private static func refusal(
-        of budget: Budget, _ wanted: ShareRequest, _ tx: borrowing Transaction
-    ) throws(NodeError) -> String {
-        guard tx.documents.exists(wanted.document) else {
-            return
-                "the budget of \(budget.agent.shown) begins at the node where it was set, which is not reachable; set it "
-                + "again here if that node is gone for good"
-        }
-        var absent: Set<ReplicaID> = []
-        for (name, amount) in wanted.amounts {
-            guard let counter = try BoundedCounter(name, of: wanted.document, tx), counter.value >= amount else {
-                absent = []
-                break
-            }
-            absent.formUnion(counter.holders.filter { $0 != tx.cluster.me && !tx.cluster.isPresent($0) })
-        }
-        guard !absent.isEmpty else {
-            return "the budget of \(budget.agent.shown) is used up for now; see GET /api/budgets"
-        }
-        return "the budget of \(budget.agent.shown) is used up here, and the rest is held by "
-            + "\(tx.cluster.names(of: absent.sorted())), which is not reachable; ask there or wait for it: no other node "
-            + "may spend its part"
+    // MARK: - Reconciling
+
+    private func checkSlots(_ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        NextCheck(atMs: try Slots(tx).rebalance(&tx) ? tx.nowMs + 1_000 : nil, isLive: true)
     }
 
-    // MARK: - Settling
-
-    /// Refunds the unused part of a reservation. Only the node that made the reservation can settle it, and only once.
-    package mutating func settle(
-        _ id: String, _ usage: Usage?, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let parts = id.split(separator: ":")
-        guard parts.count == 2, parts[0] == "\(tx.cluster.me)", let number = Int(parts[1]),
-            let reservation = reservations.removeValue(forKey: number)
-        else { return }
-        let cost = usage.map { Self.prices(tx).microdollars(for: $0) ?? 0 } ?? 0
-        var changes: [DocumentMap.Change] = []
-        for (unit, amount) in reservation.amounts.sorted(by: { $0.key.rawValue < $1.key.rawValue }) {
-            guard var counter = try BoundedCounter(unit.rawValue, of: reservation.document, tx) else { continue }
-            let used = unit == .usd ? cost : UInt64(usage?.tokens ?? 0)
-            if used <= amount {
-                counter.add(amount - used, by: tx.cluster.me)
-            } else {
-                // The call used more than was reserved.
-                _ = counter.spend(min(used - amount, counter.share(of: tx.cluster.me)), by: tx.cluster.me)
-            }
-            changes.append(try counter.change(unit.rawValue, in: reservation.document, tx))
+    /// Deletes a ledger that is no longer used, and inherits the stakes of nodes that an operator has removed.
+    private static func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let document = DocumentKind.ledger.name(key)
+        guard tx.documents.exists(document), let (period, budget) = key.splitAtSlash else { return .onChange }
+        var dueMs = Allowance.interval(of: period).map { $0.upperBound + ledgerKeptMs }
+        var isUnused = !tx.documents.exists(DocumentKind.budget.name(budget))
+        if let id = period.text.dropping(prefix: "execution ") {
+            isUnused = isUnused || !tx.documents.exists(DocumentKind.execution.name(Name(id)))
+            dueMs = tx.nowMs + 3_600_000
+        } else if let endMs = dueMs, endMs <= tx.nowMs {
+            dueMs = tx.cluster.clockDoubtMs
+            isUnused = isUnused || dueMs == nil
         }
-        if !changes.isEmpty { try tx.put(reservation.document, changes) }
+        if isUnused, tx.cluster.canDecide, tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me {
+            try tx.put(document, [.remove])
+            return .onChange
+        }
+        var ledger = try Ledger(key, tx)
+        let roster = tx.cluster.availability.roster
+        let departed = ledger.holders.filter { !roster.contains($0) && tx.cluster.isRemoved($0) }
+        guard !departed.isEmpty else { return NextCheck(atMs: dueMs, isLive: true) }
+        let gone = tx.cluster.canDecide ? tx.inherited(from: departed, needsRemoval: true) : []
+        for node in gone { ledger.moveStake(of: node, to: tx.cluster.me) }
+        if !gone.isEmpty { try ledger.write(&tx) }
+        return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
     }
 
     package func measure(into out: inout MetricsWriter) {
         out.counter(
-            "budget_reserved_total", "Questions for which a part of a budget was put aside here.", number)
-        out.counter("budget_refused_total", "Questions refused as the budget is used up.", refused)
+            "budget_reserved_total", "Model calls for which this node reserved part of a budget.", counters.reserved)
+        out.counter("budget_transfers_total", "Shares of budgets that this node gave to peers.", counters.transfers)
     }
 }

@@ -61,8 +61,9 @@ extension JSONField {
         ifSet("agent_id", path, .name, "The agent; by default the caller.")
     }
 
-    fileprivate static func usage(_ path: Path<[Usage]>) -> Self {
-        let calls = JSONType.either(Usage.jsonType, .list(of: Usage.jsonType, count: 0...Usage.maximumCalls))
+    fileprivate static func usage(_ path: Path<[ReportedCall]>) -> Self {
+        let one = ReportedCall.jsonType
+        let calls = JSONType.either(one, .list(of: one, count: 0...ReportedCall.maximumCount))
         return field(
             "usage", path, calls.converting(read: { $0.all }, write: { .second($0) }),
             "One model call or a list of them. Leave out calls through a gateway.")
@@ -79,7 +80,7 @@ struct CompletionReport: ReportBody {
     var result: JSONValue?
     var parts: [TaskPart] = []
     var metadata: JSONValue?
-    var usage: [Usage] = []
+    var usage: [ReportedCall] = []
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true),
@@ -99,7 +100,7 @@ struct FailureReport: ReportBody {
     var reason: String?
     var isLost = false, mayRetry = true
     var retryMs: UInt64?
-    var usage: [Usage] = []
+    var usage: [ReportedCall] = []
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true), .ifSet("reason", \.reason, .shortText),

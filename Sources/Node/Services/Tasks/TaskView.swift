@@ -82,13 +82,13 @@ package struct TaskView: JSONView {
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
         if let agent = state.agent { terms.reservedFor = [agent] }
         if let input { terms.input = input }
-        let prices = state.record.hasUsage ? Spending.prices(tx) : nil
+
         attempts = state.record.attempts.map { attempt in
             var attempt = attempt
             if attempt.endedMs == nil, state.claimed == nil {
                 (attempt.endedMs, attempt.error) = (state.record.updatedMs, "its execution no longer needs it")
             }
-            let costs = attempt.usage.compactMap { prices?.cost(of: $0) }
+            let costs = attempt.usage.compactMap(\.cost)
             return Attempt(attempt: attempt, cost: costs.isEmpty ? nil : costs.reduce(0, +))
         }
         let values = [

@@ -199,9 +199,11 @@ extension Tasks {
 
     /// Ends an attempt. Its model calls are counted even if the report comes too late, unless they have been counted before.
     private mutating func end(
-        _ state: TaskState, _ attempt: TaskAttempt?, _ input: TaskDecider.Input, usage: [Usage], _ tx: inout Transaction
+        _ state: TaskState, _ attempt: TaskAttempt?, _ input: TaskDecider.Input, usage calls: [ReportedCall],
+        _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
-        guard let attempt, attempt.usage.isEmpty, !usage.isEmpty else { return try decide(input, state, &tx) }
+        guard let attempt, attempt.usage.isEmpty, !calls.isEmpty else { return try decide(input, state, &tx) }
+        let usage = try calls.map { (call) throws(NodeError) in try call.priced(tx) }
         try put(Self.usageField(attempt.token, tx).set(usage), in: state, &tx)
         try Spending.count(usage, by: attempt.agent, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
         return try decide(input, self.state(of: state.id, tx), &tx)

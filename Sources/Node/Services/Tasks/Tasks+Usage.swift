@@ -4,53 +4,88 @@ import JSON
 import Kit
 import Spending
 
-/// The model calls that gateways report, which are recorded with the attempts that made them.
+/// The claim under which an agent makes model calls for a task.
+package struct TaskWorker: Sendable {
+    package let task: Name
+    /// The agent that pays. For a gateway, it is the agent whose prompt the gateway runs.
+    package let agent: Name
+    /// The attempt's number and first token. A worker that replaces a lost one has the same number and a higher token.
+    package let attempt: Int, token: FencingToken
+    /// The execution that the task is a step of.
+    package let execution: Name?
+}
+
+/// The model calls that are recorded with the attempts that made them.
 extension Tasks {
     static let usageRoute: Route<Self> =
         Route(
-            .post, "/api/costs", "Count a model call",
-            about: """
-                For gateways: it needs `write cluster gateway`. A request with an `id` can be repeated. One without a model \
-                and tokens only returns its reservation.
-                """, tag: Spending.tag, needs: [.write(.cluster, "gateway")],
+            .post, "/api/costs", "Count a model call that did not pass through the cluster",
+            about: "It counts toward costs, and not toward budgets. A request with an `id` can be repeated.",
+            tag: Spending.tag, needs: [.write(.cluster, "gateway")],
             statuses: [201: "The call is counted.", 200: "It was counted before."]
-        ) { try $0.count($1, &$2) }.idempotent(.byID).with { $0.body?.isRequired = true }
+        ) { (tasks, report: CallReport, tx) -> Response<MessageView> in
+            if let id = report.id, tx.events.position(of: id) != nil {
+                return .ok(MessageView(message: "It was counted before"))
+            }
+            let call = CountedCall(agent: report.agent, task: report.task, usage: try report.call.priced(tx))
+            try tasks.count(call, id: report.id, token: nil, &tx)
+            return .created(MessageView(message: "Counted"))
+        }.idempotent(.byID).with { $0.body?.isRequired = true }
 
-    /// Counts a call once, however often the gateway reports it.
-    private mutating func count(_ report: CallReport, _ tx: inout Transaction) throws -> Response<MessageView> {
-        let (call, usage) = (report.call, report.call.usage == Usage() ? nil : report.call.usage)
-        let fields: [(key: String, value: JSONValue)] = [
-            ("topic", .string(Spending.topic)), ("type", "asked"),
-            ("source", .string(call.agent?.text ?? "gateway")), ("correlation_id", .optional(call.task?.text)),
-            ("data", call.json),
-        ]
-        let event = JSONValue.object(fields + (report.id.map { [("id", .string($0.text))] } ?? [])).encoded()
-        // The topic is reserved and the source is the agent that spent, so the node publishes the event.
-        let status = try tx.acting(as: .node) {
-            try $0.posting.post(BusDraft(event.span.bytes), event.span.bytes).status
+    /// An agent's attempt at a task: the one with `token` as its fencing token or number, or else its latest. Nil if it has made none.
+    package mutating func worker(
+        _ agent: Name, of task: Name, token: Int?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> TaskWorker? {
+        guard let state = try find(task, tx) else { return nil }
+        let own = state.record.attempts.filter { $0.agent == agent }
+        let found = own.last { attempt in
+            token.map { attempt.token.rawValue <= $0 && $0 <= attempt.lastToken.rawValue } ?? true
         }
-        guard status == 201 else { return .ok(MessageView(message: "It was counted before")) }
-        if let reservation = report.reservation {
-            try tx.with(Spending.self) { try $0.settle(reservation, usage, &$1) }
+        guard let found = found ?? own.last(where: { $0.number == token }) else { return nil }
+        var payer = agent
+        if let owner = state.terms.reservedFor.first, !state.terms.reservedFor.contains(agent),
+            Prompt(of: owner, tx) != nil
+        {
+            payer = owner
         }
-        if let usage {
-            let isFirst = try call.task.map { try record(usage, for: $0, &tx) }
-            try Spending.count([usage], by: call.agent ?? "", isFirst: isFirst ?? false, &tx)
-        }
-        return .created(MessageView(message: "Counted"))
+        return TaskWorker(
+            task: task, agent: payer, attempt: found.number, token: found.token, execution: state.offer?.owner)
     }
 
-    /// Records a model call with the latest attempt at a task, if there is such a task.
-    ///
-    /// - Returns: Whether it is the first call of an execution.
-    private mutating func record(_ usage: Usage, for task: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        guard let state = try find(task, tx) else { return false }
-        let token = state.result?.token ?? state.highest?.firstToken ?? .lowest
-        let field = Self.usageField(token, tx)
-        let earlier = try Stored(state.address.kind, state.address.prefix + field.name, [Usage].jsonType).value(
-            of: state.address.key, tx)
-        try put(field.set((earlier ?? []).suffix(Usage.maximumCalls - 1) + [usage]), in: state, isLimited: false, &tx)
-        return state.offer?.isWithoutUsage ?? false
+    /// Whether a task has ended or was deleted.
+    package mutating func isOver(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        try find(task, tx)?.status.isFinal ?? true
+    }
+
+    /// Counts a model call that this node has relayed, and publishes it.
+    package mutating func count(
+        _ usage: Usage, by agent: Name, for worker: TaskWorker?, isEstimated: Bool, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let call = CountedCall(agent: agent, task: worker?.task, usage: usage, isEstimated: isEstimated)
+        try count(call, id: nil, token: worker?.token, &tx)
+    }
+
+    private mutating func count(_ call: CountedCall, id: UUID?, token: FencingToken?, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        try tx.publish(
+            topic: Spending.topic, "ModelCalled", source: call.agent ?? "gateway", correlation: call.task, id: id, call)
+        var isFirst = false
+        if let task = call.task, let state = try find(task, tx) {
+            isFirst = state.offer?.isWithoutUsage ?? false
+            let field = Self.usageField(token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest, tx)
+            let stored = Stored(state.address.kind, state.address.prefix + field.name, [Usage].jsonType)
+            var calls = try stored.value(of: state.address.key, tx) ?? []
+            // Beyond the limit, a call is added to an earlier one, so that the totals stay right.
+            if calls.count < ReportedCall.maximumCount {
+                calls.append(call.usage)
+            } else {
+                let at = calls.lastIndex { $0.model == call.usage.model } ?? calls.count - 1
+                calls[at] = calls[at] + call.usage
+            }
+            try put(field.set(calls), in: state, isLimited: false, &tx)
+        }
+        try Spending.count([call.usage], by: call.agent ?? "", isFirst: isFirst, &tx)
     }
 
     /// This node's field for the model calls of the attempt with a first token.
@@ -59,24 +94,23 @@ extension Tasks {
     }
 }
 
-private struct CallReport: JSONRecord {
-    /// The `data` of the published event.
-    struct ModelCall: JSONRecord {
-        var agent: Name?, task: Name?
-        var usage = Usage()
-
-        static let fields: [JSONField<Self>] = [
-            .field("agent_id", \.agent, .optional(.name)), .field("task_id", \.task, .optional(.name)),
-            .inline(\.usage),
-        ]
-    }
-
-    var id: UUID?
-    var call = ModelCall()
-    var reservation: String?
+/// The `data` of an event on `Spending.topic`.
+private struct CountedCall: JSONView {
+    let agent: Name?, task: Name?, usage: Usage
+    var isEstimated = false
 
     static let fields: [JSONField<Self>] = [
-        .field("id", \.id, .optional(.uuid)), .inline(\.call),
-        .field("reservation", \.reservation, .optional(.shortText), "From `POST /api/budgets/{agent_id}/reserve`."),
+        .computed("agent_id", \.agent, .optional(.name)), .computed("task_id", \.task, .optional(.name)),
+        .inline(computed: \.usage), .computed("estimated", \.isEstimated, .bool).omitting(json: "false"),
+    ]
+}
+
+private struct CallReport: JSONRecord {
+    var id: UUID?, agent: Name?, task: Name?
+    var call = ReportedCall()
+
+    static let fields: [JSONField<Self>] = [
+        .field("id", \.id, .optional(.uuid)), .field("agent_id", \.agent, .optional(.name)),
+        .field("task_id", \.task, .optional(.name)), .inline(\.call),
     ]
 }

@@ -105,6 +105,9 @@ package struct Offer: Equatable, Sendable {
     /// Whether no model call has been counted for the document yet.
     package var isWithoutUsage = false
 
+    /// The key of the document that offers the task. Unlike `execution`, it is a call's own id.
+    var owner: Name { address.key }
+
     package init(_ address: TaskAddress, execution: Name, workflow: Name, step: String) {
         (self.address, self.execution, self.workflow, self.step) = (address, execution, workflow, step)
     }

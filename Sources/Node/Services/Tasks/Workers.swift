@@ -183,12 +183,6 @@ package struct Workers: Sendable {
         }
     }
 
-    /// A model gateway with capacity, preferably one that is connected to this node.
-    package func gateway(_ tx: borrowing Transaction) -> Name? {
-        let (all, me) = (free(.gateway, tx).map(\.worker), tx.cluster.me)
-        return (all.first { $0.connection.node == me } ?? all.first)?.agent
-    }
-
     /// A human-readable reason why an open task has no agent.
     package func shortage(of need: Need, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count

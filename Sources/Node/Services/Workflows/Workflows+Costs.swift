@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import ModelAPI
 import Spending
 import Tasks
 
@@ -15,15 +16,15 @@ extension Workflows {
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution",
             about: """
-                Each step counts with its earlier average, or else with 1,000 prompt and 500 completion tokens. The prices \
-                are in the context `prices`.
+                Each step counts with its earlier average, or else with 1,000 prompt and 500 completion tokens. The costs \
+                are at the current prices.
                 """, tag: tag, needs: [.read(.task, "{name}")], traits: .read,
             statuses: [200: "The estimate, in dollars.", 404: unknown]
         ) { (service: inout Self, request: ByName, tx) in .ok(try CostEstimate(request.name, &service, tx)) },
     ]
 
     package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> Response<[CallCost]> {
-        let (prices, last, slice) = (Spending.prices(tx), query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
+        let (last, slice) = (query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
         let ids = index.all.newest(Self.searchedExecutions, before: nil) {
             $0.created <= last?.created ?? $0.created && query.matches($0, tx) && tx.may(.read, .task, $0.workflow)
         }
@@ -31,7 +32,7 @@ extension Workflows {
         for (number, id) in ids.enumerated() where found.count < query.page.lookahead && stop == nil {
             guard let created = index.all[id]?.created, created != last?.created || last?.part != nil else { continue }
             tx.meter.charge(steps: 20)
-            for call in calls(of: id, prices, tx) where query.agent ?? call.agent == call.agent {
+            for call in calls(of: id, tx) where query.agent ?? call.agent == call.agent {
                 if let last, last.created == created, (call.part, call.number) <= (last.part ?? "", last.number) {
                     continue
                 }
@@ -44,21 +45,31 @@ extension Workflows {
 
     private static let searchedExecutions = 1_000
 
+    /// An execution and its ancestors, whose budgets all cover its model calls. The root comes last.
+    package func ancestry(of execution: Name?) -> [ExecutionReference] {
+        var (found, next) = ([ExecutionReference](), execution)
+        while let id = next, let entry = index.all[id], found.count < 1_000 {
+            found.append(ExecutionReference(id: id, workflow: entry.workflow, createdMs: entry.created.milliseconds))
+            next = entry.parent?.id
+        }
+        return found
+    }
+
     /// The model calls of the child executions that an execution's agents have started, as one sum for each child.
-    fileprivate func usageOfCalls(of id: Name, _ prices: Prices) -> [CallCost] {
+    fileprivate func usageOfCalls(of id: Name) -> [CallCost] {
         var numbers: [String: Int] = [:]
         return (index.calls[id] ?? [:]).sorted { $0.key < $1.key }.compactMap { child, link in
             guard let entry = index.all[child], let usage = entry.usage else { return nil }
             defer { numbers[link.part, default: 0] += 1 }
             return CallCost(
                 execution: id, workflow: entry.workflow, agent: "", part: link.part, number: numbers[link.part] ?? 0,
-                usage: usage, cost: prices.cost(of: usage), atMs: entry.createdMs)
+                usage: usage, atMs: entry.createdMs)
         }
     }
 
     /// The calls of an execution's finished attempts, in the order of their parts' names; none if the caller cannot
     /// read it.
-    fileprivate mutating func calls(of id: Name, _ prices: Prices, _ tx: borrowing Transaction) -> [CallCost] {
+    fileprivate mutating func calls(of id: Name, _ tx: borrowing Transaction) -> [CallCost] {
         do throws(NodeError) {
             let known = try execution(id, for: tx.caller, tx)
             return (known.hasUsage ? known.tasks.keys.sorted() : []).flatMap { part -> [CallCost] in
@@ -69,7 +80,7 @@ extension Workflows {
                 return calls.enumerated().map {
                     CallCost(
                         execution: id, workflow: known.terms.workflow, agent: $1.agent, part: part, number: $0,
-                        usage: $1.usage, cost: prices.cost(of: $1.usage), atMs: $1.atMs)
+                        usage: $1.usage, atMs: $1.atMs)
                 }
             }
         } catch {
@@ -122,7 +133,7 @@ package struct CostQuery: JSONRecord {
 package struct CallCost: JSONView {
     let execution: Name, workflow: Name, agent: Name
     let part: String, number: Int
-    let usage: Usage, cost: Double?
+    let usage: Usage
     let atMs: UInt64
 
     package static let schemaName: String? = "ModelCall"
@@ -130,8 +141,9 @@ package struct CallCost: JSONView {
         .computed("id", { "\($0.execution):\($0.part)#\($0.number)" }, .text),
         .computed("execution_id", \.execution, .anyName), .computed("workflow", \.workflow, .anyName),
         .computed("agent_id", \.agent, .anyName), .computed("model", \.usage.model, .anyName),
-        .inline(computed: { TokenCounts([$0.usage]) }), .computed("cost", { $0.cost ?? 0 }, .number, "In dollars."),
-        .computed("has_price", { $0.cost != nil }, .bool, "False if the context `prices` lacks the model."),
+        .inline(computed: { TokenCounts([$0.usage]) }),
+        .computed("cost", { $0.usage.cost ?? 0 }, .number, "In dollars."),
+        .computed("has_price", { $0.usage.cost != nil }, .bool, "False if the model had no price at the time."),
         .computed("created_at", \.atMs, .time, "When its attempt ended."),
     ]
 }
@@ -176,23 +188,24 @@ package struct CostEstimate: JSONView {
 
     package init(_ name: Name, _ workflows: inout Workflows, _ tx: borrowing Transaction) throws {
         let planned = try workflows.workflow(name, tx).1.steps
-        let (prices, slice) = (Spending.prices(tx), tx.meter.slice(steps: Meter.stepsPerPage))
+        let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         let past = workflows.index.all.newest(100, before: nil) {
             $0.workflow == name && $0.status == .completed && $0.parent?.call == nil
         }
         .compactMap {
-            tx.meter.isOver(slice) ? nil : workflows.calls(of: $0, prices, tx) + workflows.usageOfCalls(of: $0, prices)
+            tx.meter.isOver(slice) ? nil : workflows.calls(of: $0, tx) + workflows.usageOfCalls(of: $0)
         }
         let byStep = Dictionary(grouping: past.joined(), by: \.part)
-        steps = planned.compactMap { step in
+        steps = try planned.compactMap { step in
             guard let agent = step.agentName else { return nil }
             let calls = byStep[step.id] ?? []
             let (samples, sum) = (calls.count { $0.number == 0 }, TokenCounts(calls.map(\.usage)).sum)
-            let usage = Usage(
-                model: calls.last?.usage.model ?? Prompt(of: agent, tx)?.model ?? sum.model,
+            let model = calls.last?.usage.model ?? Prompt(of: agent, tx)?.model ?? sum.model
+            let tokens = TokenUsage(
                 promptTokens: samples == 0 ? 1_000 : sum.promptTokens / samples,
                 completionTokens: samples == 0 ? 500 : sum.completionTokens / samples)
-            return Step(id: step.id, agent: agent, usage: usage, cost: prices.cost(of: usage) ?? 0, samples: samples)
+            let usage = Usage(model: model, tokens, price: try Price.of(model, tx))
+            return Step(id: step.id, agent: agent, usage: usage, cost: usage.cost ?? 0, samples: samples)
         }
         let known = steps.count { $0.samples > 0 }
         confidence = known == 0 ? .low : known == steps.count && past.count >= 10 ? .high : .medium

@@ -27,13 +27,6 @@ extension Workflows {
         tx.reading(Tasks.self) { $0.workers.isBusy(agent) }
     }
 
-    /// The URL of a model gateway, preferably one that is connected to this node.
-    package func gatewayURL(_ tx: borrowing Transaction) -> String? {
-        guard let agent = tx.reading(Tasks.self, { $0.workers.gateway(tx) }) else { return nil }
-        let url = tx.documents.value(of: "metadata/url", in: DocumentKind.agent.name(agent))
-        return url.flatMap { try? JSONValue($0) }?.string
-    }
-
     /// Starts an execution with one step for an agent.
     package mutating func run(_ request: RunAgent, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView>
     {

@@ -2,22 +2,35 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Models
 import Search
 
-/// Gets vectors from a model gateway that is connected here (docs/guides/models.md): for knowledge that came without one,
-/// and for the words of searches.
+/// Gets vectors from the model `embeddings` (docs/guides/models.md): for knowledge that came without one, and for the
+/// words of searches.
+///
+/// A search waits for the vector of its words, and for those of knowledge that was stored just before it. If they do
+/// not arrive in time, it runs with what there is, and its response says so.
 struct Embeddings: Sendable {
-    /// How long a search waits for the vector of its words, in milliseconds.
-    static let queryMs = 200
-    /// How long knowledge waits for its vector.
-    private static let textMs: UInt64 = 60_000
+    /// How a search has compared its query with the knowledge.
+    enum Method: String {
+        case meaning
+        /// Some knowledge had no vector yet, and was compared by its words.
+        case partial
+        case words
+    }
+
+    /// How long a search waits for vectors. Soorma's SDK waits 30 s for a response.
+    static let queryMs = 10_000
+    /// How long knowledge waits for its vector, and the pause before a text that has failed is sent again.
+    private static let textMs: UInt64 = 60_000, retryMs: UInt64 = 10_000
     /// How long the request of a search is kept after its deadline, in case the search is late to collect it.
     private static let graceMs: UInt64 = 1_000
     /// The most texts of one request.
     private static let batch = 16
     private static let maximumWaiting = 1_000
+    static let waitKey = WaitKey.condition("embeddings", "")
 
-    /// The command `embedded`, a gateway's response.
+    /// The command `embedded`, a gateway's response. It has no vectors if the model has failed.
     struct Vectors: JSONRecord {
         var id: Int?, vectors: [[Float]] = [], unrelated = 0.0
 
@@ -28,9 +41,8 @@ struct Embeddings: Sendable {
     }
 
     private enum Purpose: Sendable {
-        case search(deadline: Instant)
-        /// The gateway has responded, and the search has not run yet.
-        case searchReady(Vectors)
+        /// `response` is set once the gateway has responded.
+        case search(response: Vectors?)
         case knowledge([(key: Name, text: String)])
     }
 
@@ -40,8 +52,13 @@ struct Embeddings: Sendable {
     /// Knowledge that may lack a vector.
     private var stale: Set<Name> = []
     private var isEverythingStale = true
-    /// The gateway has no model for this, and is asked again later.
-    private var quietUntil = Instant(microseconds: 0)
+    /// Knowledge that is known to lack a vector, and since when.
+    private var lacking: [Name: Instant] = [:]
+    /// The part of it for which this node has still to request vectors.
+    private var unsent: Set<Name> = []
+    /// Knowledge whose request has failed. It is sent alone, because one bad text fails its whole batch.
+    private var failed: Set<Name> = []
+    private var retryAt: Instant?
     /// When to continue through `stale` after the meter has interrupted it.
     private var resumeAt: Instant?
     private(set) var counters = (asked: 0, missed: 0)
@@ -50,11 +67,11 @@ struct Embeddings: Sendable {
         requests.values.contains { if case .knowledge = $0.purpose { true } else { false } }
     }
 
-    var wake: Instant? { .earliest(requests.values.map(\.expiry).min(), resumeAt) }
+    var wake: Instant? { .earliest(requests.values.map(\.expiry).min(), .earliest(resumeAt, retryAt)) }
 
     /// The gateway to send texts to. They are private, so its current grants are checked each time.
     private func gateway(_ tx: borrowing Transaction) -> SessionID? {
-        guard quietUntil <= tx.now else { return nil }
+        guard !gateways.isEmpty, tx.reading(Models.self, { $0.serves("embeddings") }) else { return nil }
         return gateways.sorted().first { tx.clients.sessions[$0]?.caller.may(.read, .cluster, "gateway") == true }
     }
 
@@ -71,8 +88,9 @@ struct Embeddings: Sendable {
         switch occurrence {
         case .opened(let session, let agent?) where tx.agents.isGateway(agent):
             gateways.insert(session)
-            (quietUntil, isEverythingStale) = (Instant(microseconds: 0), true)
-        case .closed(let session, _): gateways.remove(session)
+            (lacking, isEverythingStale) = ([:], true)
+        case .closed(let session, _) where gateways.remove(session) != nil:
+            for (number, request) in requests where request.gateway == session { fail(number, tx) }
         default: break
         }
     }
@@ -91,80 +109,101 @@ struct Embeddings: Sendable {
         }
     }
 
+    private mutating func fail(_ number: Int, _ tx: borrowing Transaction) {
+        if case .knowledge(let texts)? = requests.removeValue(forKey: number)?.purpose {
+            failed.formUnion(texts.map(\.key))
+            retryAt = retryAt ?? tx.now.advanced(milliseconds: Self.retryMs)
+        }
+        tx.wake(Self.waitKey)
+    }
+
     // MARK: - Searches
 
-    static func waitKey(_ number: Int) -> WaitKey { .condition("embedding", "\(number)") }
-
-    /// Asks for the vector of a search's words. Returns the number of the request, or nil if the search cannot wait for one.
+    /// Requests the vector of a search's words. Returns the number of the request, or nil if there is no model for it.
     mutating func request(_ words: String, _ tx: inout Transaction) -> Int? {
         guard let gateway = gateway(tx), requests.count < Self.maximumWaiting, tx.call.canWait else { return nil }
-        let deadline = tx.call.startedAt.advanced(milliseconds: UInt64(Self.queryMs))
-        let expiry = deadline.advanced(milliseconds: Self.graceMs)
-        send([words], to: gateway, .search(deadline: deadline), expiry: expiry, &tx)
+        let expiry = tx.call.startedAt.advanced(milliseconds: UInt64(Self.queryMs) + Self.graceMs)
+        send([words], to: gateway, .search(response: nil), expiry: expiry, &tx)
         return number
     }
 
-    /// The query to run, with a vector if the gateway has sent one in time; nil while the search should keep waiting.
-    mutating func result(of number: Int, words: String, now: Instant) -> SearchIndex.Query? {
-        if case .search(let deadline) = requests[number]?.purpose, now < deadline { return nil }
-        guard case .searchReady(let response) = requests.removeValue(forKey: number)?.purpose else {
-            counters.missed += 1
-            return SearchIndex.Query(words: words)
+    /// The query to run for a request; nil while the search should keep waiting.
+    mutating func query(for number: Int, words: String, _ tx: borrowing Transaction) -> (SearchIndex.Query, Method)? {
+        let (startedAt, waitMs) = (tx.call.startedAt, UInt64(Self.queryMs))
+        var response: Vectors?
+        if case .search(let received)? = requests[number]?.purpose {
+            response = received
+            let awaitsKnowledge = lacking.contains { key, since in
+                since <= startedAt && startedAt.milliseconds(since: since) < waitMs && !failed.contains(key)
+            }
+            if received == nil || awaitsKnowledge, tx.now.milliseconds(since: startedAt) < waitMs { return nil }
         }
-        let vector = response.vectors.first
-        return SearchIndex.Query(
-            words: words, vector: vector, unrelated: vector.map { _ in min(max(response.unrelated, 0), 0.99) })
+        requests[number] = nil
+        guard let response, let vector = response.vectors.first else {
+            counters.missed += 1
+            return (SearchIndex.Query(words: words), .words)
+        }
+        let query = SearchIndex.Query(words: words, vector: vector, unrelated: min(max(response.unrelated, 0), 0.99))
+        return (query, lacking.values.contains { $0 <= startedAt } ? .partial : .meaning)
     }
 
     // MARK: - Knowledge
 
-    /// Asks for the vectors that knowledge lacks. The node that stored a text does so, and the others replicate the vector.
+    /// Requests the vectors that knowledge lacks. The node that stored a text does so, and the others replicate the vector.
     mutating func advance(_ tx: inout Transaction) {
         resumeAt = nil
-        for (number, request) in requests where request.expiry <= tx.now {
-            requests[number] = nil
-            if case .knowledge(let texts) = request.purpose { stale.formUnion(texts.map(\.key)) }
+        for (number, request) in requests where request.expiry <= tx.now { fail(number, tx) }
+        if let due = retryAt, due <= tx.now {
+            retryAt = nil
+            stale.formUnion(failed)
         }
-        guard let gateway = gateway(tx), tx.cluster.canServe, !isAskingForTexts else { return }
-        if isEverythingStale {
-            isEverythingStale = false
-            stale.formUnion(tx.keys(of: .knowledge))
+        guard let gateway = gateway(tx), tx.cluster.canServe else { return }
+        if exchange(&isEverythingStale, with: false) { stale.formUnion(tx.keys(of: .knowledge) + lacking.keys) }
+        while !tx.meter.isExhausted, let key = stale.popFirst() {
+            guard let (_, writer) = textWithoutVector(key, tx) else {
+                failed.remove(key)
+                if lacking.removeValue(forKey: key) != nil { tx.wake(Self.waitKey) }
+                continue
+            }
+            lacking[key] = lacking[key] ?? tx.now
+            if writer == tx.cluster.me || !tx.cluster.isPresent(writer) { unsent.insert(key) }
         }
+        if !stale.isEmpty { resumeAt = tx.now.advanced(milliseconds: 1) }
+        guard !isAskingForTexts else { return }
         var found: [(key: Name, text: String)] = []
-        while found.count < Self.batch, !tx.meter.isExhausted, let key = stale.popFirst() {
-            guard let document = MemoryDocument(DocumentKind.knowledge.name(key), tx.documents) else { continue }
-            tx.meter.charge(steps: 50, bytes: 4 * document.byteCount)
-            // The search index reports unreadable content.
-            guard let text = try? document.value("content", .text), document.embedding(of: text) == nil,
-                let stamp = document.fields.first(where: { $0.name == "content" })?.stamp
-            else { continue }
-            let writer = tx.cluster.node(of: stamp.replica)
-            if writer == tx.cluster.me || !tx.cluster.isPresent(writer) { found.append((key, text)) }
+        while found.count < Self.batch, let key = unsent.first, found.isEmpty || !failed.contains(key) {
+            unsent.remove(key)
+            if let (text, _) = textWithoutVector(key, tx) { found.append((key, text)) }
+            if failed.contains(key), !found.isEmpty { break }
         }
-        guard !found.isEmpty else {
-            if !stale.isEmpty { resumeAt = tx.now.advanced(milliseconds: 1) }
-            return
-        }
+        guard !found.isEmpty else { return }
         send(found.map(\.text), to: gateway, .knowledge(found), expiry: tx.now.advanced(milliseconds: Self.textMs), &tx)
+    }
+
+    private func textWithoutVector(_ key: Name, _ tx: borrowing Transaction) -> (text: String, writer: ReplicaID)? {
+        guard let document = MemoryDocument(DocumentKind.knowledge.name(key), tx.documents) else { return nil }
+        tx.meter.charge(steps: 50, bytes: 4 * document.byteCount)
+        // The search index reports unreadable content.
+        guard let text = try? document.value("content", .text), document.embedding(of: text) == nil,
+            let stamp = document.fields.first(where: { $0.name == "content" })?.stamp
+        else { return nil }
+        return (text, tx.cluster.node(of: stamp.replica))
     }
 
     /// Handles a gateway's response. One that is late, or from another session than the request went to, is ignored.
     mutating func take(_ response: Vectors, _ tx: inout Transaction) throws(NodeError) {
         guard let id = response.id, let request = requests[id], request.gateway == tx.call.session else { return }
-        if response.vectors.isEmpty { quietUntil = tx.now.advanced(milliseconds: Self.textMs) }
-        switch request.purpose {
-        case .searchReady: break
-        case .search:
-            requests[id]?.purpose = .searchReady(response)
-            tx.wake(Self.waitKey(id))
-        case .knowledge(let texts):
-            requests[id] = nil
-            for ((key, text), vector) in zip(texts, response.vectors) {
-                let name = DocumentKind.knowledge.name(key)
-                // It may have been changed or deleted since.
-                guard try MemoryDocument(name, tx.documents)?.value("content", .text) == text else { continue }
-                try tx.put(name, [.set(field: Embedding.field, value: Embedding.encoded(vector, of: text))])
-            }
+        guard !response.vectors.isEmpty else { return fail(id, tx) }
+        guard case .knowledge(let texts) = request.purpose else {
+            requests[id]?.purpose = .search(response: response)
+            return tx.wake(Self.waitKey)
+        }
+        requests[id] = nil
+        for ((key, text), vector) in zip(texts, response.vectors) {
+            let name = DocumentKind.knowledge.name(key)
+            // It may have been changed or deleted since.
+            guard try MemoryDocument(name, tx.documents)?.value("content", .text) == text else { continue }
+            try tx.put(name, [.set(field: Embedding.field, value: Embedding.encoded(vector, of: text))])
         }
     }
 }

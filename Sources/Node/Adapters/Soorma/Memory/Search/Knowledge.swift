@@ -105,7 +105,8 @@ extension SoormaMemory {
             .post, "semantic/query", "Search knowledge",
             about: """
                 Searches the user's own knowledge and the public knowledge of the tenant, and returns the best first. \
-                With a vector in the body, the score is the cosine; with both words and a vector, the mean of both scores.
+                With a vector in the body, the score is the cosine; with both words and a vector, the mean of both scores. \
+                The header `Hypha-Searched-By` says `words` or `partial` if embeddings were missing or came too late.
                 """, of: .user, traits: .list
         ) { (memory, query: KnowledgeQuery, tenancy, tx) -> Response<[Knowledge]> in
             let number = query.vector == nil ? memory.embeddings.request(query.words, &tx) : nil
@@ -124,20 +125,22 @@ extension SoormaMemory {
         _ request: KnowledgeQuery, awaiting number: Int?, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Knowledge]> {
         var query = SearchIndex.Query(words: request.words, vector: request.vector)
+        var method = request.vector == nil ? Embeddings.Method.words : .meaning
         if let number {
-            guard let result = embeddings.result(of: number, words: request.words, now: tx.now) else {
+            guard let result = embeddings.query(for: number, words: request.words, tx) else {
                 return .wait(
-                    for: Embeddings.waitKey(number), ms: Embeddings.queryMs,
+                    for: Embeddings.waitKey, ms: Embeddings.queryMs,
                     else: try .refused(.unavailable("the gateway has not responded; try again"))
                 ) { (memory: inout Self, tx) in try memory.search(request, awaiting: number, of: tenancy, tx) }
             }
-            query = result
+            (query, method) = result
         }
         searchable.knowledge.refresh(tx, bytes: searchable.queryBytes)
         try searchable.checkReady(behind: searchable.knowledge.behind)
         let found = searchable.knowledge.search(
             tenancy.tenant, query, most: request.limit, for: tenancy.user, includePublic: request.includesPublic)
-        let method = query.vector == nil ? "words" : "meaning"
-        return .bulk(found.map { Knowledge($0.key, score: $0.score, searchedBy: method, tx.documents) })
+        let searchedBy = query.vector == nil ? "words" : "meaning"
+        return Response.bulk(found.map { Knowledge($0.key, score: $0.score, searchedBy: searchedBy, tx.documents) })
+            .changingHead { $0.searchedBy = method.rawValue }
     }
 }

@@ -1,0 +1,228 @@
+import CLISupport
+import Glibc
+import HyphaClient
+import JSON
+import ModelAPI
+import Synchronization
+import Transport
+
+/// The gateway's own endpoint: a reverse proxy to the model routes of the first node that accepts the call.
+///
+/// It gives clients one address that outlives any node. The node authorizes and routes the call like any other, with
+/// the client's own credential.
+final class GatewayListener: ClientHandler {
+    /// A part of a node's response.
+    private enum Output: Sendable {
+        case response(Int, [(name: String, value: String)], [UInt8])
+        case head([(name: String, value: String)])
+        case chunk([UInt8])
+        case end(isComplete: Bool)
+    }
+
+    /// Passes outputs from the calls' tasks to the event loop.
+    private final class Outbox: Sendable {
+        private let outputs = Mutex<[(ConnectionID, Output)]>([])
+        private let waker: EventLoop.Waker
+
+        init(_ waker: EventLoop.Waker) { self.waker = waker }
+
+        func put(_ output: Output, for connection: ConnectionID) {
+            outputs.withLock { $0.append((connection, output)) }
+            waker.wake()
+        }
+
+        func take() -> [(ConnectionID, Output)] { outputs.withLock { exchange(&$0, with: []) } }
+    }
+
+    private static let requestHeaders =
+        ["authorization", "x-api-key", "content-type", "hypha-agent", "hypha-tenant", "hypha-clock"]
+        + ModelEndpoint.featureHeaders
+    private static let responseHeaders: [StaticString] = [
+        "content-type", "retry-after", "x-should-retry", "www-authenticate", "x-request-id", "request-id",
+        "hypha-route",
+        "hypha-gateway", "hypha-attempts", "hypha-replayed",
+    ]
+    /// The limit on the bodies of requests that have no response yet.
+    private static let maximumBytes = 256 << 20
+
+    private let loop: EventLoop
+    private let gateway: ModelGateway
+    private let outbox: Outbox
+    private let pool = ConnectionPool(trust: Login.trust, connectTimeout: .seconds(2))
+    private var server: ClientServer!
+    private var calls: [ConnectionID: (task: Task<Void, Never>, bytes: Int)] = [:]
+    private var byteCount = 0
+    private(set) var port: UInt16 = 0, url = ""
+
+    init(_ gateway: ModelGateway, _ options: GatewayOptions) throws {
+        loop = try EventLoop()
+        (self.gateway, outbox) = (gateway, Outbox(loop.waker))
+        // This comes before any thread is started, because threads inherit the signal mask.
+        try loop.onSignals([SIGINT, SIGTERM]) { [unowned self] _ in loop.stop() }
+        loop.onWake = { [unowned self] in flush() }
+        var settings = ClientSettings()
+        settings.request = HTTPParser.Limits(head: 32 << 10, body: ModelEndpoint.maximumBodyBytes)
+        settings.connections = 10_000
+        server = ClientServer(loop, handler: self, settings: settings)
+        let address = try options.address.resolve()[0]
+        guard options.tlsKey.isEmpty == options.tlsCertificate.isEmpty else {
+            throw Problem("give both --tls-cert and --tls-key")
+        }
+        guard address.isLoopback || !options.tlsKey.isEmpty || options.isInsecure else {
+            throw Problem(
+                "--http \(options.address) would send tokens and prompts in clear text; give --tls-cert and --tls-key, or "
+                    + "--insecure. Clients on other machines can also call any node, which needs neither")
+        }
+        let identity =
+            options.tlsKey.isEmpty
+            ? nil : try TLSIdentity(OpenSSL.shared.get(), certificate: options.tlsCertificate, key: options.tlsKey)
+        port = try server.listen(on: address, as: identity).port
+        url = "http\(identity == nil ? "" : "s")://\(HostPort(host: options.address.host, port: port))"
+    }
+
+    func run() { loop.run() }
+
+    // MARK: - Requests
+
+    func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
+        let path = bytes.text(head.path.range)
+        if head.method == .get, path == "/metrics" {
+            return server.respond(
+                connection, status: 200, contentType: "text/plain; version=0.0.4",
+                body: Array(gateway.metrics.utf8).span.bytes)
+        }
+        let endpoint = ModelEndpoint.allCases.first { $0.path == path }
+        do throws(NodeError) {
+            if head.method == .get, path == "/health" {
+                guard gateway.nodes.linkCount > 0 else {
+                    throw .unavailable("the gateway is not connected to any node")
+                }
+                return server.respond(
+                    connection, status: 200, body: JSONValue.members(["status": "ok"]).encoded().span.bytes)
+            }
+            let isList = path == ModelEndpoint.listPath || path.hasPrefix(ModelEndpoint.listPath + "/")
+            guard head.method == .post && endpoint != nil || head.method == .get && isList else {
+                throw NodeError(
+                    .unknownRoute, "\(path.shown) is not a path for models, such as POST /v1/chat/completions")
+            }
+            try check(connection, head, bytes)
+            guard byteCount + body.byteCount <= Self.maximumBytes else {
+                throw .unavailable("the gateway is at its limit of open calls; retry")
+            }
+            var headers: [Name: String] = [:]
+            for name in Self.requestHeaders { headers[Name(name)] = head.values(of: name, in: bytes) }
+            if endpoint != nil { headers["content-length"] = "\(body.byteCount)" }
+            let request = Forwarded(
+                line: "\(endpoint == nil ? "GET" : "POST") \(path)", headers: headers, body: body.array,
+                endpoint: endpoint ?? .chat)
+            let (nodes, pool, outbox) = (gateway.nodes, pool, outbox)
+            let task = Task.detached { await request.relay(nodes, pool) { outbox.put($0, for: connection) } }
+            calls[connection] = (task, body.byteCount)
+            byteCount += body.byteCount
+        } catch {
+            server.respond(
+                connection, status: error.status, body: (endpoint ?? .chat).errorBody(error).encoded().span.bytes)
+        }
+    }
+
+    /// Refuses the clients that a node would mistake for a program on its own machine.
+    private func check(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(NodeError) {
+        guard head.header("origin", in: bytes) == nil else {
+            throw .forbidden("web pages cannot call the gateway; call a node")
+        }
+        let key = try ModelKey(
+            authorization: head.values(of: "authorization", in: bytes), apiKey: head.values(of: "x-api-key", in: bytes))
+        guard key.token != nil || server.host(connection)?.isLoopback == true else {
+            throw NodeError(.unauthenticated, "clients on other machines need a token of the cluster as their API key")
+        }
+    }
+
+    private struct Forwarded: Sendable {
+        let line: String, headers: [Name: String], body: [UInt8]
+        let endpoint: ModelEndpoint
+
+        /// The node has its own timeouts, and responds within them.
+        private static var deadline: ContinuousClock.Instant { .now + .seconds(4 * 3_600) }
+
+        func relay(_ nodes: NodeList, _ pool: ConnectionPool, _ output: (Output) -> Void) async {
+            var last = Output.end(isComplete: false)
+            for node in nodes.byPreference {
+                do {
+                    let response = try await nodes.whileResponsive(node) {
+                        try await pool.send(
+                            httpHead(line, to: node, headers) + body, to: node, mayResend: false, until: Self.deadline)
+                    }
+                    let lines = responseHeaders.compactMap { name in
+                        response.header(name).map { (name: "\(name)", value: $0) }
+                    }
+                    if response.head.isChunked { return await stream(response, lines, from: node, nodes, output) }
+                    last = .response(response.head.status, lines, try await response.body(until: Self.deadline))
+                    // A node that has tried the providers says so. Any other 503 is about the node itself.
+                    guard response.head.status == 503, response.header("hypha-attempts") == nil else { break }
+                } catch {
+                    guard !Task.isCancelled else { return }
+                    let failure = NodeError.unavailable("the gateway cannot reach any node of the cluster: \(error)")
+                    last = .response(503, [("Content-Type", "application/json")], endpoint.errorBody(failure).encoded())
+                }
+
+            }
+            output(last)
+        }
+
+        private func stream(
+            _ response: ResponseReader, _ lines: [(name: String, value: String)], from node: NodeURL, _ nodes: NodeList,
+            _ output: (Output) -> Void
+        ) async {
+            output(.head(lines))
+            while true {
+                do {
+                    guard let piece = try await response.next(until: .now + .seconds(5)) else {
+                        return output(.end(isComplete: true))
+                    }
+                    output(.chunk(piece))
+                } catch {
+                    guard (error as? ConnectionError)?.kind == .timedOut, nodes.isLinked(node) else {
+                        return output(.end(isComplete: false))
+                    }
+                }
+            }
+        }
+    }
+
+    private func flush() {
+        for (connection, output) in outbox.take() {
+            switch output {
+            case .response(let status, let headers, let body):
+                forget(connection)
+                let lines = HTTPHeaderLines(headers).bytes
+                server.respond(
+                    connection, status: UInt16(status), contentType: nil, headers: lines.span.bytes,
+                    body: body.span.bytes)
+            case .head(let headers): _ = server.stream(connection, relaying: HTTPHeaderLines(headers))
+            case .chunk(let bytes): server.send(connection, .text, bytes.span.bytes)
+            case .end(let isComplete): server.close(connection, code: 1_000, reason: "", abruptly: !isComplete)
+            }
+        }
+    }
+
+    /// Ends a call. Closing the connection to the node stops the provider too.
+    private func forget(_ connection: ConnectionID) {
+        guard let (task, bytes) = calls.removeValue(forKey: connection) else { return }
+        task.cancel()
+        byteCount -= bytes
+    }
+
+    func closing(_ connection: ConnectionID) {
+        outbox.put(.response(503, [], []), for: connection)
+    }
+    func abandoned(_ connection: ConnectionID) { forget(connection) }
+    func closed(_ connection: ConnectionID, code: UInt16) { forget(connection) }
+    func overran(_ connection: ConnectionID, mark: UInt64?) {
+        server.close(connection, code: 1_008, reason: "", abruptly: true)
+    }
+    func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan) {}
+    func emptied(_ connection: ConnectionID) {}
+    func drained() {}
+    func connectionLimitReached() {}
+    func receivedPeerFrame(_ remote: SocketAddress) {}
+}

@@ -1,0 +1,205 @@
+import CLISupport
+import HyphaClient
+import JSON
+import ModelAPI
+import Synchronization
+
+/// The gateway's side of one connection to a node (`GatewayFrame`).
+actor NodeLink {
+    private enum Attempt {
+        case receiving(GatewayFrame.Offer, body: [UInt8])
+        case preparing
+        case prepared(ProviderRequest)
+        case running(Task<Void, Never>)
+    }
+
+    /// A larger request is parsed in a task of its own, so that it does not delay other frames.
+    private static let inlineBytes = 32 << 10
+    /// With one more frame, a message stays below the node's limit of 1 MiB.
+    private static let messageBytes = 512 << 10
+    /// Calls stop reading from their providers while more messages than this are queued.
+    private static let maximumQueued = 8
+    /// How often the load of the providers is compared with the last status.
+    private static let statusInterval = Duration.milliseconds(100)
+    private static let lastID = Atomic(0)
+
+    private let id = lastID.add(1, ordering: .relaxed).newValue
+    private let socket: WebSocket
+    private let gateway: ModelGateway
+    private var attempts: [UInt64: Attempt] = [:]
+    private var queue: [[UInt8]] = []
+    private var isFlushing = false, isClosed = false
+    private var listsWildcards = false
+
+    init(_ socket: WebSocket, _ gateway: ModelGateway) { (self.socket, self.gateway) = (socket, gateway) }
+
+    /// Serves the node until the connection fails. `onAccepted` is called when the node has accepted the gateway.
+    func run(onAccepted: @Sendable () -> Void) async throws {
+        let heartbeats = Task { try await reportStatus() }
+        defer {
+            heartbeats.cancel()
+            isClosed = true
+            for case .running(let task) in attempts.values { task.cancel() }
+        }
+        while true {
+            guard case .binary(let message) = try await socket.receiveMessage() else { continue }
+            for (number, frame) in try GatewayFrame.decode(message.span.bytes) {
+                if case .keepAlive = frame { onAccepted() } else { handle(frame, number) }
+            }
+            await flush()
+        }
+    }
+
+    private func reportStatus() async throws {
+        var (version, status, sentAt) = (-1, [Name: ProviderStatus](), ContinuousClock.now)
+        while true {
+            if exchange(&version, with: gateway.providers.version) != version { announce() }
+            let current = gateway.providers.status(for: id)
+            if current != status || .now - sentAt >= .milliseconds(GatewayFrame.heartbeatMs) - Self.statusInterval {
+                (status, sentAt) = (current, .now)
+                enqueue([.status(current)], 0)
+            }
+            await flush()
+            try await Task.sleep(for: Self.statusInterval)
+        }
+    }
+
+    private func announce() {
+        enqueue([.announce(gateway.providers.announcement(as: gateway.name, listsWildcards: listsWildcards))], 0)
+    }
+
+    // MARK: - Attempts
+
+    private func handle(_ frame: GatewayFrame, _ number: UInt64) {
+        switch (frame, attempts.removeValue(forKey: number)) {
+        case (.offer(let offer), nil): attempts[number] = .receiving(offer, body: [])
+        case (.body(let piece), .receiving(let offer, var body)?):
+            if body.isEmpty { body.reserveCapacity(offer.bodyBytes) }
+            body += piece
+            guard body.count >= offer.bodyBytes else { return attempts[number] = .receiving(offer, body: body) }
+            attempts[number] = .preparing
+            guard body.count > Self.inlineBytes else { return accept(prepare(offer, body), number) }
+            Task.detached { [body] in
+                await self.accept(self.prepare(offer, body), number)
+                await self.flush()
+            }
+        case (.start(let cap), .prepared(let request)?): start(request, cap: cap, number)
+        case (.cancel, .running(let task)?):
+            task.cancel()
+            attempts[number] = .running(task)
+        case (.cancel, _?): end(number, AttemptFailure(.transient, "the node has cancelled the attempt"))
+        case (.listModels, _):
+            Task {
+                await gateway.providers.listWildcards()
+                listsWildcards = true
+                announce()
+                await flush()
+            }
+        case (_, let attempt): attempts[number] = attempt
+        }
+    }
+
+    private nonisolated func prepare(_ offer: GatewayFrame.Offer, _ body: [UInt8]) -> Result<ProviderRequest, any Error>
+    {
+        Result {
+            guard let provider = gateway.configuration.providers[offer.route.provider] else {
+                throw AttemptFailure(.refused, "this gateway has no such provider")
+            }
+            return try ProviderRequest(offer, body: body, for: provider)
+        }
+    }
+
+    private func accept(_ prepared: Result<ProviderRequest, any Error>, _ number: UInt64) {
+        guard case .preparing? = attempts.removeValue(forKey: number) else { return }
+        switch prepared {
+        case .success(let request):
+            attempts[number] = .prepared(request)
+            enqueue([.estimate(request.estimate)], number)
+        case .failure(let error): end(number, ProviderCall.failure(for: error))
+        }
+    }
+
+    private func end(_ number: UInt64, _ failure: AttemptFailure) {
+        var ending = GatewayFrame.Ending()
+        ending.failure = failure
+        enqueue([.end(ending)], number)
+    }
+
+    private func start(_ request: ProviderRequest, cap: Int?, _ number: UInt64) {
+        let (id, provider, providers) = (
+            Providers.CallID(link: id, attempt: number), request.provider.name, gateway.providers
+        )
+        let hasSlot = providers.begin(id, at: request.provider) { Task { await self.handle(.cancel, number) } }
+        guard hasSlot else {
+            end(number, AttemptFailure(.busy, "all its slots are taken"))
+            // The node counts the provider as full until it gets a status.
+            return enqueue([.status(providers.status(for: self.id))], 0)
+        }
+        // The task takes the request out of this box, so that nothing else keeps its body in memory.
+        let box = Handoff(request)
+        let task = Task.detached { [gateway] in
+            var call = ProviderCall(box.take(), gateway) {
+                providers.noteFirstToken(of: id, at: provider)
+            } send: { frames in
+                await self.send(frames, number)
+            }
+            let (frames, ending) = await call.run(cap: cap)
+            let isProvidersFault = ending.failure.map { $0.kind == .transient || $0.status == 401 || $0.status == 402 }
+            providers.end(
+                id, at: provider,
+                succeeded: Task.isCancelled || isProvidersFault == false ? nil : isProvidersFault == nil)
+            gateway.count(ending)
+            await self.finish(frames + [.end(ending)], number)
+        }
+        attempts[number] = .running(task)
+    }
+
+    private func finish(_ frames: [GatewayFrame], _ number: UInt64) async {
+        attempts[number] = nil
+        enqueue(frames, number)
+        await flush()
+    }
+
+    // MARK: - Sending
+
+    private func send(_ frames: [GatewayFrame], _ number: UInt64) async {
+        enqueue(frames, number)
+        await flush()
+        while queue.count > Self.maximumQueued, !isClosed, !Task.isCancelled {
+            try? await Task.sleep(for: .milliseconds(5))
+        }
+    }
+
+    private func enqueue(_ frames: [GatewayFrame], _ number: UInt64) {
+        for frame in frames where !isClosed {
+            if queue.last?.count ?? .max >= Self.messageBytes { queue.append([]) }
+            frame.encode(attempt: number, into: &queue[queue.count - 1])
+        }
+    }
+
+    /// Sends the queue, unless another task is doing so. Frames that are added meanwhile share a message.
+    private func flush() async {
+        guard !exchange(&isFlushing, with: true) else { return }
+        defer { isFlushing = false }
+        while !queue.isEmpty {
+            do { try await socket.send(binary: queue.removeFirst()) } catch is CancellationError {
+                // The connection has the message, and sends it before the next.
+            } catch {
+                socket.shutDown()
+                (queue, isClosed) = ([], true)
+            }
+        }
+    }
+}
+
+/// Passes a value to a task that must be its only owner.
+private final class Handoff<Value: Sendable>: Sendable {
+    private let value: Mutex<Value?>
+
+    init(_ value: Value) { self.value = Mutex(value) }
+
+    func take() -> Value {
+        guard let value = value.withLock({ $0.take() }) else { preconditionFailure("the value was taken before") }
+        return value
+    }
+}

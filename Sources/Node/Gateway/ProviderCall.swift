@@ -1,0 +1,226 @@
+import CLISupport
+import HyphaClient
+import JSON
+import ModelAPI
+import Transport
+
+/// One attempt: sends a request to its provider, and turns the response into frames for the node.
+///
+/// Nothing but keep-alives is passed on before the first token, so that the node can still move the call to another
+/// provider. Cancelling the task closes the provider's connection, which is how providers learn to stop generating.
+struct ProviderCall {
+    /// The limits on one event, and on all events before the first token.
+    private static let maximumEventBytes = 32 << 20
+    /// The limit on a translated stream, whose text is kept until its end.
+    private static let maximumTranslatedBytes = 256 << 20
+    /// A stream that has had no output for this long sends keep-alives in place of the events that are held back.
+    private static let patience = Duration.seconds(2)
+
+    private var request: ProviderRequest
+    private let gateway: ModelGateway
+    private let send: @Sendable ([GatewayFrame]) async -> Void
+    private let onFirstToken: @Sendable () -> Void
+    private var meter: ResponseMeter
+    private var translator: ResponseTranslator?
+    private var head = GatewayFrame.Head()
+    /// Whether the provider may bill the request.
+    private var isBillable = false
+    /// The output that the node has not received, and whether it has received the head.
+    private var unsent: [UInt8] = [], hasBegun = false
+
+    init(
+        _ request: ProviderRequest, _ gateway: ModelGateway, onFirstToken: @escaping @Sendable () -> Void,
+        send: @escaping @Sendable ([GatewayFrame]) async -> Void
+    ) {
+        (self.request, self.gateway, self.send, self.onFirstToken) = (request, gateway, send, onFirstToken)
+        meter = ResponseMeter(request.target, typicalPromptTokens: request.typicalPromptTokens)
+    }
+
+    private var deadline: ContinuousClock.Instant { .now + .milliseconds(gateway.configuration.timeoutMs) }
+
+    /// Returns the rest of the response, and how the attempt has ended.
+    mutating func run(cap: Int?) async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
+        var ending = GatewayFrame.Ending()
+        do { try await relay(cap: cap) } catch {
+            var failure = Self.failure(for: error)
+            // An error before the first token is not billed. After a timeout or a lost connection, nobody knows.
+            if error is AttemptFailure, failure.status != 0, !hasBegun, !meter.hasUsage { isBillable = false }
+            if let error = error as? ConnectionError, !error.mayHaveBeenReceived { isBillable = false }
+            failure.message = String(
+                decoding: request.provider.redacting(Array(failure.message.utf8)).prefix(2_000), as: UTF8.self)
+            ending.failure = failure
+        }
+        if isBillable, request.target != .countTokens {
+            // Speech has no usage, and is billed by its input.
+            (ending.usage, ending.isEstimated) = (meter.usage, !meter.hasUsage && request.target != .speech)
+        }
+        return (ending.failure == nil || hasBegun ? takeFrames() : [], ending)
+    }
+
+    static func failure(for error: any Error) -> AttemptFailure {
+        switch error {
+        case let failure as AttemptFailure: failure
+        case let error as NodeError: AttemptFailure(.invalid, error.problem)
+        case let error as ConnectionError where error.kind == .timedOut:
+            AttemptFailure(.transient, "it did not respond in time", status: 504)
+        case let error as ConnectionError:
+            AttemptFailure(
+                .transient,
+                "\(error.mayHaveBeenReceived ? "the connection was lost" : "it cannot be reached") (\(error.reason))")
+        default: AttemptFailure(.transient, "it has stopped responding")
+        }
+    }
+
+    private mutating func takeFrames() -> [GatewayFrame] {
+        let (bytes, size) = (exchange(&unsent, with: []), GatewayFrame.maximumPieceBytes)
+        let pieces = stride(from: 0, to: bytes.count, by: size).map {
+            GatewayFrame.data(Array(bytes[$0..<min($0 + size, bytes.count)]))
+        }
+        guard !exchange(&hasBegun, with: true) else { return pieces }
+        onFirstToken()
+        return [.head(head)] + pieces
+    }
+
+    private mutating func open(cap: Int?) async throws -> ResponseReader {
+        let bytes: [UInt8]
+        (bytes, translator) = try request.take(cap: cap)
+        isBillable = true
+        // A request that may have arrived is never sent twice, because only one attempt is reserved.
+        return try await gateway.pool.send(bytes, to: request.provider.server, mayResend: false, until: deadline)
+    }
+
+    private mutating func relay(cap: Int?) async throws {
+        let response = try await open(cap: cap)
+        let type = response.header("content-type") ?? "application/json"
+        head.headers = ["Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name]
+        head.headers["x-request-id"] = response.header("x-request-id")
+        head.headers["request-id"] = response.header("request-id")
+        head.headers = head.headers.filter { (1...Name.maximumBytes).contains($0.value.utf8.count) }
+        guard response.head.status == 200 else { return try await relayError(response) }
+        if type.hasPrefix("text/event-stream") { return try await relayEvents(response) }
+        head.contentType = type.isEmpty || type.utf8.count > 256 ? "application/octet-stream" : type
+        guard request.target != .speech || type.contains("json") else {
+            head.isStream = true
+            while let piece = try await response.next(until: deadline) {
+                unsent = piece
+                await send(takeFrames())
+            }
+            return
+        }
+        unsent = try await response.body(until: deadline)
+        guard let value = try? JSONValue(unsent) else {
+            // A transcription can be plain text. Other responses may be JSON that only this parser refuses.
+            guard translator == nil,
+                request.target.isMultipart || unsent.first == UInt8(ascii: "{") && type.contains("json")
+            else {
+                throw AttemptFailure(.transient, "its response is not JSON")
+            }
+            return
+        }
+        try meter.read(response: value)
+        guard var translator = translator.take() else { return }
+        guard value["choices"] ?? value["content"] != nil else {
+            throw AttemptFailure(.transient, "its response has no output")
+        }
+        let events = try translator.translate(value) + translator.finish(usage: meter.usage)
+        (head.isStream, unsent) = (request.isStream, request.isStream ? events : translator.body.encoded())
+        head.contentType = request.isStream ? GatewayFrame.Head.eventStream.contentType : "application/json"
+    }
+
+    /// Throws if another provider may do better. An error in the request itself goes to the client.
+    private mutating func relayError(_ response: ResponseReader) async throws {
+        let status = response.head.status
+        isBillable = false
+        let body = request.provider.redacting((try? await response.body(until: deadline)) ?? [])
+        let json = try? JSONValue(body)
+        let message =
+            (json?["error"]?["message"] ?? json?["message"] ?? json?["error"])?.plain
+            ?? String(decoding: body.prefix(300), as: UTF8.self)
+        let isOutOfCredit =
+            json?["error"]?["code"] == "insufficient_quota" || message.contains("credit balance is too low")
+        var failure = AttemptFailure(.transient, "it responded with \(status): \(printable(message))", status: status)
+        switch status {
+        case 401, 403:
+            // The message may hold a part of the key.
+            throw AttemptFailure(
+                .refused, "it refuses the gateway's key with \(status); check its key_env", status: status)
+        case _ where isOutOfCredit, ..<400, 402: (failure.kind, failure.status) = (.refused, 402)
+        case 404: failure.kind = .refused
+        case 408, 409, 429, 500...:
+            let asked =
+                response.header("retry-after-ms").flatMap { Double($0) }
+                ?? response.header("retry-after").flatMap { Double($0) }.map { $0 * 1_000 }
+            failure.retryAfterMs = asked.flatMap { $0.isNaN ? nil : $0.whole(in: 0...60_000) }
+        default:
+            let translated = request.offer.endpoint.errorBody(NodeError(.invalidRequest, message), status: status)
+            (head.status, unsent) = (status, request.isTranslated || json == nil ? translated.encoded() : body)
+            return
+        }
+        throw failure
+    }
+
+    private mutating func relayEvents(_ response: ResponseReader) async throws {
+        let isWanted = request.isStream || translator == nil
+        (head.isStream, head.contentType) = (
+            isWanted, isWanted ? GatewayFrame.Head.eventStream.contentType : "application/json"
+        )
+        var (parser, total, hasOutput, isComplete) = (ServerEvents(), 0, false, false)
+        var quietSince = ContinuousClock.now
+        while !isComplete, let piece = try await response.next(until: deadline) {
+            total += piece.count
+            guard parser.pendingBytes + unsent.count <= Self.maximumEventBytes,
+                translator == nil || total <= Self.maximumTranslatedBytes
+            else {
+                throw AttemptFailure(.refused, "its response is too large")
+            }
+            var isAlive = false
+            for event in parser.events(in: piece[...]) where !isComplete {
+                switch try take(event) {
+                case .keepAlive: isAlive = true
+                case .preamble, .usageOnly: break
+                case .output: hasOutput = true
+                case .last: isComplete = true
+                }
+            }
+            guard isWanted, !isComplete else { continue }
+            if hasOutput, !unsent.isEmpty {
+                await send(takeFrames())
+                quietSince = .now
+            } else if isAlive || .now - quietSince > Self.patience {
+                await send([.keepAlive])
+                quietSince = .now
+            }
+        }
+        let isText = [.chat, .completions, .responses, .messages].contains(request.target)
+        guard isComplete || meter.hasStopped || !isText else {
+            throw AttemptFailure(.transient, "its stream ended too early")
+        }
+        if var translator = translator.take() {
+            unsent += translator.finish(usage: meter.usage)
+            if !isWanted { unsent = translator.body.encoded() }
+        } else if !isComplete, isText {
+            unsent += "data: [DONE]\n\n".utf8
+        }
+        // Read the end of the body, so that the connection can be used again.
+        Task { try? await response.body(until: .now + .seconds(1)) }
+    }
+
+    /// Adds the client's version of an event to `unsent`.
+    private mutating func take(_ event: ServerEvents.Event) throws(AttemptFailure) -> ResponseMeter.Event {
+        let value = try? JSONValue(event.data)
+        let role: ResponseMeter.Event =
+            if let value { try meter.read(event: value) } else if event.data.isEmpty { .keepAlive } else {
+                event.data.elementsEqual("[DONE]".utf8) ? .last : .output
+            }
+        if translator != nil {
+            guard value != nil || role != .output else {
+                throw AttemptFailure(.transient, "an event of its stream is not JSON")
+            }
+            // Azure begins with a chunk that has only the results of its content filter.
+            if let value, role != .keepAlive, value["id"] != "" { unsent += try translator?.translate(value) ?? [] }
+        } else if role != .usageOnly || request.includesUsage, role != .keepAlive || hasBegun || !event.data.isEmpty {
+            unsent += event.raw
+        }
+        return role
+    }
+}

@@ -1,0 +1,308 @@
+import CRDT
+import JSON
+
+/// The protocol between a node and a model gateway (docs/internals/models.md).
+///
+/// A gateway opens a WebSocket to every node. Each binary message holds one or more frames: a type byte, the number of
+/// the attempt as a varint, and a length-prefixed payload. An *attempt* is one request to one provider:
+///
+///     node                     gateway
+///      │── offer, body… ─────────►│   parses and translates the request
+///      │◄───────────── estimate ──│
+///      │── start ────────────────►│   once limits and budgets allow it; only now is the provider called
+///      │◄── keepAlive…, head ─────│   `head` waits for the first token, so the node can fall back until then
+///      │◄── data…, end ───────────│
+///
+/// `end` may come at any point. The gateway sends it exactly once for each attempt, also after `cancel`.
+package enum GatewayFrame: Sendable {
+    // From the node.
+    case offer(Offer)
+    case body([UInt8])
+    /// `outputTokens` is the length cap to add to the request, if any.
+    case start(outputTokens: Int?)
+    case cancel
+    /// Requests an announcement with the models that providers list.
+    case listModels
+
+    // From the gateway.
+    case announce(Announcement)
+    /// The heartbeat, with the state of each provider by name.
+    case status([Name: ProviderStatus])
+    case estimate(Estimate)
+    case keepAlive
+    case head(Head)
+    case data([UInt8])
+    case end(Ending)
+
+    /// The most bytes in one `body` or `data` frame.
+    package static let maximumPieceBytes = 256 << 10
+    /// The longest time between two `status` frames.
+    package static let heartbeatMs = 500
+
+    package func encode(attempt: UInt64, into out: inout [UInt8]) {
+        let (type, payload): (UInt8, [UInt8]) =
+            switch self {
+            case .offer(let offer): (1, offer.encoded())
+            case .body(let bytes): (2, bytes)
+            case .start(let tokens): (3, tokens?.encoded() ?? [])
+            case .cancel: (4, [])
+            case .listModels: (5, [])
+            case .announce(let announcement): (6, announcement.encoded())
+            case .status(let providers): (7, ProviderStatus.byName.encoded(providers))
+            case .estimate(let estimate): (8, estimate.encoded())
+            case .keepAlive: (9, [])
+            case .head(let head): (10, head.encoded())
+            case .data(let bytes): (11, bytes)
+            case .end(let ending): (12, ending.encoded())
+            }
+        out.append(type)
+        out.append(varint: attempt)
+        out.append(varint: UInt64(payload.count))
+        out += payload
+    }
+
+    /// Decodes the frames of one message. Throws 400 if any is malformed.
+    package static func decode(_ message: RawSpan) throws(NodeError) -> [(attempt: UInt64, frame: GatewayFrame)] {
+        var (cursor, frames) = (ByteCursor(message), [(attempt: UInt64, frame: GatewayFrame)]())
+        while cursor.remaining > 0 {
+            guard let type = try? cursor.u8(message), let attempt = try? cursor.varint(message),
+                let range = try? cursor.block(message, limit: message.byteCount)
+            else { throw .invalid("a frame is truncated") }
+            frames.append((attempt, try GatewayFrame(type, message.extracting(range).array)))
+        }
+        return frames
+    }
+
+    private init(_ type: UInt8, _ payload: [UInt8]) throws(NodeError) {
+        func read<Value>(_ type: JSONType<Value>) throws(NodeError) -> Value {
+            try type.read(JSONValue(request: payload.span.bytes), .stored)
+        }
+        switch type {
+        case 1: self = .offer(try read(.record))
+        case 2: self = .body(payload)
+        case 3: self = .start(outputTokens: payload.isEmpty ? nil : try read(.count))
+        case 4: self = .cancel
+        case 5: self = .listModels
+        case 6: self = .announce(try read(.record))
+        case 7: self = .status(try read(ProviderStatus.byName))
+        case 8: self = .estimate(try read(.record))
+        case 9: self = .keepAlive
+        case 10: self = .head(try read(.record))
+        case 11: self = .data(payload)
+        case 12: self = .end(try read(.record))
+        default: throw .invalid("unknown frame type \(type)")
+        }
+    }
+}
+
+// MARK: - Attempts
+
+extension GatewayFrame {
+    package struct Offer: JSONRecord {
+        package var endpoint = ModelEndpoint.chat
+        package var route = ModelRoute()
+        package var contentType = ""
+        /// The client's values for `ModelEndpoint.featureHeaders`.
+        package var headers: [Name: String] = [:]
+        /// The total size of the `body` frames that follow.
+        package var bodyBytes = 0
+
+        package static let fields: [JSONField<Self>] = [
+            .required("endpoint", \.endpoint, .choice), .inline(\.route), .field("type", \.contentType, .text),
+            .field("headers", \.headers, .map(of: .text)),
+            .required("bytes", \.bodyBytes, .integer(0...ModelEndpoint.maximumBodyBytes)),
+        ]
+
+        package init() {}
+    }
+
+    /// The most tokens that a request is expected to use.
+    package struct Estimate: JSONRecord {
+        package var inputTokens = 0
+        /// For each choice: the request's own limit or, if `needsCap`, the highest cap that the gateway would add.
+        package var outputTokens = 0
+        package var choices = 1
+        /// Whether the request does not limit its output.
+        package var needsCap = false
+
+        package static let maximumChoices = 1_024
+        package static let fields: [JSONField<Self>] = [
+            .field("input", \.inputTokens, TokenUsage.count), .field("output", \.outputTokens, TokenUsage.count),
+            .field("choices", \.choices, .integer(1...maximumChoices)), .flag("needs_cap", \.needsCap),
+        ]
+
+        package init() {}
+    }
+
+    /// The start of the response for the client.
+    package struct Head: JSONRecord {
+        package var status = 200
+        package var contentType = "application/json"
+        package var headers: [Name: String] = [:]
+        /// Whether `data` frames go to the client as they arrive. Otherwise the node collects them until `end`.
+        package var isStream = false
+
+        package static let fields: [JSONField<Self>] = [
+            .field("status", \.status, .integer(200...599)), .field("type", \.contentType, .shortText),
+            .field("headers", \.headers, .map(of: .shortText)), .flag("stream", \.isStream),
+        ]
+
+        package init() {}
+
+        package static let eventStream = {
+            var head = Head()
+            (head.contentType, head.isStream) = ("text/event-stream; charset=utf-8", true)
+            return head
+        }()
+    }
+
+    package struct Ending: JSONRecord {
+        /// Nil if the provider cannot have billed anything.
+        package var usage: TokenUsage?
+        /// Whether the gateway has estimated `usage`, because the provider reported none.
+        package var isEstimated = false
+        /// Nil if the response is complete.
+        package var failure: AttemptFailure?
+
+        package static let fields: [JSONField<Self>] = [
+            .ifSet("usage", \.usage, .record), .flag("estimated", \.isEstimated),
+            .ifSet("failure", \.failure, .record),
+        ]
+
+        package init() {}
+    }
+}
+
+/// The reason why a provider has not delivered a complete response.
+package struct AttemptFailure: Error, JSONRecord {
+    package enum Kind: String, CaseIterable, Sendable {
+        /// All slots of the provider are taken. The call waits for one, or uses another route.
+        case busy
+        /// The request is wrong for every provider.
+        case invalid
+        /// The request has no translation into the provider's dialect.
+        case unsupported
+        /// The provider does not serve this call, and will not on a retry.
+        case refused
+        /// A retry may succeed.
+        case transient
+    }
+
+    package var kind = Kind.transient
+    /// The provider's HTTP status; 0 if it sent none.
+    package var status = 0
+    package var message = ""
+    package var retryAfterMs: Int?
+
+    package static let fields: [JSONField<Self>] = [
+        .required("kind", \.kind, .choice), .field("status", \.status, .integer(0...999)),
+        .field("message", \.message, .text), .ifSet("retry_after_ms", \.retryAfterMs, .integer(0...60_000)),
+    ]
+
+    package init() {}
+
+    package init(_ kind: Kind, _ message: String, status: Int = 0) {
+        (self.kind, self.message, self.status) = (kind, message, status)
+    }
+}
+
+/// The tokens of one model call. The cached and the cache-write tokens are parts of `promptTokens`.
+package struct TokenUsage: Equatable, JSONRecord {
+    package var promptTokens = 0, completionTokens = 0, cachedTokens = 0, cacheWriteTokens = 0
+
+    /// The valid counts. Sums of many of them still fit an `Int`.
+    package static let range = 0...1 << 40
+    static let count = JSONType<Int>.integer(range)
+    package static let fields: [JSONField<Self>] = [
+        .field("prompt_tokens", \.promptTokens, count), .field("completion_tokens", \.completionTokens, count),
+        .field("cached_tokens", \.cachedTokens, count, "The prompt tokens that were read from the provider's cache.")
+            .omitting(json: "0"),
+        .field("cache_write_tokens", \.cacheWriteTokens, count, "The prompt tokens that were written to that cache.")
+            .omitting(json: "0"),
+    ]
+
+    package init() {}
+
+    package init(promptTokens: Int, completionTokens: Int) {
+        (self.promptTokens, self.completionTokens) = (promptTokens, completionTokens)
+    }
+
+    package var total: Int { promptTokens + completionTokens }
+}
+
+// MARK: - Announcements
+
+/// One model at one provider.
+package struct ModelRoute: Hashable, JSONRecord, CustomStringConvertible {
+    /// As a name, it matches every model that has no route of its own. As a model, it is the requested name.
+    package static let wildcard: Name = "*"
+
+    package var provider: Name = "", model: Name = ""
+
+    package static let fields: [JSONField<Self>] = [
+        .required("provider", \.provider, .name), .required("model", \.model, .name),
+    ]
+
+    package init() {}
+
+    package init(provider: Name, model: Name) { (self.provider, self.model) = (provider, model) }
+
+    package var description: String { "\(provider)/\(model)" }
+}
+
+/// The models that a gateway serves.
+package struct Announcement: JSONRecord {
+    package struct Retry: JSONRecord {
+        /// How often each route is tried, and the pauses before the second and later rounds.
+        package var attempts = 3, delaysMs = [500, 2_000]
+
+        package static let fields: [JSONField<Self>] = [
+            .field("attempts", \.attempts, .integer(1...10)),
+            .field("delays_ms", \.delaysMs, .list(of: .integer(0...60_000), count: 0...10)),
+        ]
+
+        package init() {}
+    }
+
+    /// The limit on names in each of `models`, `pooled` and `listed`.
+    package static let maximumModels = 1_000
+
+    package var name: Name = ""
+    /// The routes for each name, the preferred one first.
+    package var models: [Name: [ModelRoute]] = [:]
+    /// The discovered models. Their routes are all of the first rank.
+    package var pooled: [Name: [ModelRoute]] = [:]
+    /// The models that the providers of wildcard routes list; nil until the first `listModels`.
+    package var listed: [Name]?
+    package var retry = Retry()
+
+    private static let routes = JSONType<[Name: [ModelRoute]]>.map(
+        of: .list(of: .record, count: 0...128), atMost: maximumModels)
+
+    package static let fields: [JSONField<Self>] = [
+        .required("name", \.name, .name), .field("models", \.models, routes), .field("pooled", \.pooled, routes),
+        .ifSet("listed", \.listed, .list(of: .name, count: 0...maximumModels)), .field("retry", \.retry, .record),
+    ]
+
+    package init() {}
+}
+
+package struct ProviderStatus: Equatable, JSONRecord {
+    /// Among routes of the same rank, a higher priority is preferred.
+    package var priority = 0
+    /// The most concurrent calls; nil for no limit.
+    package var concurrency: Int?
+    /// The running calls, except those from the node that receives this status.
+    package var otherCalls = 0
+    /// Whether the provider has failed recently. It is then tried last.
+    package var isFailing = false
+
+    static let byName = JSONType<[Name: ProviderStatus]>.map(of: .record)
+    package static let fields: [JSONField<Self>] = [
+        .field("priority", \.priority, .integer(-1_000...1_000)),
+        .ifSet("concurrency", \.concurrency, .integer(1...100_000)),
+        .field("calls", \.otherCalls, .integer(0...1 << 30)), .flag("failing", \.isFailing),
+    ]
+
+    package init() {}
+}

@@ -1,0 +1,53 @@
+import Engine
+import JSON
+import Kit
+import ModelAPI
+import NodeCore
+import Transport
+
+/// The requests and responses of model calls.
+extension ClientSide {
+    /// Reads the caller and the task from a model call's API key. `named` is the agent in `Hypha-Agent`.
+    func modelCaller(
+        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, named: Name?, _ dialect: Dialect
+    ) throws(Refusal) -> (Claim, ModelKey.TaskReference?) {
+        let key: ModelKey
+        do throws(NodeError) {
+            key = try ModelKey(
+                authorization: head.header("authorization", in: bytes).map { bytes.text($0) },
+                apiKey: head.header("x-api-key", in: bytes).map { bytes.text($0) })
+            if let named, let agent = key.agent, named != agent {
+                throw .invalid(field: "Hypha-Agent", "names another agent than the API key; leave one of them out")
+            }
+        } catch {
+            throw Refusal(error: error, dialect: dialect)
+        }
+        do throws(Refusal) {
+            return (Claim(key.agent ?? named, try authenticatedCredential(connection, key, head, bytes)), key.task)
+        } catch {
+            throw Refusal(error: error.error, header: error.header, dialect: dialect)
+        }
+    }
+
+    func relay(_ relayed: Relayed) {
+        let connection = ConnectionID(relayed.connection)
+        switch relayed.kind {
+        case .response(let status, let headers):
+            recordResponse(connection, status: status)
+            respond(connection, status, nil, HTTPHeaderLines(headers), relayed.bytes)
+        case .head(let headers):
+            recordResponse(connection, status: 200)
+            guard server.stream(connection, relaying: HTTPHeaderLines(headers)) else {
+                return feed(.requestAbandoned(RequestID(connection.rawValue)), RawSpan())
+            }
+            relays.insert(connection)
+        case .chunk: server.send(connection, .text, relayed.bytes.span.bytes)
+        case .end(let isComplete): endRelay(connection, isComplete: isComplete)
+        case .message: server.send(connection, .binary, relayed.bytes.span.bytes)
+        }
+    }
+
+    func endRelay(_ connection: ConnectionID, isComplete: Bool) {
+        server.close(connection, code: 1_000, reason: "", abruptly: !isComplete)
+    }
+}

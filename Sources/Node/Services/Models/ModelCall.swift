@@ -1,0 +1,115 @@
+import Engine
+import Gossip
+import JSON
+import ModelAPI
+import Spending
+import Tasks
+
+/// A client's request for a model, from its arrival until its response is complete.
+///
+///     identifying ──► routing ──► attempting ──► responding
+///          │           ▲  │            │
+///          │           └──┼────────────┘ the attempt failed before its first token
+///          ▼              ▼
+///       replayed       refused
+struct ModelCall: Sendable {
+    enum Phase: Equatable, Sendable {
+        /// Waiting until this node knows the task that the call names.
+        case identifying(ModelKey.TaskReference)
+        /// Waiting for a route with capacity, or for the pause between two rounds to end.
+        case routing(notBefore: Instant)
+        case attempting(UInt64)
+        /// The client has begun to receive this attempt's response, so no other can take its place.
+        case responding(UInt64)
+    }
+
+    let number: UInt64
+    let model: Name
+    let caller: Caller
+    /// The request, without a route.
+    let offer: GatewayFrame.Offer
+    /// Empty once no further attempt can need it.
+    var body: [UInt8]
+    var phase: Phase
+    /// When the call began to wait in its current phase.
+    var since: Instant
+
+    /// The agent that pays.
+    var agent: Name
+    var worker: TaskWorker?
+    var executions: [ExecutionReference] = []
+    var recordings: Recordings?
+
+    /// The routes that have failed in this round, and those that no later round will try.
+    var tried: Set<Pool.Target> = [], excluded: Set<Pool.Target> = []
+    var round = 1, attempts = 0
+    var retry = Announcement.Retry()
+    /// The failure to report if no route succeeds, and the longest pause that a provider has requested in this round.
+    var failure: CallError?, retryAfterMs = 0
+
+    var head: GatewayFrame.Head?
+    /// Whether the client has received the head of a stream.
+    var isStreaming = false
+    /// The response so far: all of a plain one, and of a stream as much as may be recorded.
+    var response: [UInt8] = []
+
+    var endpoint: ModelEndpoint { offer.endpoint }
+    var byteCount: Int { body.count + response.count }
+
+    var attempt: UInt64? {
+        switch phase {
+        case .attempting(let number), .responding(let number): number
+        case .identifying, .routing: nil
+        }
+    }
+}
+
+/// One request to one provider. It outlives its call if the client leaves, because its usage is still to be counted.
+struct Attempt: Sendable {
+    enum Phase: Sendable {
+        /// The gateway has the request, and has not sent its estimate.
+        case offered
+        /// Waiting for a permit or for a reservation. `shortSince` is when peers were first asked for shares.
+        case admitting(GatewayFrame.Estimate, shortSince: Instant?)
+        /// The provider is being called, and may bill up to this much.
+        case running(reserved: TokenUsage)
+    }
+
+    /// Nil once the call has ended or moved to another route.
+    var call: RequestID?
+    let target: Pool.Target
+    let agent: Name, worker: TaskWorker?
+    var phase = Phase.offered
+    var since: Instant
+    /// Whether it counts toward the load of its provider.
+    var isCounted = false
+    var permit: Name?
+    var reservation: Spending.Reservation?
+    /// The price when the provider was called.
+    var price: Price?
+}
+
+/// An error for the client of a model call. Its status may be one that no `ErrorCode` has.
+struct CallError: Error, Sendable {
+    let error: NodeError
+    let status: Int
+
+    init(_ error: NodeError, status: Int? = nil) { (self.error, self.status) = (error, status ?? Int(error.status)) }
+
+    init(_ failure: AttemptFailure, of route: ModelRoute) {
+        let message = "\(route.provider.shown): \(failure.message.prefix(2_000))"
+        let seconds = failure.retryAfterMs.map { ($0 + 999) / 1_000 }
+        switch (failure.kind, failure.status) {
+        case (.invalid, _): self.init(NodeError(.invalidRequest, String(failure.message.prefix(2_000))))
+        case (.unsupported, _), (_, 400): self.init(NodeError(.invalidRequest, message))
+        case (_, 404): self.init(.notFound(message))
+        case (_, 429): self.init(NodeError(.rateLimited, message, retrySeconds: seconds))
+        case (_, 503), (_, 529): self.init(NodeError(.unavailable, message, retrySeconds: seconds))
+        case (_, 504): self.init(NodeError(.noReply, message))
+        default: self.init(.unavailable(message), status: 502)
+        }
+    }
+
+    /// Which of two failures the client learns: a provider's outage says more than a route that never fitted.
+    func outranks(_ other: CallError?) -> Bool { status >= 429 || other.map { $0.status < 429 } ?? true }
+}

@@ -1,0 +1,264 @@
+import Engine
+import Gossip
+import JSON
+import Kit
+import ModelAPI
+import Spending
+import Tasks
+
+/// The provider's side of a model call: admission, the gateway's frames, and accounting.
+extension Models {
+    /// How long a call waits for peers to transfer shares of a budget.
+    private static let transferMs: UInt64 = 2_000
+
+    mutating func offer(_ id: RequestID, to target: Pool.Target, _ tx: inout Transaction) {
+        guard let call = calls[id] else { return }
+        lastNumber += 1
+        let (number, now) = (lastNumber, tx.now)
+        let retry = pool.gateways[target.gateway]?.announcement.retry ?? call.retry
+        attempts[number] = Attempt(call: id, target: target, agent: call.agent, worker: call.worker, since: now)
+        update(id) { ($0.phase, $0.retry, $0.attempts) = (.attempting(number), retry, $0.attempts + 1) }
+        waiting.remove(id)
+        setCounted(number, true)
+        var offer = call.offer
+        (offer.route, offer.bodyBytes) = (target.route, call.body.count)
+        send(.offer(offer), number, to: target.gateway, &tx)
+        pool.gateways[target.gateway]?.uploads.append((number, call.body[...]))
+        upload(to: target.gateway, &tx)
+    }
+
+    private mutating func setCounted(_ number: UInt64, _ isCounted: Bool) {
+        guard let attempt = attempts[number], attempt.isCounted != isCounted else { return }
+        attempts[number]?.isCounted = isCounted
+        pool.count(number, at: attempt.target, change: isCounted ? 1 : -1)
+        if !isCounted { isDirty = true }
+    }
+
+    mutating func handle(_ frame: GatewayFrame, of number: UInt64, _ tx: inout Transaction) {
+        if case .end(let ending) = frame { return end(number, ending, &tx) }
+        guard let attempt = attempts[number], let id = attempt.call else { return }
+        switch (frame, attempt.phase) {
+        case (.estimate(let estimate), .offered):
+            attempts[number]?.phase = .admitting(estimate, shortSince: nil)
+            // Calls that are already waiting come first.
+            guard waiting.isEmpty else {
+                waiting.insert(id)
+                return isDirty = true
+            }
+            var blocked: Set<[Name]> = []
+            do throws(CallError) { try admit(number, &blocked, &tx) } catch { fail(id, error, &tx) }
+        case (.keepAlive, .running):
+            guard calls[id]?.head?.isStream ?? true else { return }
+            beginStream(id, .eventStream, &tx)
+            tx.clients.relay(id, chunk: Array(": keep-alive\n\n".utf8))
+        case (.head(let head), .running):
+            update(id) { ($0.head, $0.response) = (head, []) }
+            guard head.isStream else { return }
+            update(id) { ($0.phase, $0.body) = (.responding(number), []) }
+            beginStream(id, head, &tx)
+        case (.data(let bytes), .running): relay(bytes, to: id, &tx)
+        default: break
+        }
+    }
+
+    // MARK: - Admission
+
+    /// Starts an attempt if its limits and budgets allow it, and otherwise leaves its call waiting.
+    mutating func admit(_ number: UInt64, _ blocked: inout Set<[Name]>, _ tx: inout Transaction) throws(CallError) {
+        guard let id = attempts[number]?.call, case .admitting? = attempts[number]?.phase else { return }
+        do throws(NodeError) {
+            var isStarted = try hasPermit(number, id, &tx)
+            if isStarted { isStarted = try reserveAndStart(number, id, &blocked, &tx) }
+            setCounted(number, isStarted)
+            if isStarted { waiting.remove(id) } else { waiting.insert(id) }
+        } catch {
+            throw CallError(error)
+        }
+    }
+
+    private func limitKeys(of call: ModelCall, _ route: ModelRoute, _ tx: borrowing Transaction) -> [Name] {
+        let scopes = [
+            LimitScope(.cluster, ""), LimitScope(.agent, call.agent), LimitScope(.model, call.model),
+            LimitScope(.model, route.model), LimitScope(.provider, route.provider),
+        ]
+        return call.endpoint == .countTokens ? [] : Limits.applying(to: scopes, tx)
+    }
+
+    private mutating func hasPermit(_ number: UInt64, _ id: RequestID, _ tx: inout Transaction) throws(NodeError)
+        -> Bool
+    {
+        guard let attempt = attempts[number], let call = calls[id], case .admitting(let estimate, _) = attempt.phase
+        else {
+            return false
+        }
+        guard let permit = attempt.permit else {
+            let keys = limitKeys(of: call, attempt.target.route, tx)
+            guard !keys.isEmpty else { return true }
+            let tokens = estimate.inputTokens + estimate.outputTokens * estimate.choices
+            attempts[number]?.permit = try limits.request(keys, tokens: tokens, &tx)
+            return false
+        }
+        switch limits.decision(on: permit) {
+        case .granted: return true
+        case .waiting where tx.now.milliseconds(since: attempt.since) < Self.queueMs: return false
+        case .waiting:
+            counters.overLimit += 1
+            throw NodeError(
+                .rateLimited, "the call waited too long under a limit on concurrency; see GET /api/model-limits",
+                retrySeconds: 5)
+        case .refused(let error):
+            counters.overLimit += 1
+            // Another route may be under other limits.
+            cancel(number, &tx)
+            fallBack(id, from: attempt.target, CallError(error), isFinal: true, tx)
+            return false
+        }
+    }
+
+    private mutating func reserveAndStart(
+        _ number: UInt64, _ id: RequestID, _ blocked: inout Set<[Name]>, _ tx: inout Transaction
+    ) throws(NodeError) -> Bool {
+        guard var attempt = attempts[number], let call = calls[id],
+            case .admitting(let estimate, let shortSince) = attempt.phase
+        else { return false }
+        let (route, payer) = (attempt.target.route, [call.agent, call.worker?.task ?? ""])
+        guard !blocked.contains(payer) else { return false }
+        let allowances =
+            call.endpoint == .countTokens ? [] : try Allowance.all(for: call.agent, under: call.executions, tx)
+        var length = estimate.outputTokens
+        attempt.price = try Price.of(route.model, at: route.provider, tx)
+        if !allowances.isEmpty {
+            let (usable, problem) = try routes(of: call, allowances, &tx)
+            if let problem, !usable.contains(where: { $0.candidate.target == attempt.target }) { throw problem }
+            let ceiling = Price.ceiling(of: usable.compactMap(\.price) + [attempt.price].compactMap(\.self))
+            switch try tx.with(Spending.self, { try $0.reserve(estimate, at: ceiling, from: allowances, &$1) }) {
+            case .reserved(let reservation, let outputTokens):
+                (attempt.reservation, length) = (reservation, outputTokens)
+            case .refused(let error): throw error
+            case .awaitingPeers(let error):
+                guard tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs else { throw error }
+                attempts[number]?.phase = .admitting(estimate, shortSince: shortSince ?? tx.now)
+                blocked.insert(payer)
+                return false
+            case .awaitingRefunds(let error):
+                guard tx.now.milliseconds(since: attempt.since) < Self.queueMs else { throw error }
+                attempts[number]?.phase = .admitting(estimate, shortSince: nil)
+                blocked.insert(payer)
+                return false
+            }
+        }
+        var isCapped = attempt.reservation != nil
+        if attempt.permit != nil {
+            for key in limitKeys(of: call, route, tx)
+            where (try? Limit.stored.value(of: key, tx))?.tokensPerMinute != nil {
+                isCapped = true
+            }
+        }
+        attempt.phase = .running(
+            reserved: TokenUsage(promptTokens: estimate.inputTokens, completionTokens: length * estimate.choices))
+        attempts[number] = attempt
+        // A reservation must survive a crash of this node before the provider can bill it.
+        send(
+            .start(outputTokens: isCapped && estimate.needsCap ? length : nil), number, to: attempt.target.gateway,
+            waitsForDisk: attempt.reservation != nil, &tx)
+        return true
+    }
+
+    // MARK: - Ending
+
+    /// Detaches an attempt from its call and stops it. A running one is counted when the gateway reports its end.
+    mutating func cancel(_ number: UInt64, _ tx: inout Transaction) {
+        guard let attempt = attempts[number] else { return }
+        attempts[number]?.call = nil
+        send(.cancel, number, to: attempt.target.gateway, &tx)
+        if case .running = attempt.phase { return }
+        end(number, GatewayFrame.Ending(), &tx)
+    }
+
+    /// Ends an attempt whose gateway will not report on it. If the provider was called, it may have billed anything.
+    mutating func giveUp(_ number: UInt64, _ reason: String, _ tx: inout Transaction) {
+        var ending = GatewayFrame.Ending()
+        ending.failure = AttemptFailure(.transient, reason, status: 503)
+        if case .running(let reserved)? = attempts[number]?.phase {
+            (ending.usage, ending.isEstimated) = (
+                TokenUsage(promptTokens: reserved.promptTokens, completionTokens: 0), true
+            )
+        }
+        end(number, ending, &tx)
+    }
+
+    /// Moves a call away from a gateway that is asleep, if it has no first token and another gateway can take it.
+    mutating func moveOn(from number: UInt64, _ tx: inout Transaction) {
+        guard let attempt = attempts[number], let id = attempt.call, let call = calls[id],
+            call.phase == .attempting(number),
+            pool.candidates(for: call.model, tx).contains(where: { !$0.isAsleep && !call.excluded.contains($0.target) })
+        else { return }
+        send(.cancel, number, to: attempt.target.gateway, &tx)
+        giveUp(number, "its gateway does not respond", &tx)
+    }
+
+    private mutating func end(_ number: UInt64, _ ending: GatewayFrame.Ending, _ tx: inout Transaction) {
+        setCounted(number, false)
+        guard let attempt = attempts.removeValue(forKey: number) else { return }
+        isDirty = true
+        if let id = attempt.call {
+            switch ending.failure {
+            case nil: finish(id, &tx)
+            case let failure? where failure.kind == .busy:
+                // Until the next status arrives, the provider counts as full.
+                if let status = pool.gateways[attempt.target.gateway]?.providers[attempt.target.route.provider] {
+                    pool.gateways[attempt.target.gateway]?.providers[attempt.target.route.provider]?.otherCalls =
+                        status.concurrency ?? 0
+                }
+                let now = tx.now
+                update(id) { $0.phase = .routing(notBefore: now) }
+                waiting.insert(id)
+            case let failure? where failure.kind == .invalid || calls[id]?.phase == .responding(number):
+                fail(id, CallError(failure, of: attempt.target.route), &tx)
+            case let failure?:
+                update(id) { $0.retryAfterMs = max($0.retryAfterMs, failure.retryAfterMs ?? 0) }
+                fallBack(
+                    id, from: attempt.target, CallError(failure, of: attempt.target.route),
+                    isFinal: failure.kind != .transient, tx)
+            }
+        }
+        do throws(NodeError) { try tx.atomically { try account(for: attempt, ending, &$0) } } catch {
+            tx.report(error, while: "counting a model call of \(attempt.agent.shown)")
+        }
+    }
+
+    /// Returns a call to routing. With `isFinal`, later rounds skip the route too.
+    private mutating func fallBack(
+        _ id: RequestID, from target: Pool.Target, _ failure: CallError, isFinal: Bool, _ tx: borrowing Transaction
+    ) {
+        let now = tx.now
+        counters.fallbacks += 1
+        update(id) { call in
+            if isFinal { call.excluded.insert(target) } else { call.tried.insert(target) }
+            if failure.outranks(call.failure) { call.failure = failure }
+            (call.phase, call.since, call.head, call.response) = (.routing(notBefore: now), now, nil, [])
+        }
+        waiting.insert(id)
+        isDirty = true
+    }
+
+    /// Releases an attempt's permit, settles its reservation, and counts its usage.
+    private mutating func account(for attempt: Attempt, _ ending: GatewayFrame.Ending, _ tx: inout Transaction) throws {
+        var (usage, isSent) = (TokenUsage?.none, false)
+        if case .running = attempt.phase { (usage, isSent) = (ending.usage, ending.failure?.kind != .busy) }
+        // Each step runs even if an earlier one fails, because each also releases memory.
+        let settling = Result {
+            guard let reservation = attempt.reservation else { return }
+            let used = ending.isEstimated ? nil : usage ?? TokenUsage()
+            try tx.with(Spending.self) { try $0.settle(reservation, used: used, at: attempt.price, &$1) }
+        }
+        if let permit = attempt.permit { try limits.release(permit, tokens: isSent ? usage?.total ?? 0 : nil, &tx) }
+        if let usage {
+            let priced = Usage(model: attempt.target.route.model, usage, price: attempt.price)
+            try tx.with(Tasks.self) {
+                try $0.count(priced, by: attempt.agent, for: attempt.worker, isEstimated: ending.isEstimated, &$1)
+            }
+        }
+        try settling.get()
+    }
+}

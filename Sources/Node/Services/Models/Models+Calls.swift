@@ -1,0 +1,255 @@
+import Engine
+import Gossip
+import JSON
+import Kit
+import ModelAPI
+import Spending
+import Tasks
+import Workflows
+
+/// The client's side of a model call: its task, its routes, and its response.
+extension Models {
+    /// How long a call waits for this node to learn of its task, or for a gateway to connect.
+    private static let lagMs: UInt64 = 2_000
+
+    mutating func begin(
+        _ id: RequestID, _ offer: GatewayFrame.Offer, model: Name, body: RawSpan, _ tx: inout Transaction
+    ) throws(NodeError) {
+        try tx.clients.checkOpen()
+        guard calls.count < Self.maximumCalls, byteCount + body.byteCount <= Self.maximumBytes else {
+            throw NodeError(
+                .unavailable, "this node is at its limit of open model calls; retry, or use another node",
+                retrySeconds: 1)
+        }
+        let task = tx.call.attachment as? ModelKey.TaskReference
+        lastNumber += 1
+        calls[id] = ModelCall(
+            number: lastNumber, model: model, caller: tx.caller, offer: offer, body: body.array,
+            phase: task.map { .identifying($0) } ?? .routing(notBefore: tx.now), since: tx.now,
+            agent: tx.caller.agent ?? Name(tx.caller.subject ?? "operator"))
+        byteCount += body.byteCount
+        counters.calls += 1
+        // The call continues in `advance`, once the engine has deferred its response.
+        waiting.insert(id)
+        isDirty = true
+    }
+
+    /// Continues the waiting calls in the order of their arrival.
+    mutating func continueWaiting(_ tx: inout Transaction) {
+        // If a call waits for a budget, so do later ones of the same agent and task.
+        var blocked: Set<[Name]> = []
+        for id in waiting.sorted(by: { calls[$0]?.number ?? 0 < calls[$1]?.number ?? 0 }) {
+            guard let phase = calls[id]?.phase else { continue }
+            tx.meter.beginUnit()
+            do throws(CallError) {
+                if case .identifying(let task) = phase { try identify(id, task, &tx) }
+                if case .routing(let notBefore)? = calls[id]?.phase, notBefore <= tx.now { try route(id, &tx) }
+                if case .attempting(let number) = phase { try admit(number, &blocked, &tx) }
+            } catch {
+                fail(id, error, &tx)
+            }
+        }
+    }
+
+    // MARK: - Before an attempt
+
+    /// Finds the caller's claim on the task that it names, and replays a recorded response if there is one.
+    private mutating func identify(_ id: RequestID, _ task: ModelKey.TaskReference, _ tx: inout Transaction)
+        throws(CallError)
+    {
+        guard var call = calls[id] else { return }
+        do throws(NodeError) {
+            let agent = call.agent
+            guard let worker = try tx.with(Tasks.self, { try $0.worker(agent, of: task.id, token: task.token, $1) })
+            else {
+                guard tx.now.milliseconds(since: call.since) >= Self.lagMs else { return }
+                throw .forbidden(
+                    "the API key names the task \(task.id.shown), which \(agent.shown) has not claimed; name a task of "
+                        + "this agent, or none")
+            }
+            (call.agent, call.worker, call.phase, call.since) = (
+                worker.agent, worker, .routing(notBefore: tx.now), tx.now
+            )
+            call.executions = tx.reading(Workflows.self) { $0.ancestry(of: worker.execution) }
+            call.recordings = Recordings(worker, call.endpoint, body: call.body)
+            calls[id] = call
+            guard let (contentType, body) = try call.recordings?.replay(&tx) else { return }
+            counters.replayed += 1
+            tx.clients.relay(
+                id, status: 200, headers: [("Content-Type", contentType), ("Hypha-Replayed", "true")], body: body)
+            remove(id, &tx)
+        } catch {
+            throw CallError(error)
+        }
+    }
+
+    /// The routes that the call may still try in this round or a later one. `problem` says why others were left out.
+    func routes(
+        of call: ModelCall, _ allowances: [Allowance], _ tx: inout Transaction
+    ) throws(NodeError) -> (usable: [(candidate: Pool.Candidate, price: Price?)], problem: NodeError?) {
+        var (usable, problem) = ([(candidate: Pool.Candidate, price: Price?)](), NodeError?.none)
+        for candidate in pool.candidates(for: call.model, tx) where !call.excluded.contains(candidate.target) {
+            let route = candidate.target.route
+            do throws(NodeError) {
+                try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, route.model) }
+            } catch {
+                problem = problem ?? error
+                continue
+            }
+            let price = try Price.of(route.model, at: route.provider, tx)
+            if price != nil || call.endpoint == .countTokens || !allowances.contains(where: \.limitsDollars) {
+                usable.append((candidate, price))
+            } else {
+                problem = NodeError(
+                    .budgetExceeded,
+                    "\(route.model.shown) has no price, and this call is under a budget in dollars; an operator can set "
+                        + "one with PUT /api/prices/\(route.model.shown)")
+            }
+        }
+        return (usable, problem)
+    }
+
+    /// Offers the call to its best route, or leaves it waiting for one.
+    private mutating func route(_ id: RequestID, _ tx: inout Transaction) throws(CallError) {
+        guard let call = calls[id] else { return }
+        let candidates: [Pool.Candidate], problem: NodeError?
+        do throws(NodeError) {
+            let allowances = try Allowance.all(for: call.agent, under: call.executions, tx)
+            if let stop = allowances.lazy.compactMap(\.stop).first { throw stop }
+            let found = try routes(of: call, allowances, &tx)
+            (candidates, problem) = (found.usable.map(\.candidate), found.problem)
+        } catch {
+            throw CallError(error)
+        }
+        let waitedMs = tx.now.milliseconds(since: call.since)
+        guard !candidates.isEmpty else {
+            if let problem { throw CallError(problem) }
+            if let failure = call.failure { throw failure }
+            // A gateway may be about to connect, if it or this node has just started.
+            if pool.gateways.isEmpty, waitedMs < Self.lagMs { return }
+            throw CallError(missingRoute(for: call.model, tx))
+        }
+        let untried = candidates.filter { !call.tried.contains($0.target) && !$0.isAsleep }
+        let hasHealthy = untried.contains(where: \.isHealthy)
+        if let best = untried.first(where: { !$0.isFull && ($0.isHealthy || !hasHealthy) }) {
+            return offer(id, to: best.target, &tx)
+        }
+        if !untried.isEmpty || candidates.allSatisfy(\.isAsleep) {
+            guard waitedMs >= Self.queueMs else { return }
+            throw CallError(
+                NodeError(
+                    .rateLimited, "all providers of \(call.model.shown) stayed busy; retry later", retrySeconds: 5))
+        }
+        guard call.round < call.retry.attempts else {
+            throw call.failure ?? CallError(missingRoute(for: call.model, tx))
+        }
+        let pauseMs = max(call.retryAfterMs, call.retry.delaysMs.prefix(call.round).last ?? 0)
+        update(id) { ($0.round, $0.tried, $0.retryAfterMs) = ($0.round + 1, [], 0) }
+        let resumeAt = tx.now.advanced(milliseconds: UInt64(pauseMs))
+        update(id) { ($0.phase, $0.since) = (.routing(notBefore: resumeAt), tx.now) }
+    }
+
+    private func missingRoute(for model: Name, _ tx: borrowing Transaction) -> NodeError {
+        if let gateway = pool.lostGateway(of: model, now: tx.now) {
+            return .unavailable(
+                "the gateway \(gateway.shown), which serves \(model.shown), is not connected to this node")
+        }
+        guard !pool.gateways.isEmpty else {
+            return .unavailable("no model gateway is connected to this node; start one with `hypha llm`")
+        }
+        return NodeError(.notFound, "there is no model \(model.shown); GET /v1/models lists the models", field: "model")
+    }
+
+    // MARK: - The response
+
+    /// Changes a call, and keeps `byteCount` up to date.
+    mutating func update(_ id: RequestID, _ change: (inout ModelCall) -> Void) {
+        guard let index = calls.index(forKey: id) else { return }
+        byteCount -= calls.values[index].byteCount
+        change(&calls.values[index])
+        byteCount += calls.values[index].byteCount
+    }
+
+    mutating func beginStream(_ id: RequestID, _ head: GatewayFrame.Head, _ tx: inout Transaction) {
+        guard calls[id]?.isStreaming == false else { return }
+        update(id) { $0.isStreaming = true }
+        tx.clients.beginRelay(id, headers: head.lines)
+    }
+
+    mutating func relay(_ bytes: [UInt8], to id: RequestID, _ tx: inout Transaction) {
+        let isStream = calls[id]?.head?.isStream == true
+        if isStream { tx.clients.relay(id, chunk: bytes) }
+        let size = (calls[id]?.response.count ?? 0) + bytes.count
+        let hasSpace = byteCount + bytes.count <= Self.maximumBytes
+        if calls[id]?.recordings != nil, size > Recordings.maximumResponseBytes || !hasSpace {
+            counters.unrecorded += 1
+            update(id) { ($0.recordings, $0.response) = (nil, isStream ? [] : $0.response) }
+        }
+        guard !isStream || calls[id]?.recordings != nil else { return }
+        guard size <= Self.maximumResponseBytes, hasSpace else {
+            return fail(
+                id, CallError(.unavailable("the response is too large for this node's buffers"), status: 502), &tx)
+        }
+        update(id) { $0.response += bytes }
+    }
+
+    /// Completes the response after its last data.
+    mutating func finish(_ id: RequestID, _ tx: inout Transaction) {
+        guard let call = calls[id], let head = call.head else {
+            return fail(id, CallError(.unavailable("the gateway sent no response"), status: 502), &tx)
+        }
+        if head.isStream {
+            tx.clients.endRelay(id, isComplete: true)
+        } else if call.isStreaming {
+            // Keep-alives of an earlier attempt have begun a stream, so this response can no longer have its status.
+            let message =
+                "the provider responded with \(head.status): \(String(decoding: call.response.prefix(1_000), as: UTF8.self))"
+            return fail(id, CallError(NodeError(.invalidRequest, message)), &tx)
+        } else {
+            tx.clients.relay(id, status: head.status, headers: head.lines, body: call.response)
+        }
+        if head.status == 200, call.recordings?.record(contentType: head.contentType, body: call.response, &tx) == false
+        {
+            counters.unrecorded += 1
+        }
+        remove(id, &tx)
+    }
+
+    /// Ends a call with an error. A stream gets an error event and no last chunk, so that no client takes it as complete.
+    mutating func fail(_ id: RequestID, _ failure: CallError, _ tx: inout Transaction) {
+        guard let call = calls[id] else { return }
+        counters.failed += 1
+        if failure.error.code == .budgetExceeded { counters.overBudget += 1 }
+        if call.isStreaming {
+            if call.head?.contentType.hasPrefix("text/event-stream") ?? true {
+                tx.clients.relay(id, chunk: call.endpoint.errorEvent(failure.error))
+            }
+            tx.clients.endRelay(id, isComplete: false)
+        } else {
+            var headers = [("Content-Type", "application/json")]
+            if call.attempts > 0 { headers.append(("Hypha-Attempts", "\(call.attempts)")) }
+            if let seconds = failure.error.retrySeconds { headers.append(("Retry-After", "\(seconds)")) }
+            // The SDKs would repeat a call that this node has already retried, or that no budget allows.
+            if failure.error.retrySeconds == nil, failure.status != 503 || call.attempts > 0 {
+                headers.append(("x-should-retry", "false"))
+            }
+            let body = call.endpoint.errorBody(failure.error, status: failure.status).encoded()
+            tx.clients.relay(id, status: failure.status, headers: headers, body: body)
+        }
+        remove(id, &tx)
+    }
+
+    /// Forgets a call, and cancels its attempt.
+    mutating func remove(_ id: RequestID, _ tx: inout Transaction) {
+        guard let call = calls.removeValue(forKey: id) else { return }
+        byteCount -= call.byteCount
+        waiting.remove(id)
+        if let number = call.attempt { cancel(number, &tx) }
+    }
+}
+
+extension GatewayFrame.Head {
+    fileprivate var lines: [(name: String, value: String)] {
+        [("Content-Type", contentType)] + headers.sorted { $0.key < $1.key }.map { ($0.key.text, $0.value) }
+    }
+}

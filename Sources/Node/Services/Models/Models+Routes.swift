@@ -1,0 +1,227 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+import ModelAPI
+import Spending
+
+extension Models {
+    package static let routes: [Route<Self>] =
+        ModelEndpoint.allCases.map(route) + [listRoute, itemRoute]
+        + [
+            Route(
+                .get, "/api/model-limits", "List the limits on model calls", tag: Spending.tag, needs: Spending.reading
+            ) {
+                (_, page: Page<Name>, tx) in
+                try page.response(sorting: tx.keys(of: .modelLimit), tx.meter) {
+                    try LimitScope(key: $0).map { try LimitView($0, tx) }
+                }
+            }
+        ]
+        + limitRoutes("/api/model-limits/cluster", "the limit on all model calls", NoInput.self) { _ in
+            LimitScope(.cluster, "")
+        }
+        + limitRoutes(
+            "/api/model-limits/{scope}/{name...}", "the limit for an agent, model or provider", NamedScope.self
+        ) {
+            LimitScope($0.kind, $0.name)
+        }
+
+    /// The routes of the vendors' APIs. Their clients send a `ModelKey`, and get errors in the vendor's shape.
+    private static func tag(_ endpoint: ModelEndpoint) -> Tag {
+        var dialect = Dialect()
+        (dialect.strictness, dialect.readsModelKey) = (.ignoringUnknownFields, true)
+        (dialect.errorBody, dialect.errorSchema) = ({ endpoint.errorBody($0) }, ModelEndpoint.errorSchema)
+        return Tag("Models", dialect: dialect)
+    }
+
+    // MARK: - Calls
+
+    private struct CallHeaders: JSONRecord {
+        var version: String?, beta: String?, openAIBeta: String?, contentType = ""
+
+        private static let about = "Passed on to a provider of the same dialect."
+        static let fields: [JSONField<Self>] = [
+            .field("anthropic-version", \.version, .optional(.shortText), about).inHeader,
+            .field("anthropic-beta", \.beta, .optional(.shortText), about).inHeader,
+            .field("openai-beta", \.openAIBeta, .optional(.shortText), about).inHeader,
+            .field("Content-Type", \.contentType, .text, "The type of the body.").inHeader,
+        ]
+
+        var features: [Name: String] {
+            ["anthropic-version": version, "anthropic-beta": beta, "openai-beta": openAIBeta].compactMapValues(\.self)
+        }
+    }
+
+    /// The part of a request body that the node reads.
+    private struct CallBody: JSONRecord {
+        var model: Name = "", others: [(key: Name, value: JSONValue)] = []
+
+        static let fields: [JSONField<Self>] = [
+            .required("model", \.model, .name, "A name from `GET /v1/models`."), .rest(\.others),
+        ]
+    }
+
+    private static func summary(of endpoint: ModelEndpoint) -> String {
+        switch endpoint {
+        case .chat: "Call a model with OpenAI's Chat Completions API"
+        case .responses: "Call a model with OpenAI's Responses API"
+        case .messages: "Call a model with Anthropic's Messages API"
+        case .countTokens: "Count the tokens of a request to Anthropic's Messages API"
+        case .completions: "Call a model with OpenAI's legacy Completions API"
+        case .embeddings: "Create embeddings"
+        case .speech: "Generate speech from text"
+        case .transcriptions: "Transcribe audio"
+        case .translations: "Translate audio into English text"
+        }
+    }
+
+    private static func route(_ endpoint: ModelEndpoint) -> Route<Self> {
+        Route(
+            .post, endpoint.path, summary(of: endpoint),
+            about: "The request and the response are those of the vendor's API. It needs the grant `use model NAME`.",
+            tag: tag(endpoint), needs: [.use(.model)], traits: .read,
+            statuses: [
+                200: "The provider's response.", 404: "No gateway serves this model.",
+                429: "A budget or a limit refuses the call.", 502: "All providers have failed.",
+                503: "No gateway is connected, or all providers are overloaded.", 504: "All providers have timed out.",
+            ], rawBody: CallBody.self
+        ) { (models, input: CallHeaders, body, tx) -> Response<JSONValue> in
+            let model = try RequestedModel(in: body, endpoint, contentType: input.contentType).name
+            try tx.check(.use, .model, model)
+            guard let id = tx.call.request else { throw NodeError(.notImplemented, "model calls need HTTP") }
+            var offer = GatewayFrame.Offer()
+            (offer.endpoint, offer.contentType, offer.headers) = (endpoint, input.contentType, input.features)
+            try models.begin(id, offer, model: model, body: body, &tx)
+            return .sent
+        }.with {
+            $0.maximumBodyBytes = ModelEndpoint.maximumBodyBytes
+            if endpoint.isMultipart { $0.body?.otherTypes = ["multipart/form-data"] }
+        }
+    }
+
+    // MARK: - The model list
+
+    static let listKey = WaitKey.condition("models", "")
+    /// How long the lists of providers are cached, and how long a request waits for them.
+    private static let listFreshMs: UInt64 = 60_000, listWaitMs = 3_000
+
+    /// A model, with the fields of both vendors.
+    private struct ListedModel: JSONView {
+        let id: Name
+
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .anyName), .computed("object", { _ in "model" }, .text),
+            .computed("created", { _ in 0 }, .count), .computed("owned_by", { _ in "hypha" }, .text),
+            .computed("type", { _ in "model" }, .text), .computed("display_name", \.id, .anyName),
+            .computed("created_at", { _ in 0 }, .time),
+        ]
+    }
+
+    private struct ModelList: JSONView {
+        let models: [ListedModel]
+
+        static let fields: [JSONField<Self>] = [
+            .computed("object", { _ in "list" }, .text), .computed("data", \.models, .record),
+            .computed("has_more", { _ in false }, .bool),
+            .computed("first_id", \.models.first?.id, .optional(.anyName)),
+            .computed("last_id", \.models.last?.id, .optional(.anyName)),
+        ]
+    }
+
+    private static let listRoute = Route<Self>(
+        .get, ModelEndpoint.listPath, "List the models that the caller may use", tag: tag(.chat), needs: [.use(.model)]
+    ) { (models, _: NoInput, tx) -> Response<ModelList> in
+        for (session, gateway) in models.pool.gateways.sorted(by: { $0.key < $1.key })
+        where gateway.announcement.models[ModelRoute.wildcard] != nil
+            && gateway.listedAt.map({ tx.now.milliseconds(since: $0) >= listFreshMs }) ?? true
+        {
+            models.pool.gateways[session]?.listedAt = tx.now
+            models.pool.gateways[session]?.isListing = true
+            models.send(.listModels, 0, to: session, &tx)
+        }
+        let list = ModelList(
+            models: models.pool.names.sorted().filter { tx.may(.use, .model, $0) }.map(ListedModel.init))
+        guard models.pool.gateways.values.contains(where: \.isListing) else { return .ok(list) }
+        return .wait(for: listKey, ms: listWaitMs, else: .ok(list))
+    }
+
+    private struct ModelPath: JSONRecord {
+        var model: Name = ""
+
+        static let fields: [JSONField<Self>] = [.required("model", \.model, .name, "The model's name.")]
+    }
+
+    private static let itemRoute = Route<Self>(
+        .get, ModelEndpoint.listPath + "/{model...}", "Check that a gateway serves a model", tag: tag(.chat),
+        needs: [.use(.model, "{model}")], statuses: [404: "No gateway serves this model."]
+    ) { (models, path: ModelPath, tx) -> Response<ListedModel> in
+        guard !models.pool.candidates(for: path.model, tx).isEmpty else {
+            throw NodeError.notFound("there is no model \(path.model.shown); GET /v1/models lists the models")
+        }
+        return .ok(ListedModel(id: path.model))
+    }
+
+    // MARK: - Limits
+
+    private struct NamedScope: JSONRecord {
+        var kind = LimitScope.Kind.agent, name: Name = ""
+
+        private static let named = JSONType<String>.oneOf(["agent", "model", "provider"]).converting(
+            read: { LimitScope.Kind(rawValue: $0) ?? .agent }, write: { $0.rawValue })
+        static let fields: [JSONField<Self>] = [
+            .required("scope", \.kind, named, "The kind of calls to limit."),
+            .required(
+                "name", \.name, .name,
+                "An agent's id, a provider's name in the gateways' files, or a model's name at the client or the provider."
+            ),
+        ]
+    }
+
+    private struct LimitView: JSONView {
+        let scope: LimitScope, limit: Limit
+
+        static let schemaName: String? = "ModelLimit"
+        static let fields: [JSONField<Self>] = [
+            .computed("scope", \.scope.kind, .choice), .computed("name", \.scope.name, .anyName).omitting(json: "\"\""),
+            .inline(computed: \.limit),
+        ]
+
+        init(_ scope: LimitScope, _ tx: borrowing Transaction) throws(NodeError) {
+            guard let limit = try Limit.stored.value(of: scope.key, tx) else {
+                throw .notFound("\(scope) has no limit; set one with PUT")
+            }
+            (self.scope, self.limit) = (scope, limit)
+        }
+    }
+
+    private static func limitRoutes<Path: JSONRecord>(
+        _ path: String, _ subject: String, _: Path.Type, scope: @escaping @Sendable (Path) -> LimitScope
+    ) -> [Route<Self>] {
+        let (writing, missing) = ([Need.write(.cluster, "budgets")], "There is no such limit.")
+        return [
+            Route(
+                .put, path, "Set \(subject)", about: "It holds for the whole cluster, or for each side of a partition.",
+                tag: Spending.tag, needs: writing,
+                statuses: [200: "It was changed.", 201: "It was created.", 507: "There are too many."]
+            ) { (_, request: Setting<Path, Limit>, tx) -> Response<LimitView> in
+                let scope = scope(request.path)
+                let isNew = try Spending.checkCapacity(for: scope.key, of: .modelLimit, "limits on model calls", tx)
+                let stamp = try tx.set(Limit.stored, in: scope.key, to: request.value)
+                return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try LimitView(scope, tx))
+            }.example(#"{"concurrency": 4}"#),
+            Route(.get, path, "Get \(subject)", tag: Spending.tag, needs: Spending.reading, statuses: [404: missing]) {
+                (_, path: Path, tx) in .ok(try LimitView(scope(path), tx))
+            },
+            Route(
+                .delete, path, "Delete \(subject)", tag: Spending.tag, needs: writing, traits: .end,
+                statuses: [404: missing]
+            ) {
+                (_, path: Path, tx) -> Response<NoContent> in
+                let known = try LimitView(scope(path), tx)
+                return .noContent(stamp: try tx.put(DocumentKind.modelLimit.name(known.scope.key), [.remove]))
+            },
+        ]
+    }
+}

@@ -1,0 +1,242 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+import ModelAPI
+import Spending
+
+/// Serves the vendors' model APIs at every node (docs/internals/models.md).
+///
+/// The node authorizes a call, chooses a provider from the `Pool` of connected gateways, obtains a permit under the
+/// cluster's `Limits`, reserves the cost in `Spending`, and relays the response. If a provider fails before the first
+/// token, the call moves to the next route. The gateways hold the providers' keys, and do all parsing and translation;
+/// the node only copies bytes.
+package struct Models: Service {
+    package static let reconcilers = [
+        Reconciler<Self>(\.permits) { (models, id, _, tx) in
+            models.isDirty = true
+            return try models.limits.check(id, &tx)
+        },
+        Reconciler<Self>(\.recordings) { (_, task, _, tx) in try Recordings.check(task, &tx) },
+    ]
+
+    static let maximumCalls = 10_000
+    /// The limit on the request bodies and collected responses of all calls.
+    static let maximumBytes = 256 << 20
+    static let maximumResponseBytes = 64 << 20
+    /// The longest wait for a provider's slot, a permit or a refund.
+    static let queueMs: UInt64 = 120_000
+    /// How often waiting calls and silent gateways are checked.
+    private static let tickMs: UInt64 = 100
+    /// The most body bytes in a gateway's connection before the node waits for it to drain.
+    private static let uploadWindowBytes = 2 << 20
+
+    var pool = Pool()
+    var limits = Limits()
+    var calls: [RequestID: ModelCall] = [:]
+    var attempts: [UInt64: Attempt] = [:]
+    /// The calls that wait for something other than a gateway's frame.
+    var waiting: Set<RequestID> = []
+    /// Whether something has happened that may let a waiting call continue.
+    var isDirty = false
+    var byteCount = 0
+    var lastNumber: UInt64 = 0
+    var counters = Counters()
+
+    private var permits = ReconcileQueue(.modelPermit), recordings = ReconcileQueue(.modelRecordings)
+    private var haveBudgetsChanged = false
+    private var nextTick: Instant?
+    private var isLeaving = false
+
+    struct Counters: Sendable {
+        var calls = 0, replayed = 0, unrecorded = 0, fallbacks = 0, failed = 0, overBudget = 0, overLimit = 0
+    }
+
+    package init() {}
+
+    package var wake: Instant? { isDirty && !waiting.isEmpty ? Instant(microseconds: 0) : nextTick }
+
+    /// Whether a gateway has a route under this very name, as opposed to a wildcard.
+    package func serves(_ model: Name) -> Bool {
+        pool.gateways.values.contains { $0.announcement.models[model] != nil || $0.announcement.pooled[model] != nil }
+    }
+
+    // MARK: - Gateways
+
+    /// Handles a binary message on `/ws`. Only a gateway may send one.
+    package mutating func receive(_ message: RawSpan, from session: SessionID, _ tx: inout Transaction) {
+        guard Self.mayServe(session, tx) else {
+            return tx.clients.end(session, code: 1_003, "send text: messages are JSON")
+        }
+        do throws(NodeError) {
+            for (attempt, frame) in try GatewayFrame.decode(message) { try handle(frame, attempt, from: session, &tx) }
+            pool.gateways[session]?.heardAt = tx.now
+            scheduleTick(tx)
+        } catch {
+            tx.log(.warning, "closing the connection of a gateway: \(error.message)")
+            tx.clients.end(session, code: 1_002, String(error.problem.prefix(100)))
+        }
+    }
+
+    /// A gateway sees all prompts, and its reports settle budgets.
+    static func mayServe(_ session: SessionID, _ tx: borrowing Transaction) -> Bool {
+        let caller = tx.clients.caller(of: session)
+        return caller.may(.read, .cluster, "gateway") && caller.may(.write, .cluster, "gateway")
+    }
+
+    private mutating func handle(
+        _ frame: GatewayFrame, _ number: UInt64, from session: SessionID, _ tx: inout Transaction
+    ) throws(NodeError) {
+        switch frame {
+        case .announce(let announcement):
+
+            if pool.gateways[session] == nil {
+                guard pool.gateways.count < Pool.maximumGateways else { throw .invalid("too many gateways") }
+                try tx.clients.endDefaultSubscription(of: session)
+                // The gateway learns from this that the node has accepted it.
+                send(.keepAlive, 0, to: session, &tx)
+            }
+            pool.announce(announcement, by: session, now: tx.now)
+            tx.wake(Self.listKey)
+            isDirty = true
+        case .status(let providers):
+            guard pool.gateways[session]?.providers != providers else { return }
+            pool.gateways[session]?.providers = providers
+            isDirty = true
+        case .estimate, .keepAlive, .head, .data, .end:
+            // The attempt is unknown if the node has given up on it.
+            if attempts[number]?.target.gateway == session { handle(frame, of: number, &tx) }
+        case .offer, .body, .start, .cancel, .listModels: throw .invalid("only a node sends this frame")
+        }
+    }
+
+    /// `waitsForDisk` holds the frame back until this node's writes so far are durable.
+    func send(
+        _ frame: GatewayFrame, _ attempt: UInt64, to gateway: SessionID, waitsForDisk: Bool = false,
+        _ tx: inout Transaction
+    ) {
+        var bytes: [UInt8] = []
+        frame.encode(attempt: attempt, into: &bytes)
+        tx.clients.send(binary: bytes, to: gateway, waitsForDisk: waitsForDisk)
+    }
+
+    /// Sends request bodies to a gateway, taking turns between attempts, so that a large one does not delay the others.
+    mutating func upload(to session: SessionID, _ tx: inout Transaction) {
+        guard var gateway = pool.gateways.removeValue(forKey: session) else { return }
+        let wasOpen = gateway.unconfirmedBytes < Self.uploadWindowBytes
+        while gateway.unconfirmedBytes < Self.uploadWindowBytes, !gateway.uploads.isEmpty {
+            let (attempt, rest) = gateway.uploads.removeFirst()
+            guard attempts[attempt]?.call != nil else { continue }
+            let piece = rest.prefix(GatewayFrame.maximumPieceBytes)
+            send(.body(Array(piece)), attempt, to: session, &tx)
+            gateway.unconfirmedBytes += piece.count
+            if piece.count < rest.count { gateway.uploads.append((attempt, rest.dropFirst(piece.count))) }
+        }
+        if wasOpen, gateway.unconfirmedBytes >= Self.uploadWindowBytes { tx.clients.notifyWhenEmptied(session) }
+        pool.gateways[session] = gateway
+    }
+
+    private mutating func lose(_ session: SessionID, _ tx: inout Transaction) {
+        guard let name = pool.gateways[session]?.announcement.name else { return }
+        pool.remove(session, now: tx.now)
+        for number in attempts.keys.sorted() where attempts[number]?.target.gateway == session {
+            giveUp(number, "the gateway \(name.shown) has disconnected", &tx)
+        }
+        tx.wake(Self.listKey)
+        isDirty = true
+    }
+
+    // MARK: - Following the node
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        switch change {
+        case .document(.budget, _), .everything: (haveBudgetsChanged, isDirty, limits.hasChanged) = (true, true, true)
+        case .document(.modelLimit, _): limits.hasChanged = true
+        case .document(.ledger, _), .document(.budgetSlots, _): isDirty = true
+        case .document, .event: break
+        }
+    }
+
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        switch occurrence {
+        case .abandoned(let id):
+            // The engine has refused the request if the caller's rights have changed, but it cannot end a stream.
+            if calls[id]?.isStreaming == true { tx.clients.endRelay(id, isComplete: false) }
+            remove(id, &tx)
+        case .closing(let id):
+            // Clients that time out close their connections like this, and the provider would go on billing.
+            fail(id, CallError(.unavailable("the client has closed its connection")), &tx)
+        case .closed(let session, _): lose(session, &tx)
+        case .emptied(let session):
+            pool.gateways[session]?.unconfirmedBytes = 0
+            upload(to: session, &tx)
+        case .membersChanged: (limits.hasChanged, isDirty) = (true, true)
+        case .leaving where !calls.isEmpty:
+            isLeaving = true
+            tx.clients.postponeLeaving(to: tx.now.advanced(milliseconds: Self.queueMs))
+        case .stopping(let reason):
+            for id in calls.keys.sorted(by: { $0.rawValue < $1.rawValue }) {
+                fail(id, CallError(.unavailable("\(reason); call another node")), &tx)
+            }
+            for number in attempts.keys.sorted() { giveUp(number, reason, &tx) }
+        default: break
+        }
+    }
+
+    package mutating func advance(_ tx: inout Transaction) {
+        do throws(NodeError) { try limits.decide(&tx) } catch {
+            tx.report(error, while: "granting permits for model calls")
+        }
+        if exchange(&haveBudgetsChanged, with: false) { stopCallsWithoutBudget(&tx) }
+        if let due = nextTick, due <= tx.now {
+            (nextTick, isDirty) = (nil, true)
+            checkGateways(&tx)
+        }
+        if exchange(&isDirty, with: false), !waiting.isEmpty { continueWaiting(&tx) }
+        if isLeaving, calls.isEmpty, exchange(&isLeaving, with: false) { tx.clients.postponeLeaving(to: tx.now) }
+        scheduleTick(tx)
+    }
+
+    mutating func scheduleTick(_ tx: borrowing Transaction) {
+        guard !calls.isEmpty || !pool.gateways.isEmpty else { return }
+        nextTick = .earliest(nextTick, tx.now.advanced(milliseconds: calls.isEmpty ? Pool.asleepMs : Self.tickMs))
+    }
+
+    private mutating func checkGateways(_ tx: inout Transaction) {
+        for session in pool.gateways.keys.sorted() {
+            let silenceMs = pool.silenceMs(of: session, tx)
+            if silenceMs >= Pool.lostMs || !Self.mayServe(session, tx) {
+                tx.clients.end(session, code: 1_008, "the gateway is silent, or has lost its grants")
+            } else if silenceMs >= Pool.asleepMs {
+                for number in attempts.keys.sorted() where attempts[number]?.target.gateway == session {
+                    moveOn(from: number, &tx)
+                }
+            }
+        }
+    }
+
+    /// Ends the running calls of budgets that were set to 0.
+    private mutating func stopCallsWithoutBudget(_ tx: inout Transaction) {
+        for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) {
+            let allowances = (try? Allowance.all(for: call.agent, under: call.executions, tx)) ?? []
+            if let stop = allowances.lazy.compactMap(\.stop).first { fail(id, CallError(stop), &tx) }
+        }
+    }
+
+    package func measure(into out: inout MetricsWriter) {
+        out.gauge("model_gateways", "Model gateways that are connected to this node.", pool.gateways.count)
+        out.gauge("model_calls_open", "Model calls that have no complete response yet.", calls.count)
+        out.gauge("model_calls_waiting", "Model calls that wait for a provider, a permit or a budget.", waiting.count)
+        out.gauge("model_call_bytes", "The size of the requests and responses that open model calls hold.", byteCount)
+        out.gauge("model_permits", "Permits that count toward limits on model calls.", limits.permitCount)
+        out.counter("model_calls_total", "Model calls that this node has accepted.", counters.calls)
+        out.counter("model_calls_failed_total", "Model calls that ended with an error of this node.", counters.failed)
+        out.counter("model_fallbacks_total", "Attempts that failed before their first token.", counters.fallbacks)
+        out.counter("model_replays_total", "Model calls that got a recorded response.", counters.replayed)
+        out.counter(
+            "model_unrecorded_total", "Responses for tasks that were not recorded, at a limit.", counters.unrecorded)
+        out.counter("model_limited_total", "Model calls refused by a limit on concurrency or rate.", counters.overLimit)
+        out.counter("budget_refused_total", "Model calls refused or stopped by a budget.", counters.overBudget)
+    }
+}

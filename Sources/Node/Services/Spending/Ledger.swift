@@ -1,0 +1,116 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension DocumentKind {
+    /// A `Ledger`, by `Allowance.key`.
+    package static let ledger = DocumentKind(rawValue: "ledger")
+}
+
+/// The spending and the transfers of all nodes for one budget and period.
+///
+/// Each log writes only its own field, which holds the net changes that it has made to the stakes of all nodes. The
+/// stakes are the sum of these fields and of the `Slots`, so any order of merges gives the same result.
+struct Ledger: Sendable {
+    private struct Entry: JSONRecord {
+        struct Change: JSONRecord {
+            var node = ReplicaID(0), unit = Unit.tokens, stake = Shares.Stake()
+
+            /// JSON numbers cannot hold 64 bits.
+            private static let exact = JSONType<String>.text.converting(
+                read: { (text) throws(NodeError) in
+                    guard let value = Int64(text) else { throw .invalid("expected an integer") }
+                    return value
+                }, write: { (value: Int64) in "\(value)" })
+            static let fields: [JSONField<Self>] = [
+                .required("node", \.node, .replica), .required("unit", \.unit, .choice),
+                .field("parts", \.stake.parts, exact), .field("spent", \.stake.spent, exact),
+            ]
+        }
+
+        var node = ReplicaID(0)
+        /// The slots that this log has claimed, as a bit set.
+        var slots: UInt64 = 0
+        var changes: [Change] = []
+
+        private static let bits = JSONType<String>.text.converting(
+            read: { UInt64($0, radix: 16) ?? .max }, write: { (value: UInt64) in String(value, radix: 16) })
+        static let fields: [JSONField<Self>] = [
+            .required("node", \.node, .replica), .field("slots", \.slots, bits), .field("changes", \.changes, .record),
+        ]
+    }
+
+    private static let entries = Table(.ledger, "log", Entry.jsonType)
+
+    let key: Name
+    private var stakes: [Unit: [ReplicaID: Shares.Stake]] = [:]
+    private var own: Entry
+
+    /// Reads a ledger. With `opening`, slots that nobody has claimed count for their owners, and `write` claims those of
+    /// this node.
+    init(_ key: Name, opening: (slots: Slots, beganMs: UInt64)? = nil, _ tx: borrowing Transaction) throws(NodeError) {
+        let (me, myLog) = (tx.cluster.me, Name("\(tx.cluster.myLog)"))
+        (self.key, own) = (key, Entry(node: me))
+        var claims: [ReplicaID: UInt64] = [:]
+        for entry in try Self.entries.entries(of: key, tx) {
+            if entry.key == myLog { own = entry.value }
+            claims[entry.value.node, default: 0] |= entry.value.slots
+            for change in entry.value.changes {
+                stakes[change.unit, default: [:]][change.node, default: Shares.Stake()] += change.stake
+            }
+        }
+        if let (slots, beganMs) = opening {
+            let claimed = claims.values.reduce(0, |)
+            for (index, slot) in slots.all.enumerated() where claimed >> index & 1 == 0 && slot.validFromMs < beganMs {
+                claims[slot.owner, default: 0] |= 1 << index
+                if slot.owner == me { own.slots |= 1 << index }
+            }
+        }
+        for (node, slots) in claims {
+            let stake = Shares.Stake(parts: Int64(slots.nonzeroBitCount) * (Shares.whole / Int64(Slots.count)))
+            for unit in Unit.allCases { stakes[unit, default: [:]][node, default: Shares.Stake()] += stake }
+        }
+    }
+
+    func shares(_ unit: Unit, amount: UInt64) -> Shares { Shares(stakes[unit] ?? [:], amount: amount) }
+
+    /// The nodes that have a stake, in order.
+    var holders: [ReplicaID] {
+        Set(stakes.values.flatMap { $0.filter { $0.value != Shares.Stake() }.keys }).sorted()
+    }
+
+    /// Adds to the spending of this node. A refund is negative, and limited to the spending that is on record.
+    mutating func spend(_ amount: Int64, _ unit: Unit) {
+        let recorded = max(0, stakes[unit]?[own.node]?.spent ?? 0)
+        change(own.node, unit, by: Shares.Stake(spent: min(max(amount, -recorded), 1 << 60 - min(recorded, 1 << 60))))
+    }
+
+    mutating func give(parts: Int64, _ unit: Unit, to peer: ReplicaID) {
+        change(own.node, unit, by: Shares.Stake(parts: -parts))
+        change(peer, unit, by: Shares.Stake(parts: parts))
+    }
+
+    /// Moves a node's whole stake, including the parts that it has used. They regain their worth if the amount is raised.
+    mutating func moveStake(of node: ReplicaID, to heir: ReplicaID) {
+        for unit in Unit.allCases {
+            guard let stake = stakes[unit]?[node] else { continue }
+            change(node, unit, by: stake.negated)
+            change(heir, unit, by: stake)
+        }
+    }
+
+    private mutating func change(_ node: ReplicaID, _ unit: Unit, by stake: Shares.Stake) {
+        guard stake != Shares.Stake() else { return }
+        stakes[unit, default: [:]][node, default: Shares.Stake()] += stake
+        if let at = own.changes.firstIndex(where: { $0.node == node && $0.unit == unit }) {
+            own.changes[at].stake += stake
+        } else {
+            own.changes.append(Entry.Change(node: node, unit: unit, stake: stake))
+        }
+    }
+
+    func write(_ tx: inout Transaction) throws(NodeError) {
+        try tx.set(Self.entries[Name("\(tx.cluster.myLog)")], in: key, to: own)
+    }
+}

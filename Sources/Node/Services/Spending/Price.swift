@@ -1,0 +1,52 @@
+import Engine
+import JSON
+import Kit
+import ModelAPI
+
+extension DocumentKind {
+    /// A `Price`, by `MODEL` or `PROVIDER/MODEL`.
+    static let price = DocumentKind(rawValue: "price")
+}
+
+/// The price of a model, in dollars per million tokens.
+package struct Price: JSONRecord {
+    static let stored = Stored(.price, "terms", jsonType)
+
+    private var input = 0.0
+    private var output: Double?, cachedInput: Double?, cacheWriteInput: Double?
+
+    private static let rate = JSONType<Double>.number(0...1_000_000)
+    package static let fields: [JSONField<Self>] = [
+        .required("input", \.input, rate, "Dollars per million prompt tokens."),
+        .ifSet("output", \.output, rate, "For completion tokens. This and the following default to `input`."),
+        .ifSet("cached_input", \.cachedInput, rate, "For prompt tokens that are read from the provider's cache."),
+        .ifSet("cache_write_input", \.cacheWriteInput, rate, "For prompt tokens that are written to that cache."),
+    ]
+
+    package init() {}
+
+    /// The price of a model at one provider, or else at all providers; nil if it has neither.
+    package static func of(_ model: Name, at provider: Name? = nil, _ tx: borrowing Transaction) throws(NodeError)
+        -> Price?
+    {
+        if let provider, let price = try stored.value(of: "\(provider)/\(model)", tx) { return price }
+        return try stored.value(of: model, tx)
+    }
+
+    /// The price whose rates are the highest of any of these, for prompt tokens of every kind.
+    package static func ceiling(of prices: [Price]) -> Price {
+        var ceiling = Price()
+        ceiling.input = prices.map { max($0.input, $0.cachedInput ?? 0, $0.cacheWriteInput ?? 0) }.max() ?? 0
+        ceiling.output = prices.map { $0.output ?? $0.input }.max()
+        return ceiling
+    }
+
+    /// The cost of a call, in millionths of a dollar.
+    func microdollars(for usage: TokenUsage) -> Double {
+        let cached = min(usage.cachedTokens, usage.promptTokens)
+        let written = min(usage.cacheWriteTokens, usage.promptTokens - cached)
+        let prompt = Double(usage.promptTokens - cached - written) * input
+        let cache = Double(cached) * (cachedInput ?? input) + Double(written) * (cacheWriteInput ?? input)
+        return prompt + cache + Double(usage.completionTokens) * (output ?? input)
+    }
+}

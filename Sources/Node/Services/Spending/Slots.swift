@@ -1,0 +1,104 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension DocumentKind {
+    /// The one document that holds the `Slots`.
+    package static let budgetSlots = DocumentKind(rawValue: "budget_slots")
+}
+
+/// The fractions of every budget with which the nodes begin a period.
+///
+/// There are 60 equal slots, dealt out over the roster when the first budget is created. They let any node start
+/// spending from a new budget or on a new day without asking another, also in a partition. A slot has one writer at a
+/// time: its owner or, once that has left the roster, the one heir that `ClusterState.succession` names.
+///
+/// A node claims its slots in a period's `Ledger` before it spends there. Logs are applied in causal order, so a later
+/// owner sees that claim and does not use the slot in that period.
+struct Slots: Sendable {
+    struct Slot: JSONRecord {
+        var owner = ReplicaID(0)
+        /// The slot counts only in periods that began after this time on the hybrid logical clock. Until then it belonged
+        /// to a node that lost its data, and with it the record of its spending.
+        var validFromMs: UInt64 = 0
+        /// When the slot was last handed over.
+        var movedMs: UInt64 = 0
+
+        static let fields: [JSONField<Self>] = [
+            .required("owner", \.owner, .replica), .field("from", \.validFromMs, .count),
+        ]
+    }
+
+    static let count = 60
+    static let key: Name = "all"
+    private static let founders = Stored(.budgetSlots, "founders", .list(of: .replica, count: 1...Int.max))
+    private static let moved = Table(.budgetSlots, "slot", Slot.jsonType)
+    /// How long a node keeps a slot that it was handed. The previous owner may still look present while it stops.
+    private static let restMs: UInt64 = 5_000
+
+    private(set) var all: [Slot] = []
+
+    /// There are no slots before the first budget.
+    init(_ tx: borrowing Transaction) throws(NodeError) {
+        guard let founders = try Self.founders.value(of: Self.key, tx) else { return }
+        all = (0..<Self.count).map { Slot(owner: founders[$0 % founders.count]) }
+        for entry in try Self.moved.entries(of: Self.key, tx) {
+            guard let index = Int(entry.key.text), all.indices.contains(index) else { continue }
+            all[index] = entry.value
+            all[index].movedMs = entry.field.stamp.milliseconds
+        }
+    }
+
+    static func createIfMissing(_ tx: inout Transaction) throws(NodeError) {
+        guard try founders.value(of: key, tx) == nil else { return }
+        try tx.set(founders, in: key, to: tx.cluster.availability.roster.union([tx.cluster.me]).sorted())
+    }
+
+    /// Deals the slots over the current roster, as far as this node may move them. Returns whether any is misplaced.
+    func rebalance(_ tx: inout Transaction) throws(NodeError) -> Bool {
+        let (availability, me) = (tx.cluster.availability, tx.cluster.me)
+        let roster = availability.roster.sorted()
+        guard !roster.isEmpty else { return false }
+        let misplaced = all.indices.filter { all[$0].owner != roster[$0 % roster.count] }
+        guard !misplaced.isEmpty, tx.cluster.canDecide else { return !misplaced.isEmpty }
+        let owners = Set(all.map(\.owner)).sorted()
+        let (gone, removed) = (
+            tx.inherited(from: owners, needsRemoval: false), tx.inherited(from: owners, needsRemoval: true)
+        )
+        var changes: [DocumentMap.Change] = []
+        for index in misplaced {
+            var slot = all[index]
+            let target = roster[index % roster.count]
+            if gone.contains(slot.owner) {
+                if !removed.contains(slot.owner) { slot.validFromMs = tx.cluster.stampMs }
+            } else if slot.owner != me || !availability.available.contains(target)
+                || tx.cluster.stampMs < slot.movedMs + Self.restMs
+            {
+                continue
+            }
+            slot.owner = target
+            changes.append(Self.moved["\(index)"].set(slot))
+        }
+        if !changes.isEmpty { try tx.put(DocumentKind.budgetSlots.name(Self.key), changes) }
+        return true
+    }
+
+    /// Hands all slots of this node to peers.
+    func handOver(to peers: [ReplicaID], _ tx: inout Transaction) throws(NodeError) {
+        let me = tx.cluster.me
+        let changes = all.indices.filter { all[$0].owner == me }.enumerated().map { number, index in
+            Self.moved["\(index)"].set(Slot(owner: peers[number % peers.count], validFromMs: all[index].validFromMs))
+        }
+        if !changes.isEmpty { try tx.put(DocumentKind.budgetSlots.name(Self.key), changes) }
+    }
+}
+
+extension Transaction {
+    /// The nodes among `holders` that have left the roster, if this node is their heir for budgets.
+    func inherited(from holders: [ReplicaID], needsRemoval: Bool) -> [ReplicaID] {
+        let succession = cluster.succession(
+            of: holders, in: DocumentKind.budgetSlots.rawValue, needsRemoval: needsRemoval)
+        return succession?.heir == cluster.me ? succession?.gone ?? [] : []
+    }
+}
