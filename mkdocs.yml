@@ -127,6 +127,7 @@ nav:
           - reference/workflows.md
           - reference/python.md
           - reference/runner.md
+          - reference/models.md
           - reference/conflicts.md
           - reference/metrics.md
       - Soorma:
@@ -148,6 +149,7 @@ nav:
           - internals/replication.md
           - internals/store.md
           - internals/archive.md
+          - internals/models.md
           - internals/large-clusters.md
           - internals/cost.md
           - internals/simulator.md

@@ -48,9 +48,9 @@ from cluster import ROOT, clean_environment, hypha_binary
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
                if ".build" not in path.parts)
-# The guides to the market, the gateway and the adapters are being rewritten with their features.
+# The guides to the market and the adapters are being rewritten with their features.
 UNCHECKED = {f"docs/guides/{name}.md" for name in
-             ["market", "models", "mcp", "a2a", "nats", "soorma", "aethermind"]}
+             ["market", "mcp", "a2a", "nats", "soorma", "aethermind"]}
 UNCHECKED |= {page for page in PAGES if page.startswith("docs/reference/soorma-")}
 
 
