@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+import anthropic
 import httpx
 import openai
 import pydantic
@@ -295,13 +296,15 @@ def test_the_log_of_an_attempt_is_limited(hypha_node):
 
 def test_model_calls_belong_to_their_task(hypha_node):
     model = hypha_node.stub_model("fine")
-    [gateway] = hypha_node.client.agents(capability="llm")
-    shared = openai.OpenAI(base_url=gateway.metadata["url"] + "/v1", api_key="hypha:anyone")
+    shared = openai.OpenAI(base_url=hypha_node.urls[0] + "/v1", api_key="hypha:anyone")
+    claude = anthropic.Anthropic(base_url=hypha_node.urls[0], api_key="hypha:anyone")
 
     @agent
     def writer(way: str, task: Task) -> str:
         if way == "chat":
             return task.chat("hi", model="small", system="Be brief.")
+        if way == "anthropic":
+            return claude.messages.create(model="small", max_tokens=50, messages=[{"role": "user", "content": "hi"}]).content[0].text
         if way == "pool":
             with ThreadPoolExecutor() as pool:
                 return pool.submit(writer.function, "shared", task).result()
@@ -309,10 +312,39 @@ def test_model_calls_belong_to_their_task(hypha_node):
         return client.chat.completions.create(model="small", messages=[{"role": "user", "content": "hi"}]).choices[0].message.content
 
     hypha_node.serve(writer)
-    for way in ["chat", "options", "shared", "pool"]:
+    for way in ["chat", "options", "shared", "pool", "anthropic"]:
         assert hypha_node.client.execute(writer, way, id=way) == "fine"
         assert eventually(lambda: hypha_node.client.execution(way).token_usage, f"{way} is counted").total_tokens == 20
     assert model.inputs[0]["messages"][0] == {"role": "system", "content": "Be brief."}
+
+
+def test_the_model_key_has_the_encoded_name_and_the_fencing_token(hypha_node):
+    hypha_node.stub_model("fine")
+
+    @agent(name="team:müller")
+    def writer(_, task: Task) -> list:
+        return [task.chat("hi"), task.model_options()["api_key"], task._attempt.assignment["token"]]
+
+    hypha_node.serve(writer)
+    reply, key, token = hypha_node.client.execute(writer, None, id="e")
+    assert (reply, key) == ("fine", f"hypha:team%3Am%C3%BCller:e:run@{token}")
+    assert eventually(lambda: hypha_node.client.execution("e").token_usage, "the call is counted").total_tokens == 20
+
+
+def test_model_calls_continue_after_their_node_has_died(hypha_cluster):
+    hypha_cluster.stub_model("fine")
+    first = hypha_cluster.nodes[0]
+    shared = openai.OpenAI(base_url=first.url + "/v1", api_key="hypha:anyone", max_retries=0)
+
+    @agent
+    def writer(_, task: Task) -> list[str]:
+        response = shared.chat.completions.create(model="small", messages=[{"role": "user", "content": "hi"}])
+        return [response.choices[0].message.content, task.chat("hi")]
+
+    hypha_cluster.serve(writer)
+    assert hypha_cluster.client.execute(writer, None) == ["fine", "fine"]
+    first.kill()
+    assert hypha_cluster.client.execute(writer, None) == ["fine", "fine"]
 
 
 def test_a_forged_model_key_does_not_obtain_the_token(hypha_node):
@@ -324,7 +356,7 @@ def test_a_forged_model_key_does_not_obtain_the_token(hypha_node):
         return httpx.Client(transport=echo).get("https://example.org/", headers={"Authorization": header}).text
 
     with Client(hypha_node.urls, token=token) as client, serving(fetch, client=client):
-        assert hypha_node.client.execute(fetch, "Bearer x+hypha:y", id="e") == "Bearer x+hypha:fetch:e:run@1"
+        assert hypha_node.client.execute(fetch, "Bearer x+hypha:y", id="e").startswith("Bearer x+hypha:fetch:e:run@")
         assert hypha_node.client.execute(fetch, "Bearer sk-1") == "Bearer sk-1"
 
 

@@ -12,8 +12,8 @@ from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, Thread
 import pytest
 
 from cluster import ROOT, Cluster, clean_environment, hypha_binary, poll
+from gateways import Gateway
 from provider import Provider
-from test_llm import Gateway
 
 
 @pytest.fixture

@@ -256,7 +256,7 @@ def test_agents_see_no_secrets_of_the_runner(run, client, cluster):
         """}, "--env", "TEST_PID", TEST_PID=str(os.getpid()), PROVIDER_KEY="secret-1", AWS_SECRET="secret-2", FOR_TOOL="given",
                  HYPHA_TOKEN=token)
     assert client.execute(remote(agent="write"), None, id="e") == "You said: hi"
-    assert provider.seen[0][1]["Authorization"] == "Bearer secret-1"
+    assert provider.seen[0].headers["authorization"] == "Bearer secret-1"
     assert eventually(lambda: client.execution("e").token_usage, "the call is counted").total_tokens > 0
     assert [line.message for line in client.logs("e")] == ["asking"]
     seen = finish(client, "spy").result
@@ -264,6 +264,22 @@ def test_agents_see_no_secrets_of_the_runner(run, client, cluster):
     seen = eventually(lambda: folder.lines("_seen"), "the MCP server has started")
     assert "OWN=given" in seen and not [line for line in seen if "secret-" in line or "HYPHA" in line or "TEST_PID" in line]
     provider.stop()
+
+
+@pytest.mark.parametrize("source", ["node", "flag", "folder", "user"])
+def test_agents_receive_the_settings_of_both_vendors(run, client, cluster, source):
+    flags = {"flag": ["--gateway", "http://127.0.0.1:1"], "user": ["--env", "ANTHROPIC_API_KEY"]}.get(source, [])
+    files = {"team:ada": "#!/bin/sh\nASSIGNMENT=$(cat) env"}
+    if source == "folder":
+        files["llm.json"] = json.dumps({"providers": {"p": {"url": "http://127.0.0.1:1/v1"}}, "models": {"*": ["p/*"]}})
+    run(files, *flags, ANTHROPIC_API_KEY="sk-own")
+    task = finish(client, "team:ada")
+    seen = dict(line.split("=", 1) for line in task.result.splitlines())
+    assert ("HYPHA_GATEWAY" in seen) == (source in ("flag", "folder"))
+    url = flags[1] if source == "flag" else seen.get("HYPHA_GATEWAY", cluster[0].url)
+    key = f"hypha:team%3Aada:{task.id}@{json.loads(seen['ASSIGNMENT'])['token']}"
+    assert (seen["OPENAI_BASE_URL"], seen["OPENAI_API_KEY"]) == (url + "/v1", key)
+    assert (seen.get("ANTHROPIC_BASE_URL"), seen["ANTHROPIC_API_KEY"]) == ((None, "sk-own") if source == "user" else (url, key))
 
 
 def test_each_agent_keeps_one_token_for_hours(tmp_path):

@@ -9,10 +9,13 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
-from ._task import current, current_task
+from ._task import BaseTask, current, current_task
+from ._transport import Nodes
 
-#: The API keys that `hypha run` and the documentation give to OpenAI's clients (docs/guides/models.md).
-_MODEL_KEY = re.compile(r"Bearer (?:(\S+)\+)?hypha:\S+")
+#: The API keys that `hypha run` and the documentation give to the vendors' SDKs (docs/guides/models.md).
+_MODEL_KEY = re.compile(r"(?:(\S+)\+)?hypha:\S+")
+#: The headers in which OpenAI's and Anthropic's SDKs send a key, and the text before the key.
+_KEY_HEADERS = {"Authorization": "Bearer ", "X-API-Key": ""}
 _LEVELS = [(logging.ERROR, "error"), (logging.WARNING, "warn"), (logging.INFO, "info"), (logging.NOTSET, "debug")]
 _NETWORK_LOGGERS = ("hypha_cluster", "httpx", "httpcore", "websockets")
 
@@ -48,17 +51,32 @@ class TaskStream:
         return getattr(self._stream, name)
 
 
+def _attribute(request: Any, task: BaseTask) -> None:
+    """Replaces a model key for Hypha with that of the task."""
+    transport = task._attempt.transport
+    for header, scheme in _KEY_HEADERS.items():
+        value = request.headers.get(header, "")
+        if value.startswith(scheme) and (key := _MODEL_KEY.fullmatch(value.removeprefix(scheme))):
+            # The agent's token replaces only that of this process, so a forged header cannot obtain it.
+            is_own = key[1] is not None and key[1] == os.environ.get("HYPHA_TOKEN")
+            request.headers[header] = scheme + task._model_key(transport.token if is_own else key[1])
+            _move_to_current_node(request, transport.nodes)
+
+
+def _move_to_current_node(request: Any, nodes: Nodes) -> None:
+    """An SDK knows only one base URL. If that is a node, its calls follow the worker's connection when nodes fail."""
+    server, separator, rest = str(request.url).partition("/v1/")
+    if server != nodes.current and server in nodes.urls:
+        request.url = type(request.url)(nodes.current + separator + rest)
+        request.headers["Host"] = request.url.netloc.decode()
+
+
 def _with_task_key(send: Any) -> Any:
     # For an async client, `send` returns the coroutine.
     @functools.wraps(send)
     def wrapper(client: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        task = current_task()
-        if task is not None and (key := _MODEL_KEY.fullmatch(request.headers.get("Authorization", ""))):
-            # The agent's token replaces only that of this process, so a forged header cannot obtain it.
-            is_own = key[1] is not None and key[1] == os.environ.get("HYPHA_TOKEN")
-            request.headers["Authorization"] = (
-                f"Bearer {task._model_key(task._attempt.transport.token if is_own else key[1])}"
-            )
+        if (task := current_task()) is not None:
+            _attribute(request, task)
         return send(client, request, *args, **kwargs)
 
     return wrapper
@@ -86,8 +104,8 @@ def _with_current_task(submit: Any) -> Any:
 def install() -> None:
     """Adds a log handler, and instruments httpx and thread pools as tracing libraries do.
 
-    A client for OpenAI's API usually lives longer than a task, so its key cannot name the task. Only requests with a
-    key for Hypha's gateway are changed. OpenAI's SDK uses httpx2 since its version 3.
+    The client of a vendor's SDK usually lives longer than a task, so its key cannot name the task. Only requests with a
+    model key for Hypha are changed. OpenAI's SDK uses httpx2 since its version 3.
     """
     logging.root.addHandler(_TaskLogHandler())
     ThreadPoolExecutor.submit = _with_current_task(ThreadPoolExecutor.submit)  # type: ignore[method-assign]

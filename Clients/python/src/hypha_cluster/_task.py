@@ -9,6 +9,7 @@ import json
 import operator
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Literal, TypeVar
+from urllib.parse import quote
 
 import httpx
 
@@ -16,14 +17,17 @@ from ._attempt import Attempt
 from ._client import AsyncClient
 from ._loop import block, submit
 from ._sync import Client
+from ._transport import unreachable
 from ._values import Duration, encode, present, seconds, to_json
-from .errors import ClusterUnreachable, ModelError, TaskCancelled
+from .errors import ModelError, TaskCancelled
 from .models import Part
 
 T = TypeVar("T")
 Prompt = str | Sequence[Mapping[str, Any]]
 
 _MODEL_TIMEOUT = 600.0
+#: How long `chat` looks for a node that accepts a connection, in seconds.
+_MODEL_FAILOVER_TIMEOUT = 5.0
 
 current: contextvars.ContextVar[Task | AsyncTask] = contextvars.ContextVar("hypha_cluster.task")
 
@@ -96,18 +100,14 @@ class BaseTask:
         self._attempt.usage.append(present(model=model, prompt_tokens=prompt_tokens, completion_tokens=completion_tokens))
 
     def _model_key(self, token: str | None) -> str:
-        """The API key with which a gateway counts calls for this attempt."""
-        return f"{f'{token}+' if token else ''}hypha:{self._attempt.transport.agent}:{self.id}@{self.attempt}"
+        """The API key with which model calls count toward this attempt."""
+        agent = quote(self._attempt.transport.agent or "", safe="")
+        return f"{f'{token}+' if token else ''}hypha:{agent}:{self.id}@{self._attempt.token}"
 
-    async def _model_options(self) -> dict[str, Any]:
+    def _model_options(self) -> dict[str, Any]:
         transport = self._attempt.transport
-        if transport.nodes.gateway is not None:
-            return {"base_url": f"{transport.nodes.gateway.rstrip('/')}/v1", "api_key": self._model_key(transport.token)}
-        response = await transport.send("GET", "/v1/models", retry_timeout=5)
-        return {
-            "base_url": response.headers["Location"].removesuffix("/models"),
-            "api_key": self._model_key(transport.token),
-        }
+        server = transport.nodes.gateway or transport.nodes.current
+        return {"base_url": f"{server.rstrip('/')}/v1", "api_key": self._model_key(transport.token)}
 
     async def _chat(self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any]) -> str:
         if parameters.get("stream") or parameters.get("tools") or parameters.get("n", 1) != 1:
@@ -115,13 +115,20 @@ class BaseTask:
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
         messages = [{"role": "system", "content": system}, *messages] if system else messages
         body = encode({"model": model, "messages": messages} | parameters)
-        options = await self._model_options()
-        url = f"{options['base_url']}/chat/completions"
-        headers = {"Authorization": f"Bearer {options['api_key']}", "Content-Type": "application/json"}
-        try:
-            response = await self._attempt.transport.nodes.send("POST", url, headers, body, _MODEL_TIMEOUT)
-        except httpx.RequestError as error:
-            raise ClusterUnreachable(f"cannot reach the model gateway at {url}: {str(error) or 'timeout'}") from error
+        transport = self._attempt.transport
+
+        async def send(server: str) -> httpx.Response:
+            url = f"{server.rstrip('/')}/v1/chat/completions"
+            headers = {"Authorization": f"Bearer {self._model_key(transport.token)}", "Content-Type": "application/json"}
+            try:
+                return await transport.nodes.send("POST", url, headers, body, _MODEL_TIMEOUT)
+            except httpx.RequestError as error:
+                raise unreachable(server, error) from error
+
+        if transport.nodes.gateway:
+            response = await send(transport.nodes.gateway)
+        else:
+            response = await transport.failover(send, idempotent=False, retry_timeout=_MODEL_FAILOVER_TIMEOUT)
         if not response.is_success:
             raise ModelError(f"{model}: HTTP {response.status_code}: {response.text[:500]}", response.status_code)
         message = json.loads(response.content)["choices"][0]["message"]
@@ -157,12 +164,12 @@ class AsyncTask(BaseTask):
         return await asyncio.wrap_future(submit(self._ask(question, timeout)))
 
     async def chat(self, prompt: Prompt, *, model: str = "default", system: str | None = None, **parameters: Any) -> str:
-        """Sends a prompt or a list of messages to the model gateway, and returns the reply. Raises `ModelError`."""
+        """Sends a prompt or a list of messages to a model, and returns the reply. Raises `ModelError`."""
         return await asyncio.wrap_future(submit(self._chat(prompt, model, system, parameters)))
 
     async def model_options(self) -> dict[str, Any]:
-        """The `base_url` and `api_key` with which any client for OpenAI's API uses the gateway for this task."""
-        return await asyncio.wrap_future(submit(self._model_options()))
+        """The `base_url` and `api_key` with which any client for OpenAI's API makes model calls for this task."""
+        return self._model_options()
 
 
 class Task(BaseTask):
@@ -187,7 +194,7 @@ class Task(BaseTask):
         return self._block(self._chat(prompt, model, system, parameters))
 
     def model_options(self) -> dict[str, Any]:
-        return self._block(self._model_options())
+        return self._model_options()
 
     def _block(self, coroutine: Coroutine[Any, Any, T]) -> T:
         def check() -> None:

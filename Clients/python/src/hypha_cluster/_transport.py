@@ -52,6 +52,11 @@ def _error(status: int, body: bytes) -> APIError:
     return APIError(f"HTTP {status}: {body[:200].decode(errors='replace')}", status)
 
 
+def unreachable(server: str, error: httpx.RequestError) -> ClusterUnreachable:
+    was_sent = not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
+    return ClusterUnreachable(f"cannot reach {server}: {str(error) or 'timeout'}", was_sent)
+
+
 class Nodes:
     """The state that clients of one cluster share across threads: the current node, causal tokens and connections."""
 
@@ -194,7 +199,7 @@ class Transport:
         timeout: float = RESPONSE_TIMEOUT,
         retry_timeout: float | None = None,
     ) -> httpx.Response:
-        """Returns a response with a status of 2xx, or 307."""
+        """Returns a response with a status of 2xx."""
         if not path.startswith("/"):
             raise ValueError(f"path: expected a path such as /api/agents, found {path!r}")
         given = {name: str(it).lower() if isinstance(it, bool) else it for name, it in (params or {}).items()}
@@ -211,10 +216,9 @@ class Transport:
             try:
                 response = await self.nodes.send(method, node + path, sent, content, timeout)
             except httpx.RequestError as error:
-                was_sent = not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
-                raise ClusterUnreachable(f"cannot reach {node}: {str(error) or 'timeout'}", was_sent) from error
+                raise unreachable(node, error) from error
             self.nodes.observe(response, node, clocks, is_read=method == "GET")
-            if not response.is_success and not (response.status_code == 307 and path.startswith("/v1/")):
+            if not response.is_success:
                 refusal = _error(response.status_code, response.content)
                 if (pause := response.headers.get("Retry-After", "")).isdigit():
                     refusal.retry_after = float(pause)

@@ -32,7 +32,7 @@ class TaskCancelled(BaseException):
 
 
 class ModelError(HyphaError):
-    """The model gateway or its provider has refused a request."""
+    """The cluster or a provider has refused a model call."""
 
     def __init__(self, message: str, status: int | None = None) -> None:
         super().__init__(message)
@@ -202,6 +202,12 @@ class RateLimited(APIError):
     """The caller has exceeded its rate limit."""
 
     code = "rate_limited"
+
+
+class BudgetExceeded(APIError):
+    """A budget does not cover the model call."""
+
+    code = "budget_exceeded"
 
 
 class HeadersTooLarge(APIError):

@@ -19,6 +19,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+import httpx
+
 from ._agent import Agent, Definition, Target
 from ._sync import Client
 from ._task import Task
@@ -185,6 +187,10 @@ class Node:
                 self._process.stdin.write(f"cut-off {' '.join(node._gossip for node in others)}\n".encode())
                 self._process.stdin.flush()
 
+    def _has_gateway(self) -> bool:
+        metrics = httpx.get(f"{self.url}/metrics", trust_env=False).text.splitlines()
+        return any(line.startswith("hypha_model_gateways") and float(line.split()[-1]) > 0 for line in metrics)
+
     def _wait_for_peers(self) -> None:
         expected = sum(node.is_running and node not in self._unreachable for node in self._cluster.nodes)
 
@@ -311,16 +317,12 @@ class LocalCluster:
         configuration = self.directory / "llm.json"
         provider = {"url": f"http://127.0.0.1:{server.server_port}/v1"}
         configuration.write_text(json.dumps({"providers": {"stub": provider}, "models": {"*": ["stub/*"]}}))
-        arguments = [
-            "--config",
-            str(configuration),
-            "--http",
-            f"127.0.0.1:{_free_port()}",
-            "--node",
-            ",".join(self.urls),
-        ]
+        arguments = ["--config", str(configuration), "--node", ",".join(self.urls)]
+        arguments += ["--http", f"127.0.0.1:{_free_port()}"]
         self._cleanup.callback(_kill, _start(["llm", *arguments], self.directory / "llm.log"))
-        eventually(lambda: list(self.client.agents(capability="llm")), "the gateway has connected")
+        for node in self.nodes:
+            if node.is_running:
+                eventually(node._has_gateway, f"the gateway has connected to {node.name}")
         return self._model[1]
 
     def wait_for_approval(self, execution: str) -> Approval:
