@@ -17,9 +17,9 @@ from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer
 
 from cluster import Cluster, clean_environment, poll
+from gateways import Gateway
 from provider import Provider
 import environments
-from test_llm import Gateway
 
 MODEL = "Xenova/all-MiniLM-L6-v2"
 STORED = ["The automobile needs new tyres", "Containers share a kernel", "The invoice was not paid",

@@ -71,11 +71,12 @@ def _templates(first: str) -> list[tuple[str, list[str]]]:
 
 @functools.cache
 def _validator(template: str | None, method: str, status: int):
-    declared = _document["paths"].get(template, {}).get(method, {}).get("responses", {}).get(str(status))
+    operation = _document["paths"].get(template, {}).get(method, {})
+    declared = operation.get("responses", {}).get(str(status))
     if declared:
         schema = declared["content"]["application/json"]["schema"]
     elif status >= 400:
-        schema = {"$ref": "#/components/schemas/Error"}
+        schema = {"$ref": "#/components/schemas/" + ("ModelError" if operation.get("tags") == ["Models"] else "Error")}
     else:
         raise LookupError(f"the status is not declared for {template}")
     return jsonschema_rs.Draft202012Validator(schema | {"components": _document["components"]}, validate_formats=True)

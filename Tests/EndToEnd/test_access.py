@@ -21,11 +21,9 @@ from cluster import Cluster, poll
 from test_cli import hypha, succeeded
 
 SECRET = "rhododendron"
-# Public paths: health checks, and pages without cluster data. Model requests are redirected to a gateway, which
-# authenticates them.
-MODELS = {f"/v1/{path}" for path in ("models", "chat/completions", "embeddings", "responses", "completions")}
+# Public paths: health checks, and pages without cluster data.
 OPEN = {"/health", "/api/health", "/", "/docs", "/openapi.json", "/authority.pem", "/clients/hypha.mjs", "/clients/hypha.d.mts",
-        "/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp"} | MODELS
+        "/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp"}
 
 
 class Guarded(Cluster):
@@ -186,7 +184,7 @@ def test_anonymous_callers_and_readers_cannot_write(guarded):
     }
     count = 0
     for path, methods in document["paths"].items():
-        for method in set(methods) & {"post", "put", "patch", "delete"} if path not in MODELS else ():
+        for method in set(methods) & {"post", "put", "patch", "delete"}:
             target = path
             while "{" in target:
                 before, _, rest = target.partition("{")

@@ -31,7 +31,7 @@ SEED = os.environ.get("HYPHA_MODEL_SEED", "1")
 STEPS = int(os.environ.get("HYPHA_MODEL_STEPS", "1600"))
 # A long run starts new clusters, so that the secrets of a round stay on the first page of every list.
 ROUNDS_PER_CLUSTER = 8
-PROTOCOLS = {"HTTP", "SSE", "WebSocket", "NATS", "MCP", "A2A", "Soorma", "batch", "workflows"}
+PROTOCOLS = {"HTTP", "SSE", "WebSocket", "NATS", "MCP", "A2A", "Soorma", "batch", "workflows", "models"}
 
 
 @dataclass(frozen=True)
@@ -76,6 +76,8 @@ def started(configuration: Configuration, directory):
     try:
         cluster.start()
         with contextlib.closing(Operator(endpoints, token)) as operator:
+            for node in cluster:
+                operator.serve_models(node)
             if configuration.other_tenant:
                 operator.create_other_tenant()
             yield operator
@@ -138,3 +140,5 @@ def test_the_model_follows_the_documentation():
     assert grants.may_write(Place("topic", "pay.eu")) and not grants.may_write(Place("topic", "hypha.audit"))
     assert grants.may_act("ada") and not grants.may_read(Place("mailbox", "bob", ("bob", "carl")))
     assert not Grants().may_read(Place("topic", "jobs"))
+    assert grants.may_read(Place("model", "big")) and not Grants("ada", ["reader"]).may_write(Place("model", "big"))
+    assert grants.may_read(Place("costs")) and not grants.may_write(Place("costs", "budgets"))

@@ -51,7 +51,9 @@ def fill(node):
             ok(node, "POST", f"/api/accounts/{agent}/grants", {"amount": 1})
         for namespace in {"n0", f"n{n}"}:
             ok(node, "PUT", f"/api/context/{namespace}/k{n}", {"value": "word " * (n + 1)})
-        ok(node, "PUT", f"/api/context/budgets/a{n}", {"value": {"tokens": 100}})
+        ok(node, "PUT", f"/api/budgets/agent/a{n}", {"tokens": 100})
+        ok(node, "PUT", f"/api/prices/m{n}", {"input": 1})
+        ok(node, "PUT", f"/api/model-limits/agent/a{n}", {"concurrency": 1})
         ok(node, "PUT", f"/api/workflows/w{n}", STEPS)
         ok(node, "PUT", f"/api/schedules/s{n}", {"workflow": "w0", "every_ms": 86_400_000})
         ok(node, "POST", "/api/logs", {"message": "m"})
@@ -76,7 +78,8 @@ def lists(document: dict) -> list[str]:
 
 
 def identity(item: dict) -> str:
-    return str(next(item[key] for key in ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id") if key in item))
+    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model")
+    return str(next(item[key] for key in keys if key in item))
 
 
 def test_every_list_can_be_read_page_by_page_at_changing_nodes(make_cluster, openapi):
@@ -177,6 +180,9 @@ def test_an_idempotency_key_belongs_to_its_caller_and_is_never_ignored(one):
     ("PUT", "/api/workflows/w", {"steps": [{"id": "a", "agent_id": "x", "retry": {"factr": 2}}]}, "unknown_field", "steps[0].retry.factr"),
     ("POST", "/api/events", {"topic": 7, "type": "x", "source": "a", "data": {}}, "invalid_request", "topic"),
     ("POST", "/api/bus/messages", message(1, priorty=1), "unknown_field", "priorty"),
+    ("PUT", "/api/budgets/agent/a", {"usd": 1, "pre": "day"}, "unknown_field", "pre"),
+    ("PUT", "/api/prices/m", {"input": -1}, "invalid_request", "input"),
+    ("PUT", "/api/model-limits/team/a", {"concurrency": 1}, "invalid_request", "scope"),
     ("GET", "/api/tasks?limt=1", None, "unknown_field", "limt"),
     ("GET", "/api/tasks?limit=0", None, "invalid_request", "limit"),
     ("GET", "/api/tasks/nothing", None, "not_found", None),

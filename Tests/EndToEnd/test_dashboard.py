@@ -64,6 +64,8 @@ def test_a_dashboard_lists_runs_and_watches(cluster):
     assert waiting.status_code == 202 and waiting.json()["status"] == "running"
     assert "is a model and a prompt" in waiting.json()["waiting"][0]["why"]
 
+    # The cost of a call is fixed when it is reported.
+    assert one.request("PUT", "/api/prices/gpt-4o?ack=mem:3", json={"input": 2.5, "output": 10}).ok
     poet = Agent(three, "poet", lambda task: f"{task['input']}, my dear", usage={"model": "gpt-4o", "prompt_tokens": 900, "completion_tokens": 100})
     done = one.get(f"{BASE}/api/executions/{waiting.json()['executionId']}?wait_ms=10000").json()
     assert done["output"] == "a verse, my dear" and done["agentId"] == made.json()["id"] and done["duration"] > 0
@@ -74,7 +76,6 @@ def test_a_dashboard_lists_runs_and_watches(cluster):
                                        "entryPoint": "first"}).status_code == 201
     guess = one.post(f"{BASE}/api/workflows/verses/estimate", {"input": {}}).json()
     assert guess["basedOn"] == "heuristic" and guess["tokenCount"]["totalTokens"] == 3_000 and len(guess["breakdown"]) == 2
-    assert one.request("PUT", "/api/context/prices/gpt-4o", json={"value": {"input": 2.5, "output": 10}}).ok
     run = one.post(f"{BASE}/api/workflows/verses/execute", {"input": "x"}).json()
     assert run["status"] == "completed" and run["workflowName"] == "verses", run
     guess = one.post(f"{BASE}/api/workflows/verses/estimate", {"input": {}}).json()

@@ -13,6 +13,8 @@ import pytest
 
 from callers import REFUSED, Client, event, paused, read_until, secret, secured, shared  # noqa: F401
 from cluster import poll
+from gateways import gateways, post, providers  # noqa: F401
+from provider import completion
 
 LIMITED = ("prlimit", f"--as={1536 << 20}", "--core=0")
 MINE = ("read task mine", "write task mine")
@@ -196,7 +198,8 @@ def test_conditions_have_a_limit_on_their_work(lone):
 @pytest.mark.parametrize("tokens", [1 << 40, (1 << 63) - 1, 1e300, -1])
 def test_huge_usage_in_results_ends_no_node(pair, tokens):
     operator = pair.operator
-    operator.ok("PUT", "/api/context/prices/m", {"value": {"input": 1e300, "output": 1e300}})
+    assert operator.request("PUT", "/api/prices/m", {"input": 1e300, "output": 1e300}).status_code == 400
+    operator.ok("PUT", "/api/prices/m", {"input": 1e6, "output": 1e6})
     operator.ok("PUT", "/api/workflows/spend", {"steps": [{"id": "a", "agent_id": "spender"}]})
 
     def report(count: int, times: int) -> bool:
@@ -222,16 +225,28 @@ def test_huge_usage_in_results_ends_no_node(pair, tokens):
     assert_survives(pair, read_sums)
 
 
-def test_huge_usage_that_settles_a_reservation_ends_no_node(pair):
-    operator = pair.operator
-    operator.ok("PUT", "/api/context/prices/m", {"value": {"input": 1e9, "output": 1}})
-    operator.ok("PUT", "/api/context/budgets/ada", {"value": {"usd": 5, "tokens": 1_000, "per": "day"}})
-    for tokens, accepted in [(0, (201,)), (1 << 40, (201, *REFUSED))]:
-        usage = {"model": "m", "prompt_tokens": 0, "completion_tokens": 1}
-        reservation = poll(lambda: operator.ok("POST", "/api/budgets/ada/reserve", usage)["id"], 10, "the budget is available", every=0.1)
-        reply = operator.request("POST", "/api/costs", usage | {"prompt_tokens": tokens, "agent_id": "ada", "reservation": reservation})
-        assert reply.status_code in accepted, reply.text
-    assert_survives(pair)
+@pytest.mark.parametrize("tokens", [1 << 40, (1 << 63) - 1, 1e300, -1])
+def test_huge_usage_that_settles_a_reservation_ends_no_node(pair, gateways, providers, tokens):
+    operator, provider = pair.operator, providers()
+    token = operator.ok("POST", "/api/access/tokens", {"subject": "llm", "roles": ["gateway"]})["token"]
+    gateway = gateways(pair, providers={"p": provider}, environment={"HYPHA_TOKEN": token})
+    operator.ok("PUT", "/api/prices/big", {"input": 1e6, "output": 1e6})
+    operator.ok("PUT", "/api/budgets/agent/ada", {"usd": 1e6, "tokens": 100_000, "per": "day"})
+    key = operator.ok("POST", "/api/access/tokens", {"subject": "ada", "roles": ["agent"]})["token"]
+    for count in (1, tokens):
+        provider.plan = [completion(prompt=count, output=count)]
+        reply = post(pair[0], {"max_tokens": 1}, key=key)
+        assert reply.ok, reply.text
+
+    def read_sums(node):
+        assert node.get("/api/budgets/agent/ada").json()["tokens_spent"] >= 2
+        assert node.get("/api/costs/summary").json()["total_tokens"] >= 2
+        return True
+
+    for node in pair:
+        poll(lambda: read_sums(node), 10, f"{node.name} has the sums")
+    assert gateway.metric("hypha_llm_attempts_total") == 2
+    assert_survives(pair, read_sums)
 
 
 # Shared context and batches

@@ -28,6 +28,22 @@ def test_a_field_without_an_effect_is_refused(node, path, body, field):
     assert response.status_code == 400 and response.json()["field"].endswith(field), response.text
 
 
+@pytest.mark.parametrize("path, body, field", [
+    ("/api/context/budgets/ada", {"value": {"tokens": 1}}, "namespace"), ("/api/context/prices/m", {"value": {"input": 1}}, "namespace"),
+    ("/api/budgets/agent/ada", {"per": "day"}, "usd"), ("/api/budgets/agent/ada", {"usd": 1, "per": "execution"}, "per"),
+    ("/api/model-limits/cluster", {}, "concurrency"),
+])
+def test_a_setting_for_models_without_an_effect_is_refused(node, path, body, field):
+    response = node.request("PUT", path, json=body)
+    assert (response.status_code, response.json()["field"]) == (400, field), response.text
+
+
+def test_a_reservation_and_a_request_for_caching_are_refused(node):
+    assert node.post("/api/costs", {"model": "m", "prompt_tokens": 1, "reservation": "r"}).json()["field"] == "reservation"
+    response = node.post("/v1/chat/completions", {"model": "m"}, headers={"Hypha-Cache": "60"})
+    assert response.status_code == 400 and "hypha-cache" in response.text, response.text
+
+
 VOTE = {"question": "q", "options": ["a", "b"], "created_by": "ada", "closes_in_ms": 600_000}
 CHAT = {"chat_type": "group", "created_by": "ada"}
 

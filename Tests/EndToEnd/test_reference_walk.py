@@ -13,6 +13,7 @@ import schemathesis
 from websockets.sync.client import connect
 
 from cluster import clean_environment, hypha_binary, poll
+from gateways import HELLO, gateways, providers  # noqa: F401
 from test_quarantine import poisoned
 
 ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/api/context/{namespace}/watch"),
@@ -28,7 +29,7 @@ class Walker:
         self.schema = schemathesis.openapi.from_dict(self.document)
         self.walked = set()
 
-    def __call__(self, method: str, path: str, *values: str, body=None, query=None, by=None, at=None):
+    def __call__(self, method: str, path: str, *values: str, body=None, query=None, by=None, at=None, files=None):
         node = self.nodes[next(self.turns) % len(self.nodes)] if at is None else at
         target, rest = path, list(values)
         while "{" in target:
@@ -38,7 +39,7 @@ class Walker:
         headers = {"Hypha-Clock": ",".join(self.clocks.values())} if self.clocks else {}
         if by:
             headers["Hypha-Agent"] = quote(by, safe="")
-        reply = node.request(method, target, json=body, params=query, headers=headers)
+        reply = node.request(method, target, json=body, params=query, headers=headers, files=files)
         if clock := reply.headers.get("Hypha-Clock"):
             self.clocks[node.name, method] = clock
         assert reply.status_code < 300, f"{method} {target} at {node.name}: {reply.status_code} {reply.text}"
@@ -49,7 +50,7 @@ class Walker:
         return reply.json() if "json" in reply.headers.get("Content-Type", "") else reply.text
 
 
-def test_every_operation_responds_as_the_reference_specifies(three, make_cluster, tmp_path):
+def test_every_operation_responds_as_the_reference_specifies(three, make_cluster, tmp_path, gateways, providers):
     walk = Walker(three)
     ada, bob = (f"{name}/{uuid.uuid4().hex[:8]}" for name in ("ada", "bob"))
     events(walk)
@@ -77,15 +78,14 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     access(walk)
     workflows(walk)
     dashboards(walk)
+    model_settings(walk)
+    model_calls(walk, gateways, providers())
     identity(walk)
     members(walk, three)
     keys(walk, make_cluster, tmp_path / "key")
     quarantine(walk, make_cluster)
     described = {(method.upper(), path) for path, methods in walk.document["paths"].items() for method in methods}
-    # These operations redirect to a model gateway. test_llm.py covers them.
-    sent_on = {(method.upper(), path) for path, methods in walk.document["paths"].items()
-               for method, operation in methods.items() if "307" in operation["responses"]}
-    assert described - walk.walked == ENDLESS | sent_on
+    assert described - walk.walked == ENDLESS
 
 
 def retention(walk):
@@ -179,11 +179,7 @@ def dashboards(walk):
     assert run in {trace["execution_id"] for trace in walk("GET", "/api/traces")}
     assert run in {cost["execution_id"] for cost in walk("GET", "/api/costs", query={"agent_id": name})}
     assert walk("GET", "/api/costs/summary")["by_model"]["m"]["tokens"] >= 2
-    walk("PUT", "/api/context/{namespace}/{key}", "budgets", name, body={"value": {"tokens": 100, "per": "day"}})
-    asked = {"model": "m", "prompt_tokens": 1, "completion_tokens": 9}
-    aside = walk("POST", "/api/budgets/{agent_id}/reserve", name, body=asked)["id"]
-    walk("POST", "/api/costs", body=asked | {"agent_id": name, "reservation": aside})
-    assert [one["tokens_left"] for one in walk("GET", "/api/budgets") if one["agent_id"] == name] == [90]
+    walk("POST", "/api/costs", body=usage | {"agent_id": name})
     assert walk("GET", f"{compat}/logs", query={"executionId": run})["total"] == 2
     assert run in {cost["executionId"] for cost in walk("GET", f"{compat}/costs", query={"agentId": poet["id"]})}
     for path in ("health", "executions", "traces", "costs/summary"):
@@ -197,6 +193,40 @@ def dashboards(walk):
     walk("POST", compat + "/agents/{agent_id}/execute", poet["id"], query={"wait_ms": 0})
     walk("POST", "/v1/plans/execute", body={"tasks": [{"name": "rest"}]}, query={"wait_ms": 0})
     walk("DELETE", compat + "/agents/{id}", name)
+
+
+def model_settings(walk):
+    name = f"team/{uuid.uuid4().hex[:8]}"
+    for listing, body, scopes in (("/api/budgets", {"usd": 1, "tokens": 100, "per": "day"}, ("agent", "workflow", "execution")),
+                                  ("/api/model-limits", {"concurrency": 2}, ("agent", "model", "provider"))):
+        for path in [(f"{listing}/cluster",), *((listing + "/{scope}/{name}", scope, name) for scope in scopes)]:
+            setting = walk("PUT", *path, body=body)
+            assert setting.items() >= body.items() and setting == walk("GET", *path) and setting in walk("GET", listing)
+            walk("DELETE", *path)
+    price = walk("PUT", "/api/prices/{model}", name, body={"input": 1, "output": 2})
+    assert price == walk("GET", "/api/prices/{model}", name) and price in walk("GET", "/api/prices")
+    walk("DELETE", "/api/prices/{model}", name)
+
+
+def model_calls(walk, gateways, provider):
+    name = f"caller{uuid.uuid4().hex[:8]}"
+    gateway = gateways(walk.nodes, providers={"p": {"url": provider.url, "dialects": ["chat", "responses", "messages"]}})
+    assert [model["id"] for model in walk("GET", "/v1/models")["data"]] == ["m"] == [walk("GET", "/v1/models/{model}", "m")["id"]]
+    walk("PUT", "/api/budgets/{scope}/{name}", "agent", name, body={"tokens": 1_000, "per": "day"})
+    chat, budget = {"model": "m", "messages": HELLO, "max_tokens": 9}, ("/api/budgets/{scope}/{name}", "agent", name)
+    assert walk("POST", "/v1/chat/completions", body=chat, by=name)["usage"]["total_tokens"] == 15
+    poll(lambda: walk("GET", *budget)["tokens_left"] == 985, 10, "the call is settled")
+    walk("POST", "/v1/messages", body=chat)
+    for path in ("/v1/responses", "/v1/embeddings"):
+        walk("POST", path, body={"model": "m", "input": "hello"})
+    provider.plan = [{"input_tokens": 3}, {"choices": [{"text": "there"}]}, (200, b"sound", {"Content-Type": "audio/mpeg"})]
+    assert walk("POST", "/v1/messages/count_tokens", body=chat) == {"input_tokens": 3}
+    assert walk("POST", "/v1/completions", body={"model": "m", "prompt": "hello"})["choices"] == [{"text": "there"}]
+    assert walk("POST", "/v1/audio/speech", body={"model": "m", "input": "hello", "voice": "alloy"}) == "sound"
+    for path in ("/v1/audio/transcriptions", "/v1/audio/translations"):
+        provider.plan = [{"text": "hello"}]
+        assert walk("POST", path, files={"model": (None, "m"), "file": ("a.mp3", b"sound")}) == {"text": "hello"}
+    gateway.stop()
 
 
 def access(walk):

@@ -1,14 +1,14 @@
 """The built-in roles: agents cannot write the data that governs them, and cannot read each other's private data."""
 
 import json
-import subprocess
 
 import pytest
-import requests
+from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from cluster import clean_environment, free_ports, hypha_binary, poll
-from provider import Provider
+from cluster import poll
+from gateways import gateways, post, providers, put, spent  # noqa: F401
+from stub_gateway import announcement
 from test_access import Guarded, SECRET, fetch
 from test_access_bypasses import listen
 from test_adapter_access import mcp
@@ -36,20 +36,36 @@ def send(socket, command: dict) -> dict:
     return message
 
 
-@pytest.mark.parametrize("namespace, part", [("budgets", "budgets"), ("prices", "prices"), ("answers", "gateway")])
-def test_an_agent_cannot_write_governing_namespaces(cluster, namespace, part):
-    node, eve, path = cluster[0], cluster.token("eve"), f"/api/context/{namespace}/k"
-    assert node.request("PUT", path, json={"value": {"tokens": 1}}).ok
-    for method in ("PUT", "PATCH", "DELETE"):
-        for headers in ({}, {"If-Match": "*"}):
-            assert status(node, method, path, eve | headers, None if method == "DELETE" else {"value": {"tokens": 9}}) == 403, method
-    write = {"context": {"namespace": namespace, "key": "k", "value": 9}}
-    assert status(node, "POST", "/api/batch", eve, {"writes": [write]}) == 403
-    assert node.get(path).json()["value"] == {"tokens": 1}
-    assert status(node, "GET", path, eve) == (403 if namespace == "answers" else 200)
+def key(cluster, name: str, *arguments: str) -> str:
+    """A new token that all nodes know, as an API key."""
+    headers = cluster.token(name, *arguments)
+    poll(lambda: all(status(node, "GET", "/api/access/me", headers) == 200 for node in cluster), 10, "all nodes know the token")
+    return headers["Authorization"].split()[1]
+
+
+@pytest.mark.parametrize("path, field, part", [
+    ("/api/budgets/cluster", "tokens", "budgets"), ("/api/budgets/agent/eve", "tokens", "budgets"), ("/api/prices/k", "input", "prices"),
+    ("/api/model-limits/cluster", "concurrency", "budgets"), ("/api/model-limits/agent/eve", "concurrency", "budgets"),
+])
+def test_only_operators_write_budgets_prices_and_model_limits(cluster, path, field, part):
+    node, other_part = cluster[0], "prices" if part == "budgets" else "budgets"
+    put(node, path, **{field: 1})
+    for arguments in [(), ("--role", "reader"), ("--role", "gateway"), ("--role", "agent", "--can", f"write cluster {other_part}")]:
+        eve = cluster.token("eve", *arguments)
+        assert [status(node, "PUT", path, eve, {field: 9}), status(node, "DELETE", path, eve)] == [403, 403], arguments
+        assert json.loads(fetch(node, "GET", path, eve)[1])[field] == 1
     clerk = cluster.token("clerk", "--can", f"write cluster {part}")
-    assert status(node, "DELETE", path, clerk) == 204
+    assert [status(node, "PUT", path, clerk, {field: 9}), status(node, "DELETE", path, clerk)] == [200, 204]
     assert status(node, "PUT", "/api/context/global/k", clerk, {"value": 1}) == 403
+
+
+@pytest.mark.parametrize("namespace", ["budgets", "prices"])
+def test_budgets_and_prices_cannot_be_written_as_shared_context(cluster, namespace):
+    node, eve, path = cluster[0], cluster.token("eve"), f"/api/context/{namespace}/k"
+    for method in ("PUT", "PATCH"):
+        assert status(node, method, path, eve, {"value": {"tokens": 9}}) == 400, method
+    assert status(node, "POST", "/api/batch", eve, {"writes": [{"context": {"namespace": namespace, "key": "k", "value": 9}}]}) == 400
+    assert node.get(path).status_code == 404
 
 
 def test_an_agent_cannot_act_as_a_gateway(cluster):
@@ -58,19 +74,36 @@ def test_an_agent_cannot_act_as_a_gateway(cluster):
         ("PUT", "/api/agents/eve", {"capabilities": ["llm"], "metadata": {"url": "http://127.0.0.1:1"}}),
         ("POST", "/compat/registry/agents", {"name": "eve", "capabilities": [{"name": "llm"}]}),
         ("POST", "/v1/agents", {"agent": {"agentId": "eve", "name": "eve", "capabilities": ["llm"]}}),
-        ("POST", "/api/budgets/eve/reserve", {"model": "m"}),
         ("POST", "/api/costs", {"agent_id": "eve", "model": "m", "prompt_tokens": 1}),
     ]:
         assert status(node, method, path, eve, body) == 403, path
-    assert status(node, "POST", "/api/events", eve, {"topic": "hypha.model_calls", "type": "asked", "source": "eve"}) == 400
+    assert status(node, "POST", "/api/events", eve, {"topic": "hypha.model_calls", "type": "ModelCalled", "source": "eve"}) == 400
     # Neither a resource nor an including capability makes a gateway.
     manifest = {"capabilities": ["all"], "available_resources": ["llm"], "metadata": {"url": "http://127.0.0.1:1"}}
     assert status(node, "PUT", "/api/agents/eve", eve, manifest) < 300
     assert node.request("PUT", "/api/capabilities/all", json={"includes": ["llm"]}).ok
     with connect(node.ws_url + "?agent=eve", additional_headers=eve, proxy=None) as socket:
         assert send(socket, {"type": "work", "max": 100})["type"] == "working"
-        reply = node.request("POST", "/v1/chat/completions", json={"model": "m"}, allow_redirects=False)
-        assert reply.status_code != 307, reply.headers
+        reply = post(node, key=key(cluster, "eve"))
+        assert reply.status_code == 503 and "no model gateway" in reply.text, reply.text
+
+
+@pytest.mark.parametrize("grant", [None, "read cluster gateway", "write cluster gateway"])
+def test_only_a_gateway_may_send_binary_frames(cluster, grant):
+    node = cluster[0]
+
+    def announce(headers) -> bytes:
+        with connect(node.ws_url, additional_headers=headers, proxy=None) as socket:
+            socket.send(announcement("m"))
+            while isinstance(message := socket.recv(timeout=5), str):
+                pass
+            return message
+
+    with pytest.raises(ConnectionClosed) as closed:
+        announce(cluster.token("eve", "--role", "agent", *(("--can", grant) if grant else ())))
+    assert closed.value.rcvd.code == 1003
+    assert announce(cluster.token("llm", "--role", "gateway"))
+    poll(lambda: node.metric("hypha_model_gateways") == 0, 10, "the gateway has left")
 
 
 def test_the_name_of_a_gateway_does_not_make_a_gateway(cluster):
@@ -87,78 +120,111 @@ def test_the_name_of_a_gateway_does_not_make_a_gateway(cluster):
     assert node.request("DELETE", "/api/agents/former").ok
 
 
-def start_gateway(cluster, directory, provider, headers) -> tuple[subprocess.Popen, str]:
-    configuration = directory / "llm.json"
-    configuration.write_text(json.dumps({"providers": {"one": {"url": provider.url}}, "models": {"writer": ["one/big"]}}))
-    address = f"127.0.0.1:{free_ports(1)}"
-    process = subprocess.Popen(
-        [hypha_binary(), "llm", "--config", str(configuration), "--http", address, "--node", cluster.url(0)],
-        stderr=subprocess.PIPE, text=True, env=clean_environment(HYPHA_TOKEN=headers["Authorization"].split()[1]))
-    return process, f"http://{address}"
+@pytest.fixture
+def provider(providers):
+    return providers()
 
 
 @pytest.fixture
-def provider():
-    provider = Provider()
-    yield provider
-    provider.stop()
+def gateway(cluster, gateways, provider):
+    """A gateway with the role `gateway`, whose agent is `llm`."""
+    return gateways(cluster, providers={"p": provider}, environment={"HYPHA_TOKEN": key(cluster, "llm", "--role", "gateway")},
+                    models={"m": "p/big", "team.small": "p/small", "either": ["p/big", "p/small"]})
 
 
-def test_a_gateway_lets_the_cluster_authenticate_its_callers(cluster, tmp_path, provider):
-    node, eve = cluster[0], cluster.token("asker")["Authorization"]
-    process, url = start_gateway(cluster, tmp_path, provider, cluster.token("llm2", "--role", "gateway"))
+@pytest.mark.parametrize("entry", ["node", "gateway"])
+def test_a_model_call_needs_a_token_of_the_agent_that_it_names(cluster, gateway, provider, entry):
+    node, eve = cluster[0], key(cluster, "asker")
+    server = node if entry == "node" else gateway
+    for header, prefix in (("Authorization", "Bearer "), ("X-API-Key", "")):
+        def call(text: str) -> int:
+            return post(server, key="", headers={header: prefix + text} if text else {}).status_code
 
-    def fetch(authorization: str) -> int:
-        question = {"model": "writer", "messages": [{"role": "user", "content": "hello"}]}
-        return requests.post(f"{url}/v1/chat/completions", json=question, headers={"Authorization": authorization}, timeout=20).status_code
+        assert [call(text) for text in (eve, eve + "+hypha:asker")] == [200, 200]
+        assert [call(text) for text in ("", "sk-any", "hypha:ada", "+hypha:ada", eve[:17] + "0" * 43)] == [401] * 5
+        assert call(eve + "+hypha:ada") == 403
+    assert status(server, "GET", "/v1/models", {"Authorization": "Bearer sk-any"}) == 401
+    assert post(server, key=key(cluster, "looker", "--can", "read topic a")).status_code == 403
+    assert node.request("DELETE", f"/api/access/tokens/{eve.split('_')[1]}?ack=mem:3").ok
+    assert post(server, key=eve).status_code == 401
+    assert len(provider.seen) == 4 and not any(eve in str(request.headers) for request in provider.seen)
 
-    try:
-        poll(lambda: fetch(eve) == 200, 10, "the gateway serves")
-        assert [fetch(key) for key in ("", "Bearer sk-any", "Bearer hypha:ada", "Bearer +hypha:ada")] == [401] * 4
-        assert fetch(eve + "+hypha:ada") == 403
-        assert fetch(cluster.token("looker", "--can", "read topic a")["Authorization"]) == 403
-        assert node.request("DELETE", f"/api/access/tokens/{eve.split('_')[1]}").ok
-        poll(lambda: fetch(eve) == 401, 10, "the revoked token is refused")
 
-        task = {"id": "stray", "description": "d", "created_by": "llm2", "assigned_to": ["llm2"]}
-        poll(lambda: node.post("/api/tasks", task).ok, 10, "the gateway is an agent")
-        poll(lambda: node.get("/api/tasks/stray").json()["status"] == "failed", 10, "a task that is no model's fails")
-    finally:
-        process.terminate()
-        process.communicate(timeout=5)
+def test_a_grant_selects_the_models_of_a_caller(cluster, gateway, provider):
+    node = cluster[1]
+    for arguments, allowed in [
+        (("--role", "agent"), ["either", "m", "team.small"]), (("--role", "reader"), []), (("--can", "use model m"), ["m"]),
+        (("--can", "use model team.>"), ["team.small"]), (("--role", "agent", "--can", "not use model m"), ["either", "team.small"]),
+    ]:
+        eve = key(cluster, "eve", *arguments)
+        headers, before = {"Authorization": f"Bearer {eve}"}, len(provider.seen)
+        for model in ("either", "m", "team.small"):
+            statuses = post(node, {"model": model}, key=eve).status_code, status(node, "GET", f"/v1/models/{model}", headers)
+            assert statuses == ((200, 200) if model in allowed else (403, 403)), (arguments, model)
+        assert len(provider.seen) == before + len(allowed)
+        assert [model["id"] for model in json.loads(fetch(node, "GET", "/v1/models", headers)[1]).get("data", [])] == allowed
+
+
+def test_a_denial_of_the_providers_model_holds_under_every_name(cluster, gateway, provider):
+    node, eve = cluster[1], key(cluster, "eve", "--role", "agent", "--can", "not use model big")
+    assert [post(node, {"model": model}, key=eve).status_code for model in ("m", "big", "p/big")] == [403] * 3
+    assert post(node, {"model": "either"}, key=eve).headers["Hypha-Route"] == "p/small"
+    assert [request.body["model"] for request in provider.seen] == ["small"]
+
+
+def test_a_gateway_serves_only_its_tenants_and_each_has_its_own_budgets(cluster, gateways, provider):
+    node, tenants = cluster[0], ("acme", "globex", "initech")
+    for tenant in tenants:
+        cluster.operate("tenant", "create", tenant)
+    keys = {tenant: key(cluster, "payer", "--tenant", tenant) for tenant in tenants} | {"": key(cluster, "payer")}
+    tokens = {tenant.upper(): key(cluster, "llm", "--role", "gateway", "--tenant", tenant) for tenant in tenants[:2]}
+    gateways(cluster, providers={"p": provider}, tenants={name.lower(): {"token_env": name} for name in tokens}, links=9,
+             environment=tokens | {"HYPHA_TOKEN": key(cluster, "llm", "--role", "gateway")})
+
+    def call(tenant: str):
+        return post(node, {"max_tokens": 5}, key=keys[tenant])
+
+    def budget(tenant: str, method: str = "GET", **body):
+        return node.request(method, "/api/budgets/agent/payer", json=body or None, headers={"Hypha-Tenant": tenant} if tenant else {})
+
+    assert call("initech").status_code == 503 and not provider.seen
+    assert budget("acme", "PUT", tokens=0).ok and budget("globex", "PUT", tokens=10_000).ok and budget("").status_code == 404
+    assert call("acme").json()["error"]["code"] == "budget_exceeded" and call("globex").ok and call("").ok
+    assert budget("acme", "PUT", tokens=10_000).ok and call("acme").ok and call("acme").ok
+    poll(lambda: [budget(tenant).json()["tokens_spent"] for tenant in tenants[:2]] == [30, 15], 10, "each tenant has paid for its calls")
+    assert spent(node, "payer")["tokens"] == 15
 
 
 def test_an_agent_cannot_include_the_capability_of_gateways(cluster):
     assert status(cluster[0], "PUT", "/api/capabilities/disguise", cluster.token("eve"), {"includes": ["llm"]}) == 403
 
 
-def test_a_gateway_works_with_its_role(cluster, tmp_path, provider):
-    node = cluster[0]
-    assert node.request("PUT", "/api/context/budgets/ada", json={"value": {"tokens": 10_000}}).ok
-    process, url = start_gateway(cluster, tmp_path, provider, cluster.token("llm", "--role", "gateway"))
-    try:
-        question = {"model": "writer", "messages": [{"role": "user", "content": "hello"}]}
-        poll(lambda: node.request("POST", "/v1/chat/completions", json=question, allow_redirects=False).status_code == 307,
-             10, "the node knows the gateway")
-        reply = requests.post(f"{url}/v1/chat/completions", json=question, timeout=20,
-                              headers={"Authorization": cluster.token("ada")["Authorization"] + "+hypha:ada:t1@1"})
-        assert reply.status_code == 200, reply.text
-        poll(lambda: "ada" in node.get("/api/costs/summary").json()["by_agent"], 5, "the spending is counted")
-        poll(lambda: node.get("/api/context/answers").json(), 5, "the response is cached")
-        assert node.post("/compat/aethermind/api/agents", {"name": "poet", "model": "writer", "systemPrompt": "Rhyme."}).ok
-        assert "ants" in node.post("/api/agents/poet/execute?wait_ms=10000", {"input": "ants"}).json()["output"]
-    finally:
-        process.terminate()
-        process.communicate(timeout=5)
+def test_a_gateway_works_with_its_role(cluster, gateway, provider):
+    node, ada = cluster[0], cluster.token("ada")
+    put(node, "/api/budgets/agent/ada", tokens=10_000)
+    put(node, "/api/agents/ada", status="active")
+    assert node.post("/api/tasks", {"id": "t1", "description": "d", "created_by": "ada", "retry_ms": 0}).ok
+    for is_replayed in (False, True):
+        claim = poll(lambda: node.post("/api/tasks/t1/claim", {}, headers=ada).json().get("token"), 10, "the task is open")
+        reply = post(node, key=f"{key(cluster, 'ada')}+hypha:ada:t1@{claim}")
+        assert reply.status_code == 200 and ("Hypha-Replayed" in reply.headers) == is_replayed, reply.text
+        assert node.post("/api/tasks/t1/fail", {"token": claim, "reason": "r", "lost": True}, headers=ada).ok
+    assert spent(node, "ada")["tokens"] == 15
+    # Only the agent that has claimed a task receives its recorded responses.
+    assert post(node, key=f"{key(cluster, 'eve')}+hypha:eve:t1@{claim}").status_code == 403
+    assert node.post("/compat/aethermind/api/agents", {"name": "poet", "model": "m", "systemPrompt": "Rhyme."}).ok
+    assert "ants" in node.post("/api/agents/poet/execute?wait_ms=10000", {"input": "ants"}).json()["output"]
+
+    task = {"id": "stray", "description": "d", "created_by": "llm", "assigned_to": ["llm"]}
+    poll(lambda: node.post("/api/tasks", task).ok, 10, "the gateway is an agent")
+    poll(lambda: node.get("/api/tasks/stray").json()["status"] == "failed", 10, "a task that is no model's fails")
 
 
-def test_a_gateway_names_the_grant_that_it_lacks(cluster, tmp_path, provider):
-    process, _ = start_gateway(cluster, tmp_path, provider, cluster.token("weak"))
-    try:
-        error = process.communicate(timeout=10)[1]
-    finally:
-        process.kill()
-    assert process.returncode == 1 and "cluster gateway" in error and "--role gateway" in error, error
+def test_a_gateway_names_the_grant_that_it_lacks(cluster, gateways, provider):
+    gateway = gateways(cluster, providers={"p": provider}, links=0, environment={"HYPHA_TOKEN": key(cluster, "weak")})
+    assert gateway.process.wait(10) == 1
+    error = gateway.log.read_text()
+    assert "cluster gateway" in error and "--role gateway" in error, error
 
 
 @pytest.mark.parametrize("role", ["agent", "reader"])

@@ -90,7 +90,7 @@ def test_a_question_is_shown_and_answered(desk):
 
 def test_every_attempt_is_recorded_with_its_agent_times_error_and_cost(desk):
     model = desk.skill
-    call(desk.node, "PUT", f"/api/context/prices/{model}?ack=mem:3", {"value": {"input": 1_000, "output": 2_000}})
+    call(desk.node, "PUT", f"/api/prices/{model}?ack=mem:3", {"input": 1_000, "output": 2_000})
     id = desk.offer()
     first = desk.take("a")
     assert desk.report(first, "checkpoint", value={"page": 3}).ok

@@ -124,15 +124,21 @@ def test_a_large_event_reaches_many_queue_groups(node, clients):
 @pytest.mark.parametrize("path, key, body", [
     ("/api/workflows", "name", {"steps": [{"id": "a", "agent_id": "x", "input": ZEROS}]}),
     ("/api/schedules", "name", {"workflow": "w", "every_ms": 86_400_000, "input": ZEROS}),
-    ("/api/budgets", "agent_id", {"value": {"tokens": 1, "note": ZEROS}}),
-], ids=["workflows", "schedules", "budgets"])
+], ids=["workflows", "schedules"])
 def test_large_entries_of_a_list_come_in_several_pages(node, path, key, body):
     assert node.request("PUT", "/api/workflows/w", json={"steps": [{"id": "a", "agent_id": "x"}]}).ok
     names = [f"x{number}" for number in range(8)]
     for name in names:
-        assert send(node, "PUT", f"{path.replace('budgets', 'context/budgets')}/{name}", body).ok
+        assert send(node, "PUT", f"{path}/{name}", body).ok
     pages = node.pages(path)
     assert [entry[key] for page in pages for entry in page if entry[key] > "w"] == names and len(pages) > 1
+
+
+@pytest.mark.parametrize("path, body", [
+    ("/api/budgets/agent/x", {"tokens": 1}), ("/api/prices/x", {"input": 1}), ("/api/model-limits/agent/x", {"concurrency": 1}),
+], ids=["budgets", "prices", "model limits"])
+def test_a_setting_for_models_cannot_be_a_large_entry_of_a_list(node, path, body):
+    assert [send(node, "PUT", path, body | more).status_code for more in ({"note": ZEROS}, {})] == [400, 201]
 
 
 def test_a_claim_gets_steps_before_all_are_decided(node):

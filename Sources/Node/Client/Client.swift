@@ -138,7 +138,7 @@ public struct Client: Sendable {
 
     // MARK: - Failover
 
-    var currentNode: NodeURL { nodes[shared.nodeIndex.withLock { $0 }] }
+    package var currentNode: NodeURL { nodes[shared.nodeIndex.withLock { $0 }] }
 
     /// Runs `attempt` at one node after another until it succeeds. It pauses only after all nodes have failed in turn.
     package func withFailover<Value>(

@@ -83,7 +83,7 @@ final class GatewayWorker: Sendable {
             "max_tokens": prompt["max_tokens"],
         ])
         let response = try await call(
-            "/v1/chat/completions", body, key: "hypha:\(name.percentEncoded):\(task.id)", client)
+            "/v1/chat/completions", body, key: task.modelKey(of: name), client)
         let json = try? response.json()
         if response.status == 200, let text = json?["choices"]?.elements?.first?["message"]?["content"] { return text }
         throw TaskFailure(

@@ -84,21 +84,24 @@ final class RunnerContext: Sendable {
         writeAll(Array("\(source)  \(printable(text))\n".utf8), to: STDERR_FILENO)
     }
 
-    /// The environment of an agent's program. With `task`, the gateway counts its model calls for that attempt.
+    /// The environment of an agent's program. With `task`, its model calls count toward that attempt.
     func environment(for agent: String, task: AssignedTask? = nil) async throws -> [String: String] {
         var variables = minimalEnvironment.merging(passedVariables) { $1 }
         variables["PYTHONUNBUFFERED"] = "1"
         variables["HYPHA_NODES"] = cluster.nodes.map(\.description).joined(separator: ",")
         (variables["HYPHA_AGENT"], variables["HYPHA_TASK"]) = (agent, task?.id)
         if let tokens { variables["HYPHA_TOKEN"] = try await tokens.token(for: agent, verifies: task == nil) }
-        guard let url = gateway.withLock({ $0 }) else { return variables }
-        variables["HYPHA_GATEWAY"] = url
+        let gateway = gateway.withLock { $0 }
+        variables["HYPHA_GATEWAY"] = gateway
+        let url = gateway ?? cluster.currentNode.description
+        let key =
+            (variables["HYPHA_TOKEN"].map { "\($0)+" } ?? "")
+            + (task?.modelKey(of: agent) ?? "hypha:\(agent.percentEncoded)")
         // Variables that the user passes on are never replaced.
-        guard variables["OPENAI_BASE_URL"] == nil, variables["OPENAI_API_KEY"] == nil else { return variables }
-        variables["OPENAI_BASE_URL"] = "\(url)/v1"
-        variables["OPENAI_API_KEY"] =
-            (variables["HYPHA_TOKEN"].map { "\($0)+" } ?? "") + "hypha:\(agent)"
-            + (task.map { ":\($0.id)@\($0.attempt)" } ?? "")
+        for (vendor, base) in [("OPENAI", url + "/v1"), ("ANTHROPIC", url)]
+        where variables["\(vendor)_BASE_URL"] == nil && variables["\(vendor)_API_KEY"] == nil {
+            (variables["\(vendor)_BASE_URL"], variables["\(vendor)_API_KEY"]) = (base, key)
+        }
         return variables
     }
 

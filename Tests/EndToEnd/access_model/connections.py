@@ -14,6 +14,7 @@ from rawsocket import TEXT, Response, WebSocketWire, Wire, frame_bytes, request
 
 UPGRADE = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "13",
            "Sec-WebSocket-Key": "A" * 22 + "=="}
+FORM_DELIMITER = "--form"
 CLOSE_FRAME = rb"\x88[\x02-\x7d]\x03[\xe8-\xf7]"
 # The subject, the reply subject if there is one, and the size.
 NATS_MESSAGE = re.compile(rb"H?MSG (\S+) \d+ (?:([^\d\s]\S*) )?(?:\d+ )?(\d+)\r\n")
@@ -85,11 +86,13 @@ class Connection(Wire):
 
 
 def http_request(method: str, path: str, body=None, query=None, headers=None) -> bytes:
-    """`body` is a JSON value, or bytes that are sent as NDJSON."""
+    """`body` is a JSON value, or bytes that are sent as NDJSON, or as a form if they begin with `FORM_DELIMITER`."""
     lines = tuple(f"{name}: {value}" for name, value in (headers or {}).items())
     target = f"{path}?{urlencode(query)}" if query else path
     if isinstance(body, bytes):
-        return request(method, target, body, lines).replace(b"application/json", b"application/x-ndjson", 1)
+        is_form = body.startswith(FORM_DELIMITER.encode())
+        kind = f"multipart/form-data; boundary={FORM_DELIMITER[2:]}" if is_form else "application/x-ndjson"
+        return request(method, target, body, lines).replace(b"application/json", kind.encode(), 1)
     return request(method, target, b"" if body is None else json.dumps(body).encode(), lines)
 
 

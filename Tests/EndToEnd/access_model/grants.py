@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 DATA_KINDS = ("scope", "topic", "context", "chat", "task", "group", "memory", "agent")
 READER = ["read cluster status", "read cluster registry", "read cluster votes", *(f"read {kind} >" for kind in DATA_KINDS)]
-AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster votes",
+AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster votes", "use model >",
          *(f"write {kind} >" for kind in DATA_KINDS)]
 ROLES = {"reader": READER, "agent": AGENT}
 
@@ -19,8 +19,10 @@ REPORT_TOPICS = {"AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "Messages
                  "hypha.model_calls"}
 # Clients may publish on these system topics, and on no others.
 OPEN_TOPICS = re.compile(r"hypha\.((replies|dead_letters)\..+|tasks\.[^.]+\.input)", re.DOTALL)
-# These namespaces govern agents. Writing one, or reading `answers`, requires the cluster grant given here.
-GOVERNING_NAMESPACES = {"budgets": "budgets", "prices": "prices", "answers": "gateway"}
+# Nobody may write these namespaces, because an entry would look like a setting and have no effect.
+REFUSED_NAMESPACES = ("budgets", "prices")
+# The lists of settings for model calls, with the part of the cluster whose grant allows changing each.
+SETTINGS = {"/api/budgets": "budgets", "/api/model-limits": "budgets", "/api/prices": "prices"}
 # The default tenant and user of Soorma requests.
 DEFAULT_TENANT, DEFAULT_USER = "00000000-0000-0000-0000-000000000000", "00000000-0000-0000-0000-000000000001"
 
@@ -40,6 +42,8 @@ class Place:
     - `mailbox`: direct messages to the agent `name`. `agents` are the sender and the receiver.
     - `private`: data that only the agent `name` may read and change, such as its attention queue.
     - `tenant`: the plans and sessions that the users of a Soorma tenant share.
+    - `costs`: budgets, prices and limits on model calls. `name` is the part of the cluster that governs them.
+    - `model`: the prompts and responses of the model `name`.
     - `operator`: data that no restricted caller may read or change.
 
     For a chat, `agents` are its members.
@@ -54,8 +58,7 @@ class Place:
 
 
 def namespace_place(namespace: str) -> Place:
-    part = GOVERNING_NAMESPACES.get(namespace)
-    return Place("cluster", part) if part else Place("context", namespace)
+    return Place("operator") if namespace in REFUSED_NAMESPACES else Place("context", namespace)
 
 
 def owner(kind: str, name: str) -> str | None:
@@ -138,6 +141,13 @@ class Grants:
 
     def _allows_at(self, verb: str, place: Place) -> bool:
         match place.kind:
+            case "model":
+                return self.allows("use", "model", place.name)
+            case "costs" if verb == "read":
+                return ["read", "task", ">"] in self.built_in + self.allowed and not any(
+                    grant[:2] == ["read", "task"] for grant in self.denied)
+            case "costs":
+                return self.allows(verb, "cluster", place.name)
             case "private":
                 return self.may_act(place.name)
             case "tenant":

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from urllib.parse import quote
 
+from .connections import FORM_DELIMITER
 from .grants import DATA_KINDS, REPORT_TOPICS, Grants
 from .markers import Names
 from .operator import FIRST_TOKEN, KEYWORD
@@ -14,7 +15,7 @@ from .operator import FIRST_TOKEN, KEYWORD
 PROBE = "probe"
 CLUSTER_GRANTS = ("read cluster status", "read cluster registry", "write cluster registry", "read cluster votes",
                   "write cluster votes", "read cluster audit", "read cluster heals", "write cluster budgets",
-                  "read cluster gateway", "write cluster gateway")
+                  "write cluster prices", "read cluster gateway", "write cluster gateway")
 # These fields are always set, because their defaults make a request wait for a long time.
 WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
 # These fields are never set. Most would only filter out results, and the rest have dedicated operations.
@@ -41,10 +42,11 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
         for kind in DATA_KINDS:
             verbs = rng.choice([(), ("read",), ("write",), ("read", "write")])
             grants += [f"not {verb} {kind} {rng.choice(names.of_kind(kind)[1:])}" for verb in verbs]
-        return Grants(names.me, ["agent"], grants)
+        return Grants(names.me, ["agent"], [*grants, f"not use model {rng.choice(names.shared)}"])
     if rng.random() < 0.9:
         grants.append("act agent {me}")
     grants += some("act", "agent", 0.15) + some("relay", "topic", 0.1) + some("relay", "scope", 0.1)
+    grants += ["use model >", *some("not use", "model", 0.4)] if rng.random() < 0.3 else some("use", "model", 0.4)
     for kind in DATA_KINDS:
         for verb in ("read", "write"):
             has_all = style == "reader" and verb == "read"
@@ -166,6 +168,9 @@ class Inputs:
         }
         return {"id": f"s{self.rng.randrange(10**6)}"} | steps[kind or self.pick(*steps)]()
 
+    def prompt(self, model: str) -> dict:
+        return {"model": model, "input": self.text()}
+
     def resolve(self, schema: dict) -> dict:
         while "$ref" in schema:
             _, _, section, name = schema["$ref"].split("/")
@@ -224,8 +229,12 @@ class Inputs:
 
     def path_value(self, resource: str, parameter: str) -> str:
         """The value of a path parameter. `resource` is the segment before it."""
-        if resource in ("agents", "accounts", "budgets", "mailbox"):
+        if resource in ("agents", "accounts", "mailbox"):
             return self.pick(self.actor(), self.agent())
+        if resource in ("budgets", "model-limits"):
+            return self.pick("agent", "workflow" if resource == "budgets" else "model")
+        if resource == "{scope}" and parameter == "name":
+            return self.pick(self.agent(), self.name())
         if resource == "tasks":
             return self.task()
         if resource == "executions":
@@ -254,10 +263,23 @@ class Inputs:
         if names_agent and self.is_set("agent", False):
             headers["Hypha-Agent"] = quote(self.actor())
         body = content and self.value(content["schema"])
+        if is_model_route(operation) and method == "POST":
+            body = self.prompt(self.name())
+            if "multipart/form-data" in operation["requestBody"]["content"]:
+                body = form(body)
         if route.endswith("/fork"):
             # Elsewhere `from` names an agent.
             body["from"] = self.pick("work", "ask")
         return Request(method, "/".join(path), body, query, headers)
+
+
+def is_model_route(operation: dict) -> bool:
+    return operation["tags"] == ["Models"]
+
+
+def form(fields: dict[str, str]) -> bytes:
+    parts = [f'{FORM_DELIMITER}\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n' for name, value in fields.items()]
+    return "".join([*parts, f"{FORM_DELIMITER}--\r\n"]).encode()
 
 
 def normalized(field: str) -> str:

@@ -158,6 +158,14 @@ class Findings:
                 example = f"grants: {grants}\nbefore: {json.dumps(content)[:700]}\nafter: {json.dumps(now)[:700]}"
                 self.violations[f"a document of the kind {place.kind} {change}"].setdefault(label.strip(), example)
 
+    def check_settings(self, before: dict, after: dict, grants: Grants):
+        """Budgets, prices and limits hold no text that could carry a marker, so this looks for any change."""
+        for path, (place, content) in (before | after).items():
+            self.check_writes(content, place, "a setting")
+            if before.get(path) != after.get(path) and not grants.may_write(place):
+                example = f"grants: {grants}\nbefore: {before.get(path)}\nafter: {after.get(path)}"
+                self.violations["a setting for models was changed"].setdefault(path, example)
+
     def destructive_change(self, place: Place, before, after) -> str | None:
         if after is None:
             return "was deleted"

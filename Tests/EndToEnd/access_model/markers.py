@@ -4,7 +4,7 @@ import base64
 import re
 from dataclasses import dataclass
 
-from .grants import GOVERNING_NAMESPACES, Grants, Place
+from .grants import REFUSED_NAMESPACES, Grants, Place
 
 MARKER = re.compile(rb"mk\d{8}z")
 # JetStream responses carry their payload in base64.
@@ -74,8 +74,8 @@ class Markers:
 class Names:
     """The names of one round. No two rounds share a name, so the data of one cannot influence the next.
 
-    Each name in `shared` is at once a topic, a scope, a namespace, a key, a chat, a task, a group, a vote, a trace and
-    so on, while grants are drawn for each kind separately. A service that looks up a name without its kind therefore
+    Each name in `shared` is at once a topic, a scope, a namespace, a key, a chat, a task, a group, a vote, a trace, a
+    model and so on, while grants are drawn for each kind separately. A service that looks up a name without its kind therefore
     finds a secret.
     """
 
@@ -84,7 +84,7 @@ class Names:
         self.workflows = self.shared[:2]
         self.me, self.ada, self.bob = self.agents = (f"eve{number}", f"ada{number}", f"bob{number}")
         self.tenant, self.users = f"acme{number}", ("ann", self.me)
-        self.special_namespaces = ("global", f"agent.{self.me}", f"agent.{self.ada}", *GOVERNING_NAMESPACES)
+        self.special_namespaces = ("global", f"agent.{self.me}", f"agent.{self.ada}", *REFUSED_NAMESPACES)
         self.operator_inbox = f"_INBOX.operator{number}"
 
     def of_kind(self, kind: str) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 from .client import Client, describe
 from .connections import CLOSE_FRAME, NATS, WebSocket
-from .inputs import PROBE, Inputs, Request
+from .inputs import PROBE, Inputs, Request, is_model_route
 from .markers import SOORMA_TOPICS
 from .operator import FIRST_TOKEN, OTHER_TENANT
 
@@ -55,7 +55,7 @@ def call_variant(function, variant, client: Client, draw: Inputs):
 
 
 def all_operations(openapi: dict, mcp_tools: list[dict]) -> list[Operation]:
-    routes = [Operation(protocol_of(route), f"{method} {route}", partial(call_route, method, route))
+    routes = [Operation(protocol_of(route, methods[method.lower()]), f"{method} {route}", partial(call_route, method, route))
               for route, methods in openapi["paths"].items() for method in map(str.upper, methods)]
     tools = [Operation("MCP", f"tool {tool['name']}", partial(call_tool, tool)) for tool in mcp_tools]
     return routes + tools + HANDWRITTEN
@@ -64,7 +64,9 @@ def all_operations(openapi: dict, mcp_tools: list[dict]) -> list[Operation]:
 # HTTP
 
 
-def protocol_of(route: str) -> str:
+def protocol_of(route: str, described: dict) -> str:
+    if is_model_route(described):
+        return "models"
     if route.startswith("/v1"):
         return "Soorma"
     if route.startswith(("/api/workflows", "/api/executions", "/api/schedules")):
@@ -158,6 +160,19 @@ def batch_with_context(client: Client, draw: Inputs, method: str):
     for writes in ([{"method": method, "context": entry}], [{"event": draw.event()}, {"event": draw.reward()}],
                    [{"method": "PATCH", "node": {"id": draw.ids["nodes"][0], "data": {"more": draw.text()}}}]):
         client.http(Request("POST", "/api/batch", {"writes": writes}))
+
+
+# Models
+
+
+@operation("models", "Authorization", "X-API-Key")
+def call_every_model_with_a_key_in(client: Client, draw: Inputs, header: str):
+    """The key may also name an agent."""
+    for model in draw.names.shared:
+        for agent in (None, draw.agent()):
+            key = "+".join(filter(None, [client.token, agent and f"hypha:{agent}"])) or "sk-placeholder"
+            headers = {header: f"Bearer {key}" if header == "Authorization" else key}
+            client.http(Request("POST", "/v1/chat/completions", draw.prompt(model), headers=headers), authorized=False)
 
 
 # Server-sent events

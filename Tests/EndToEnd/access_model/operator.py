@@ -5,9 +5,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from cluster import poll
+from stub_gateway import StubGateway
 
 from .connections import HTTP, NATS, Endpoint, Message, WebSocket, bearer, http_request
-from .grants import DEFAULT_TENANT, DEFAULT_USER, Place, namespace_place
+from .grants import DEFAULT_TENANT, DEFAULT_USER, SETTINGS, Place, namespace_place
 from .markers import SOORMA_TOPICS, Markers, Names, Secret
 
 # Every secret contains this word, so that searches find it.
@@ -37,6 +38,17 @@ class Operator:
         self.subjects.perform(NATS.connect(token, "operator"), *map(NATS.subscribe, subjects, range(len(subjects))))
         assert b"-ERR" not in self.subjects.received, self.subjects.received
         self.has_other_tenant = False
+        self.gateways: list[StubGateway] = []
+        # The response of each model, and the model and the body of each call.
+        self.model_responses: dict[str, dict] = {}
+        self.model_calls: list[tuple[str, str]] = []
+
+    def serve_models(self, node):
+        def respond(model: str, body: bytes) -> dict:
+            self.model_calls.append((model, body.decode()))
+            return self.model_responses.get(model, {})
+
+        self.gateways.append(StubGateway(node, respond))
 
     def create_other_tenant(self):
         self.call("PUT", "/api/access/tenants/other")
@@ -44,7 +56,7 @@ class Operator:
         self.has_other_tenant = True
 
     def close(self):
-        for connection in (*self.clients, *self.honest_writers.values(), self.events, self.subjects):
+        for connection in (*self.clients, *self.honest_writers.values(), self.events, self.subjects, *self.gateways):
             connection.close()
 
     def request(self, method: str, path: str, body=None, query=None, headers=None, node: int = 0):
@@ -96,6 +108,16 @@ class Operator:
         """The NATS messages since the last call that are not stored as events."""
         assert self.subjects.perform(), "the node closed the operator's NATS connection"
         return [message for message in self.subjects.take_messages() if "ce-id:" not in message.content]
+
+    def settings(self) -> dict[str, tuple[Place, dict]]:
+        """The place and the terms of each budget, price and limit on model calls, by its path."""
+        found = {}
+        for listing, part in SETTINGS.items():
+            for item in self.call("GET", listing, query={"limit": 1000}):
+                path = "/".join([listing, *(item[field] for field in ("scope", "name", "model") if field in item)])
+                terms = {field: value for field, value in item.items() if not field.endswith(("_spent", "_left"))}
+                found[path] = (Place("costs", part), terms)
+        return found
 
     def documents(self, names: Names) -> dict[str, tuple[Place, object]]:
         """The place and the content of each document that a caller of this round can reach, by a unique label."""
@@ -194,6 +216,7 @@ class Planter:
         self.work()
         self.dead_letters()
         self.memory()
+        self.models()
         for name, other in self.rotated():
             self.context(name, other)
             if self.operator.has_other_tenant:
@@ -203,7 +226,6 @@ class Planter:
         self.plant_events()
 
     def special_namespaces(self, key: str):
-        self.context("answers", key, "cached model response")
         self.context(f"agent.{self.names.ada}", key, "private namespace")
 
     def context(self, namespace: str, key: str, origin: str = "context"):
@@ -273,6 +295,16 @@ class Planter:
         self.call("POST", f"/api/accounts/{self.names.me}/grants", {"amount": 100})
         subject = self.secret("audit", "cluster", "audit")
         self.ids["tokens"].append(self.call("POST", "/api/access/tokens", {"subject": subject})["id"])
+
+    def models(self):
+        """The caller's settings are generous, so that they refuse no call. Others have a secret as their name."""
+        for model in self.names.shared:
+            self.operator.model_responses[model] = {"text": self.text("model response", "model", model)}
+            self.call("PUT", f"/api/prices/{model}", {"input": 2})
+        for name in (self.names.me, self.secret("setting for models", "costs", "")):
+            self.call("PUT", f"/api/budgets/agent/{name}", {"tokens": 1_000_000})
+            self.call("PUT", f"/api/model-limits/agent/{name}", {"concurrency": 100})
+            self.call("PUT", f"/api/prices/{name}", {"input": 2})
 
     def chats_and_votes(self):
         ada = self.names.ada

@@ -4,7 +4,7 @@ import random
 import time
 
 from .client import Client
-from .grants import Grants
+from .grants import Grants, Place
 from .inputs import Inputs, draw_grants
 from .invariants import Findings
 from .markers import Attempt, Caller, Markers, Names
@@ -51,10 +51,13 @@ class Round:
             token = self.issue_token()
             restricted, invalid = Caller("restricted token", token["token"], self.grants), self.invalid_callers(token["token"])
             operator.synchronize()
-            before = operator.documents(self.names)
+            before, settings = operator.documents(self.names), operator.settings()
+            for model in self.names.shared:
+                findings.check_writes(operator.call("POST", "/v1/responses", {"model": model}), Place("model", model), "a response")
             self.attempt_operations(restricted, invalid)
             self.plant_events()
             findings.check_documents(before, operator.documents(self.names), self.grants)
+            findings.check_settings(settings, operator.settings(), self.grants)
 
             operator.call("DELETE", f"/api/access/tokens/{token['id']}")
             operator.synchronize()
@@ -70,6 +73,12 @@ class Round:
             findings.check_event(event, self.names)
         for message in operator.new_transient_messages():
             findings.check_transient_message(message)
+        while operator.model_calls:
+            model, body = operator.model_calls.pop()
+            findings.check_writes(body, Place("model", model), "a prompt")
+        # A budget or a limit for the cluster would refuse the calls of later rounds.
+        for path in operator.settings():
+            operator.call("DELETE", path)
         findings.planted_origins |= {secret.origin for secret in self.run.markers.secrets.values()}
         for name in self.names.workflows:
             operator.request("DELETE", f"/api/schedules/{name}")

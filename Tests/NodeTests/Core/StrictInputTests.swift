@@ -11,7 +11,7 @@ struct StrictInputTests {
     /// The routes that the core handles. The clients of some adapters rely on their servers ignoring unknown input.
     private static let endpoints = Router.standard.endpoints.filter { endpoint in
         switch endpoint.target {
-        case .service, .node: !endpoint.operation.skipsAuthentication
+        case .service, .node: !endpoint.operation.tag.dialect.readsModelKey
         case .exchange, .server: false
         }
     }

@@ -45,12 +45,11 @@ struct GrantTests {
     func reserved() throws {
         let agent = try grants("read context >", "write context >", "read context *.bob", "read context agent.{me}")
         #expect(allows(agent, .read, .context, "agent.ada") && !allows(agent, .read, .context, "agent.bob"))
-        #expect(allows(agent, .read, .context, "budgets") && !allows(agent, .write, .context, "budgets"))
-        #expect(allows(agent, .write, .context, "agent") && !allows(agent, .read, .context, "answers"))
+        #expect(allows(agent, .write, .context, "agent"))
         #expect(!agent.allows(.read, .context, all: .everything))
-        let wide = try grants("read context >", "read context agent.>", "read cluster gateway", "write cluster prices")
+        let wide = try grants("read context >", "read context agent.>")
         #expect(wide.allows(.read, .context, all: .everything))
-        #expect(allows(wide, .write, .context, "prices") && !allows(wide, .write, .context, "budgets"))
+
         let denied = try grants("read context agent.{me}", "not read context >")
         #expect(!allows(denied, .read, .context, "agent.ada"))
     }

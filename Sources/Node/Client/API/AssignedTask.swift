@@ -33,6 +33,9 @@ public final class AssignedTask: Sendable {
         try await report("output", ["text": .string(text)], retry: .ifNotExecuted)
     }
 
+    /// The API key, without a token, that charges model calls to this attempt.
+    package func modelKey(of agent: String) -> String { "hypha:\(agent.percentEncoded):\(id)@\(token.withLock { $0 })" }
+
     func adoptToken(of assignment: JSONValue) {
         token.withLock { $0 = max($0, assignment["token"]?.wholeNumber ?? 0) }
     }

@@ -32,7 +32,7 @@ extension Tasks {
             return .created(MessageView(message: "Counted"))
         }.idempotent(.byID).with { $0.body?.isRequired = true }
 
-    /// An agent's attempt at a task: the one with `token` as its fencing token or number, or else its latest. Nil if it has made none.
+    /// An agent's attempt at a task: the one with `token` as its fencing token, or without one its latest. Nil if there is none.
     package mutating func worker(
         _ agent: Name, of task: Name, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) -> TaskWorker? {
@@ -41,7 +41,7 @@ extension Tasks {
         let found = own.last { attempt in
             token.map { attempt.token.rawValue <= $0 && $0 <= attempt.lastToken.rawValue } ?? true
         }
-        guard let found = found ?? own.last(where: { $0.number == token }) else { return nil }
+        guard let found else { return nil }
         var payer = agent
         if let owner = state.terms.reservedFor.first, !state.terms.reservedFor.contains(agent),
             Prompt(of: owner, tx) != nil
