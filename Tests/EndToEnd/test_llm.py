@@ -116,6 +116,12 @@ def test_a_request_that_a_provider_could_read_differently_is_refused(three, pair
     assert response.status_code == 400 and text in response.json()["error"]["message"] and not pair[1].seen
 
 
+def test_only_a_call_without_a_key_needs_the_content_type(three, pair):
+    url, body, form = three[0].url + "/v1/chat/completions", json.dumps({"model": "m", "messages": HELLO}), {"Content-Type": "application/x-www-form-urlencoded"}
+    assert requests.post(url, data=body, headers=form, timeout=20).status_code == 415 and not pair[1].seen
+    assert requests.post(url, data=body, headers=form | {"Authorization": "Bearer hypha:ada"}, timeout=20).status_code == 200
+
+
 def test_only_listed_paths_and_models_reach_a_provider(three, pair):
     gateway, first, _ = pair
     for server in (three[0], gateway):
@@ -246,6 +252,14 @@ def test_an_agent_that_is_a_model_and_a_prompt(three, pair):
     assert spent(three[2], "poet")["tokens"] == 15
 
 
+def test_a_gateway_leaves_a_task_for_any_agent_to_the_agents(three, pair):
+    poll(lambda: all(node.metric("hypha_workers") >= 3 for node in three), 10, "the gateway works at all nodes")
+    assert three[0].request("PUT", "/api/agents/ada?ack=mem:3", json={"status": "active"}).ok
+    assert three[0].post("/api/tasks?ack=mem:3", {"id": "any", "description": "d", "created_by": "bob"}).ok
+    [task] = three[1].post("/api/tasks/claim", {"agent_id": "ada", "wait_ms": 5_000}).json()
+    assert (task["id"], task["attempt"]) == ("any", 1)
+
+
 def test_responses_are_replayed_in_order_and_only_to_a_worker_that_takes_over(three, gateways, providers):
     provider = providers(default=lambda _: completion(f"animal {len(provider.seen)}"))
     gateways(three, providers={"p": provider})
@@ -253,7 +267,9 @@ def test_responses_are_replayed_in_order_and_only_to_a_worker_that_takes_over(th
     assert three[0].post("/api/tasks", {"id": "vote", "description": "d", "created_by": "voter", "max_attempts": 3, "retry_ms": 0}).ok
 
     def work(node, calls: int, **failure) -> list[str]:
-        claim = poll(lambda: node.post("/api/tasks/vote/claim", {"agent_id": "voter"}).json()["token"], 10, "the task is open")
+        response = node.post("/api/tasks/vote/claim", {"agent_id": "voter"})
+        assert response.ok, response.text
+        claim = response.json()["token"]
         found = [chat(node, f"hypha:voter:vote@{claim}")[7:] for _ in range(calls)]
         assert node.post("/api/tasks/vote/fail?ack=mem:3", {"agent_id": "voter", "token": claim, "reason": "r"} | failure).ok
         return found

@@ -151,7 +151,7 @@ def test_interleaved_tool_calls_become_whole_blocks(three, kinds):
 
 
 @pytest.mark.parametrize("path, model, body, name", [
-    ("/v1/chat/completions", "claude", {"n": 2}, "n = the number 2"), ("/v1/chat/completions", "claude", {"logit_bias": {"1": 1}}, "logit_bias"),
+    ("/v1/chat/completions", "claude", {"n": 2}, "n: the number 2"), ("/v1/chat/completions", "claude", {"logit_bias": {"1": 1}}, "logit_bias"),
     ("/v1/chat/completions", "claude", {"response_format": {"type": "json_object"}}, "response_format.type"),
     ("/v1/chat/completions", "claude", {"messages": [{"role": "user", "content": [{"type": "input_audio"}]}]}, "messages[0].content[0].type"),
     ("/v1/chat/completions", "claude", {"messages": [{"role": "user", "content": "x", "novel": 1}]}, "messages[0].novel"),

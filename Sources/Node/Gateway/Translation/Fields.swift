@@ -24,7 +24,7 @@ struct Fields {
     private func location(_ key: String) -> String { path.isEmpty ? key : "\(path).\(key)" }
 
     func unsupported(_ key: String, _ value: JSONValue? = nil) -> AttemptFailure {
-        let subject = location(String(key.prefix(64))) + (value.map { " = \($0.phrase)" } ?? "")
+        let subject = location(String(key.prefix(64))) + (value.map { ": \($0.phrase)" } ?? "")
         return AttemptFailure(
             .unsupported, "\(subject) has no translation into this provider's API; leave it out, or use another model")
     }

@@ -5,6 +5,8 @@ package struct RequestedModel: Sendable {
     /// The limit on top-level fields and on the parts of a form.
     private static let maximumFields = 256
 
+    package static let nameBytes = 1...256
+
     package let name: Name
     /// The position of the name in a multipart body, or of the quoted name in a JSON body.
     package let range: Range<Int>
@@ -12,7 +14,8 @@ package struct RequestedModel: Sendable {
     /// - Throws: 400 if the body is malformed, or if a provider could read another model from it than this type does.
     package init(in body: RawSpan, _ endpoint: ModelEndpoint, contentType: String) throws(NodeError) {
         let found = try endpoint.isMultipart ? Self.inForm(body, contentType: contentType) : Self.inJSON(body)
-        guard let (text, range) = found, (1...256).contains(text.utf8.count), !text.utf8.contains(where: { $0 < 32 })
+        guard let (text, range) = found, Self.nameBytes.contains(text.utf8.count),
+            !text.utf8.contains(where: { $0 < 32 })
         else { throw .invalid(field: "model", "required, a name of at most 256 bytes; GET /v1/models lists them") }
         (name, self.range) = (Name(text), range)
     }

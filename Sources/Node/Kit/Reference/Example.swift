@@ -19,7 +19,10 @@ extension APIReference {
         var line = "curl -s\(stream)\(method) 'http://127.0.0.1:5000\(target)'"
         let isForOperators = endpoint.needs.contains { $0.verb == .manage }
         if endpoint.tag.readsAgent, endpoint.method != .get, !isForOperators { line += " -H 'Hypha-Agent: ada'" }
-        if let body = endpoint.body {
+        if let body = endpoint.body, body.mediaType != Operation.json, case .object(let fields) = shown(body.schema, "")
+        {
+            line += fields.map { " -F '\($0.key)=\($0.value.plain)'" }.joined()
+        } else if let body = endpoint.body {
             let json = endpoint.exampleBody ?? String(decoding: shown(body.schema, "").encoded(), as: UTF8.self)
             line += " \\\n  -H 'Content-Type: application/json' -d '\(json)'"
         }

@@ -58,12 +58,13 @@ extension APIReference {
         ]
         if !endpoint.about.isEmpty { members.append(("description", .string(endpoint.about))) }
         let common = endpoint.commonParameters.map { Self.reference("parameters", $0) }
-        let parameters = endpoint.parameters.map(parameter) + common
+        // OpenAPI 3.1, section 4.8.12.1: `Content-Type` cannot be a parameter.
+        let parameters = endpoint.parameters.filter { $0.name != "Content-Type" }.map(parameter) + common
         if !parameters.isEmpty { members.append(("parameters", .array(parameters))) }
         if let body = endpoint.body {
             let content = JSONValue.object([("schema", body.schema.json)])
             // OpenAPI 3.1 cannot describe a sequence of values, so NDJSON appears only in a route's description.
-            let types = ["application/json"] + endpoint.otherTypes.filter { $0.hasSuffix("+json") }
+            let types = endpoint.bodyTypes.filter { !$0.hasSuffix("ndjson") }
             members.append(
                 (
                     "requestBody",

@@ -206,9 +206,9 @@ extension Operation {
 }
 
 extension Operation {
-    /// The media types of its body besides `application/json`.
-    package var otherTypes: [String] {
-        body.map { $0.otherTypes + (method == .patch ? ["application/merge-patch+json"] : []) } ?? []
+    /// The media types of its request body, the usual one first.
+    package var bodyTypes: [String] {
+        body.map { [$0.mediaType] + $0.otherTypes + (method == .patch ? ["application/merge-patch+json"] : []) } ?? []
     }
 }
 

@@ -114,7 +114,7 @@ extension APIReference {
         var html =
             operation.parameters.isEmpty ? "" : "<h2>Parameters</h2>" + table(rows: operation.parameters.map(row))
         if let body = operation.body {
-            let types = (["application/json"] + operation.otherTypes).map { "<code>\($0)</code>" }
+            let types = operation.bodyTypes.map { "<code>\($0)</code>" }
             html +=
                 "<h2>Request body\(body.isRequired ? "" : " (optional)")</h2><p>\(types.joined(separator: ", "))</p>"
             html += expanded(body.schema)

@@ -63,10 +63,13 @@ package struct Operation: Sendable {
         package var isList: Bool { if case .array = schema { true } else { false } }
     }
 
+    package static let json = "application/json"
+
     package struct Body: Sendable {
         package let schema: Schema
         package var isRequired = true
-        /// Media types that are accepted besides `application/json`.
+        package var mediaType = Operation.json
+        /// Media types that are accepted besides `mediaType`.
         package var otherTypes: [String] = []
     }
 
@@ -76,7 +79,12 @@ package struct Operation: Sendable {
         package let about: String
         /// Nil if the response has no body.
         package var schema: Schema?
-        package var mediaType = "application/json"
+        package var mediaType = Operation.json
+
+        /// Another form of the response with the status 200.
+        package static func alternative(_ mediaType: String, _ about: String) -> Status {
+            Status(code: 200, about: about, schema: .text(), mediaType: mediaType)
+        }
 
         static func error(_ code: Int, _ about: String) -> Status {
             Status(code: code, about: about, schema: NodeError.jsonType.schema(.response))

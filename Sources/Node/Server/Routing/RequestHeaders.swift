@@ -26,6 +26,18 @@ extension HTTPRequestHead {
         }
     }
 
+    func checkEncoding(_ bytes: RawSpan) throws(Refusal) {
+        var isCoded = false
+        eachListItem(of: "content-encoding", in: bytes) {
+            isCoded = isCoded || bytes.text($0).lowercased() != "identity"
+        }
+        guard isCoded else { return }
+        let message = "Content-Encoding: compressed bodies are not supported; send the body without an encoding"
+        throw Refusal(
+            error: NodeError(.unsupportedMediaType, message, field: "Content-Encoding"),
+            header: ("Accept-Encoding", "identity"))
+    }
+
     /// How many nodes must have a write before the response is sent: the query parameter `ack`, or else the header
     /// `Hypha-Ack`. A client may send the header with reads, too, where it has no effect.
     func ackLevel(_ bytes: RawSpan) throws(Refusal) -> AckLevel {

@@ -33,16 +33,12 @@ extension Router {
 
     /// Routes a request, and checks the parts of HTTP that the core does not see.
     func route(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
-        try head.checkOwnHeaders(bytes)
-        var isCoded = false
-        head.eachListItem(of: "content-encoding", in: bytes) {
-            isCoded = isCoded || bytes.text($0).lowercased() != "identity"
-        }
-        if isCoded {
-            let message = "Content-Encoding: compressed bodies are not supported; send the body without an encoding"
-            throw Refusal(
-                error: NodeError(.unsupportedMediaType, message, field: "Content-Encoding"),
-                header: ("Accept-Encoding", "identity"))
+        do throws(Refusal) {
+            try head.checkOwnHeaders(bytes)
+            try head.checkEncoding(bytes)
+        } catch {
+            let dialect = (try? request(head, bytes).route.get())?.operation.tag.dialect
+            throw Refusal(error: error.error, header: error.header, dialect: dialect ?? .standard)
         }
         let type = bytes.extracting(head.contentType.range)
         if head.method == .post, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
@@ -52,8 +48,7 @@ extension Router {
         {
             return (.postEvent, endpoint, nil)
         }
-        let target = bytes.text(head.path.range) + (head.query.isEmpty ? "" : "?" + bytes.text(head.query.range))
-        let request = request(bytes.text(head.methodName.range), target) { head.values(of: $0, in: bytes) }
+        let request = request(head, bytes)
         let endpoint: Endpoint
         do throws(Request.Unroutable) { endpoint = try request.route.get() } catch {
             throw Refusal(
@@ -61,12 +56,18 @@ extension Router {
                 dialect: error.dialect)
         }
         let operation = endpoint.operation
+        // A web page cannot send an API key without a preflight request, so the type is then not needed against forgery.
+        let hasModelKey =
+            operation.tag.dialect.readsModelKey
+            && (head.header("authorization", in: bytes) ?? head.header("x-api-key", in: bytes)) != nil
         // A request that omits an optional body needs no `Content-Type`.
-        if let body = operation.body, body.isRequired || !head.contentType.isEmpty, !Self.isType(type, Self.json),
-            !operation.otherTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
+        if let body = operation.body, body.isRequired || !head.contentType.isEmpty,
+            body.mediaType != Operation.json || !(Self.isType(type, Self.json) || hasModelKey),
+            !operation.bodyTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
         {
             let found = head.contentType.isEmpty ? "none" : "\"\(bytes.text(head.contentType.range).prefix(64))\""
-            let message = "the body must be JSON: send Content-Type: application/json (found \(found))"
+            let form = body.mediaType == Operation.json ? "JSON" : "a form"
+            let message = "the body must be \(form): send Content-Type: \(body.mediaType) (found \(found))"
             throw Refusal(
                 error: NodeError(.unsupportedMediaType, message, field: "Content-Type"),
                 dialect: operation.tag.dialect)
@@ -74,7 +75,12 @@ extension Router {
         return (request, endpoint, operation.tag.readsAgent ? try head.agent(bytes, request.parameters) : nil)
     }
 
-    private static let json = Array("application/json".utf8)
+    private func request(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Request {
+        let target = bytes.text(head.path.range) + (head.query.isEmpty ? "" : "?" + bytes.text(head.query.range))
+        return request(bytes.text(head.methodName.range), target) { head.values(of: $0, in: bytes) }
+    }
+
+    private static let json = Array(Operation.json.utf8)
 
     /// Whether a `Content-Type` has this name, with any parameters.
     private static func isType(_ type: RawSpan, _ expected: [UInt8]) -> Bool {

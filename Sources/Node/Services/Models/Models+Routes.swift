@@ -59,7 +59,8 @@ extension Models {
         var model: Name = "", others: [(key: Name, value: JSONValue)] = []
 
         static let fields: [JSONField<Self>] = [
-            .required("model", \.model, .name, "A name from `GET /v1/models`."), .rest(\.others),
+            .required("model", \.model, .name(bytes: RequestedModel.nameBytes), "A name from `GET /v1/models`."),
+            .rest(\.others),
         ]
     }
 
@@ -74,6 +75,17 @@ extension Models {
         case .speech: "Generate speech from text"
         case .transcriptions: "Transcribe audio"
         case .translations: "Translate audio into English text"
+        }
+    }
+
+    private static func otherResponses(of endpoint: ModelEndpoint) -> [Operation.Status] {
+        let stream = Operation.Status.alternative("text/event-stream", "With `stream`, its events.")
+        return switch endpoint {
+        case .chat, .responses, .messages, .completions: [stream]
+        case .countTokens, .embeddings: []
+        case .speech: [.alternative("audio/*", "The audio.")]
+        case .transcriptions, .translations:
+            [stream, .alternative("text/plain", "Text, if `response_format` selects it.")]
         }
     }
 
@@ -97,7 +109,8 @@ extension Models {
             return .sent
         }.with {
             $0.maximumBodyBytes = ModelEndpoint.maximumBodyBytes
-            if endpoint.isMultipart { $0.body?.otherTypes = ["multipart/form-data"] }
+            if endpoint.isMultipart { $0.body?.mediaType = "multipart/form-data" }
+            $0.statuses += otherResponses(of: endpoint)
         }
     }
 

@@ -38,6 +38,8 @@ package struct Workers: Sendable {
             guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
                 maximumPrice == 0 || tx.agents.price(of: agent) <= Double(maximumPrice)
             else { return false }
+            // A gateway can only run prompts, so it would fail a task that is open to any agent.
+            if agents.isEmpty, skills.isEmpty, tx.agents.isGateway(agent) { return false }
             for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
             return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
         }
