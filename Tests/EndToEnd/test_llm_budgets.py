@@ -1,7 +1,10 @@
 """Budgets and prices: the provider's bill never exceeds the highest amount that was in force."""
 
+import contextlib
 import random
 import threading
+import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -93,6 +96,40 @@ def test_a_call_that_times_out_keeps_its_reservation(one, gateways, providers):
     put(one, "/api/budgets/agent/patient", tokens=2_500)
     assert [post(one, {"max_tokens": 1_000}, key="hypha:patient").status_code for _ in range(2)] == [504, 429]
     assert len(provider.seen) == 2 and spent(one, "patient")["count"] == 2
+
+
+@pytest.mark.parametrize("path, body", [
+    ("/v1/responses", {"prompt": {"id": "stored"}}), ("/v1/responses", {"input": [{"id": "item"}]}),
+    ("/v1/responses", {"input": "x", "tools": [{"type": "file_search", "vector_store_ids": ["v"]}]}),
+    ("/v1/responses", {"input": "x", "conversation": {"id": "c"}}),
+    ("/v1/chat/completions", {"messages": [{"role": "assistant", "audio": {"id": "a"}}]}),
+    ("/v1/chat/completions", {"messages": [{"role": "user", "content": "1 2 " * 1_000}]}),
+])
+def test_input_that_is_longer_than_it_looks_is_reserved(one, gateways, providers, path, body):
+    provider = providers()
+    gateways([one], providers={"p": provider})
+    put(one, f"/api/budgets/agent/{(agent := uuid.uuid4())}", tokens=3_000)
+    assert post(one, body, path, f"hypha:{agent}").status_code == 429 and not provider.seen
+
+
+@pytest.mark.parametrize("response", [
+    504, [chunk({"content": "word"}), {"error": {"message": "x"}}],
+    [chunk({"content": "x"}) | {"usage": {"prompt_tokens": 9, "completion_tokens": 1}}, chunk({"content": "word"})],
+], ids=["timeout", "error after a token", "cut after running totals"])
+def test_a_failed_call_that_may_have_been_billed_keeps_its_reservation(one, gateways, providers, response):
+    gateways([one], providers={"p": providers(default=response)}, retry={"attempts": 1})
+    put(one, f"/api/budgets/agent/{(agent := uuid.uuid4())}", tokens=3_000)
+    with contextlib.suppress(requests.exceptions.ChunkedEncodingError):
+        post(one, {"max_tokens": 1_000, "stream": True}, key=f"hypha:{agent}")
+    assert one.get(f"/api/budgets/agent/{agent}").json()["tokens_spent"] > 1_000
+
+
+def test_a_call_waits_for_the_refund_of_a_call_at_another_node(three, gateways, providers):
+    provider = providers(default=lambda _: time.sleep(0.5) or completion())
+    gateways(three, providers={"p": provider})
+    put(three[0], "/api/budgets/agent/patient?ack=mem:3", tokens=10_000)
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(lambda node: post(node, {"max_tokens": 6_000}, key="hypha:patient").status_code, three)) == [200] * 3
 
 
 def test_a_change_applies_at_every_node_and_zero_stops_running_calls(three, gateways, providers):

@@ -20,7 +20,7 @@ from pydantic import TypeAdapter
 import environments
 from cluster import clean_environment, free_ports, poll
 from gateways import HELLO, anthropic_provider, events, gateways, post, providers  # noqa: F401
-from provider import chunk
+from provider import chunk, completion
 
 CLIENTS = ["openai_chat", "openai_responses", "anthropic_messages", "openai_agents", "pydantic_ai"]
 REQUESTS = {"/v1/messages": TypeAdapter(MessageCreateParams), "/v1/chat/completions": TypeAdapter(CompletionCreateParams)}
@@ -148,6 +148,21 @@ def test_interleaved_tool_calls_become_whole_blocks(three, kinds):
     kinds["local"].plan = [[part(0, '{"a"', name="x"), part(1, '{"b"', name="y"), part(0, ":1}"), part(1, ":2}"), chunk({}, "tool_calls"), "[DONE]"]]
     with anthropic.Anthropic(base_url=three[0].url, api_key="hypha:ada").messages.stream(model="local", messages=HELLO, max_tokens=9) as stream:
         assert [(block.name, block.input) for block in stream.get_final_message().content] == [("x", {"a": 1}), ("y", {"b": 2})]
+
+
+def test_unusual_chat_responses_are_translated_or_refused(three, kinds):
+    def call(id, arguments):
+        return chunk({"tool_calls": [{"index": 0, "id": id, "function": {"name": id, "arguments": arguments}}]})
+
+    def translated(*chunks):
+        kinds["local"].plan = [[*chunks, chunk({}, "stop"), "[DONE]"]]
+        return post(three[0], {"model": "local", "messages": HELLO, "max_tokens": 9}, "/v1/messages").json()
+
+    assert [block["input"] for block in translated(call("x", '{"a":1}'), call("y", {"b": 2}))["content"]] == [{"a": 1}, {"b": 2}]
+    assert translated(chunk({"content": [{"type": "text", "text": "Hi"}]}))["content"][0]["text"] == "Hi"
+    assert "images" in translated(chunk({"images": [{"type": "image_url"}]}))["error"]["message"]
+    kinds["local"].plan = [completion()]
+    assert "does not stream" in post(three[0], {"model": "local", "stream": True}).json()["error"]["message"]
 
 
 @pytest.mark.parametrize("path, model, body, name", [

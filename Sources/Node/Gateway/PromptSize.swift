@@ -31,12 +31,12 @@ struct PromptSize {
         switch value {
         case .object(let fields):
             if ["image", "image_url", "input_image"].contains(value["type"]?.string) { addMedia(Self.imageTokens) }
-            if value["type"] == "document", value["source"]?["type"] == "url" { addMedia(Self.referenceTokens) }
+            if Self.isReference(value, fields.map(\.key), key: key) { addMedia(Self.referenceTokens) }
             for (key, field) in fields where !(key == "model" && parent == .null) {
                 upper += 1 + key.utf8.count / 8
                 add(field, key: key, in: value)
             }
-        case .array(let elements): for element in elements { add(element, key: "", in: value) }
+        case .array(let elements): for element in elements { add(element, key: "\(key)[]", in: value) }
         case .string(let text):
             if Self.referenceKeys.contains(key) {
                 addMedia(Self.referenceTokens)
@@ -53,6 +53,17 @@ struct PromptSize {
         }
     }
 
+    /// Whether the provider replaces an object with input of its own: a stored item, or the results of a hosted tool.
+    private static func isReference(_ object: JSONValue, _ names: [String], key: String) -> Bool {
+        switch key {
+        case "tools[]": !["function", "custom", nil].contains(object["type"]?.string)
+        case "mcp_servers[]", "web_search_options", "conversation": true
+        case "prompt", "audio", "input[]":
+            names.contains("id") && names.allSatisfy(["id", "type", "version", "variables"].contains)
+        default: object["type"] == "document" && object["source"]?["type"] == "url"
+        }
+    }
+
     /// The media type of a string that holds a file; nil for text.
     private static func mediaType(of text: String, key: String, in parent: JSONValue) -> String? {
         switch key {
@@ -65,7 +76,7 @@ struct PromptSize {
     }
 
     /// Counts a token for every three lower-case letters in a row, for every two bytes outside ASCII, and for every other
-    /// character except a single space.
+    /// character except a single space. Before a digit, many tokenizers give that space a token, too.
     private static func upperTokens(in text: String) -> Int {
         var (count, run, wide, previous) = (0, 0, 0, UInt8(0))
         for byte in text.utf8 {
@@ -75,6 +86,7 @@ struct PromptSize {
             } else {
                 run = 0
                 if byte >= 128 { wide += 1 } else if byte != 32 || previous == 32 { count += 1 }
+                if previous == 32, (48...57).contains(byte) { count += 1 }
             }
             previous = byte
         }

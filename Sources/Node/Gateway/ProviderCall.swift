@@ -15,6 +15,8 @@ struct ProviderCall {
     private static let maximumTranslatedBytes = 256 << 20
     /// A stream that has had no output for this long sends keep-alives in place of the events that are held back.
     private static let patience = Duration.seconds(2)
+    /// The statuses with which a provider, or a proxy before it, reports a timeout. The model may have worked until then.
+    private static let timeoutStatuses = [408, 504, 524]
 
     private var request: ProviderRequest
     private let gateway: ModelGateway
@@ -44,7 +46,11 @@ struct ProviderCall {
         do { try await relay(cap: cap) } catch {
             var failure = Self.failure(for: error)
             // An error before the first token is not billed. After a timeout or a lost connection, nobody knows.
-            if error is AttemptFailure, failure.status != 0, !hasBegun, !meter.hasUsage { isBillable = false }
+            if error is AttemptFailure, failure.status != 0, !Self.timeoutStatuses.contains(failure.status), !hasBegun,
+                !meter.hasOutput, !meter.hasUsage
+            {
+                isBillable = false
+            }
             if let error = error as? ConnectionError, !error.mayHaveBeenReceived { isBillable = false }
             failure.message = String(
                 decoding: request.provider.redacting(Array(failure.message.utf8)).prefix(2_000), as: UTF8.self)
@@ -118,7 +124,10 @@ struct ProviderCall {
             return
         }
         try meter.read(response: value)
-        guard var translator = translator.take() else { return }
+        guard var translator = translator.take() else {
+            guard request.isStream, request.target.generatesText else { return }
+            throw AttemptFailure(.refused, "it does not stream; leave out stream, or use another model")
+        }
         guard value["choices"] ?? value["content"] != nil else {
             throw AttemptFailure(.transient, "its response has no output")
         }
@@ -130,7 +139,7 @@ struct ProviderCall {
     /// Throws if another provider may do better. An error in the request itself goes to the client.
     private mutating func relayError(_ response: ResponseReader) async throws {
         let status = response.head.status
-        isBillable = false
+        isBillable = Self.timeoutStatuses.contains(status)
         let body = request.provider.redacting((try? await response.body(until: deadline)) ?? [])
         let json = try? JSONValue(body)
         let message =
@@ -191,7 +200,7 @@ struct ProviderCall {
                 quietSince = .now
             }
         }
-        let isText = [.chat, .completions, .responses, .messages].contains(request.target)
+        let isText = request.target.generatesText
         guard isComplete || meter.hasStopped || !isText else {
             throw AttemptFailure(.transient, "its stream ended too early")
         }

@@ -25,6 +25,8 @@ struct ResponseMeter {
     private(set) var hasStopped = false
     private var outputBytes = 0
 
+    var hasOutput: Bool { outputBytes > 0 }
+
     init(_ endpoint: ModelEndpoint, typicalPromptTokens: Int) {
         (self.endpoint, self.typicalPromptTokens) = (endpoint, typicalPromptTokens)
     }
@@ -34,7 +36,7 @@ struct ResponseMeter {
         guard !hasUsage else { return reported }
         var usage = reported
         if usage.promptTokens == 0 { usage.promptTokens = typicalPromptTokens }
-        usage.completionTokens = (outputBytes + 3) / 4
+        usage.completionTokens = max(usage.completionTokens, (outputBytes + 3) / 4)
         return usage
     }
 
@@ -51,14 +53,16 @@ struct ResponseMeter {
     /// Reads the data of one event. Throws if it reports an error.
     mutating func read(event: JSONValue) throws(AttemptFailure) -> Event {
         let type = event["type"]?.string ?? ""
-        note(event["usage"] ?? event["response"]?["usage"])
+        let choices = event["choices"]?.elements
+        let stops = choices?.contains { $0["finish_reason"]?.string != nil } ?? false
+        // Some servers report the usage so far in every chunk.
+        note(event["usage"] ?? event["response"]?["usage"], isFinal: choices?.isEmpty ?? true || stops || hasStopped)
         if type == "message_start" { note(event["message"]?["usage"], isFinal: false) }
         try Self.checkForError(in: event["response"] ?? event)
-        if let choices = event["choices"]?.elements {
+        if let choices {
             guard !choices.isEmpty else { return hasUsage ? .usageOnly : .preamble }
-            let (bytes, stops) = (
-                Self.textBytes(in: .array(choices)), choices.contains { $0["finish_reason"]?.string != nil }
-            )
+            let bytes = Self.textBytes(in: .array(choices))
+            if bytes > 0, !stops { hasUsage = false }
             (outputBytes, hasStopped) = (outputBytes + bytes, hasStopped || stops)
             return bytes > 0 || stops || choices.contains { $0["delta"]?["audio"] != nil } ? .output : .preamble
         }

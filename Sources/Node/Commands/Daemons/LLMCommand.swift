@@ -20,13 +20,13 @@ struct LLMCommand: Command {
             If the nodes require tokens, set HYPHA_TOKEN to one with the role gateway.
             """,
         examples: [
-            ("llm", "with ./llm.json if it exists, and else with the local model servers"),
+            ("llm", "with ./llm.json, or else the local model servers"),
             ("llm --config models.json --node https://10.0.0.5:5000", "for a cluster on other machines"),
         ])
     static var flags: [Flag<Self>] {
         [
             .value("config", "FILE", \.file, "Providers and models", default: defaultFile, Read.text),
-            nodesFlag(\.options.nodes, "Nodes, tried in this order; the gateway finds the others"),
+            nodesFlag(\.options.nodes, "Nodes from which it finds the others"),
             .value(
                 "name", "NAME", \.options.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT",
                 Read.name),

@@ -4,15 +4,17 @@ import ModelAPI
 
 /// Reads responses and chunks of the Chat Completions API.
 struct ChatDecoder: CompletionDecoder {
-    private enum Current: Equatable { case none, text, refusal, reasoning, toolCall(Int) }
+    private enum Current: Equatable { case none, text, refusal, reasoning, toolCall }
 
     private var current = Current.none
     /// The chunks of parallel tool calls may interleave, and blocks may not. So everything after the start of the first
     /// call, except its own arguments, waits for the end.
-    private var laterCalls: [(index: Int, id: String, name: String, arguments: String)] = []
+    private var calls: [(index: Int, id: String, name: String, arguments: String)] = []
     private var laterText = ""
 
-    mutating func decode(_ value: JSONValue, into completion: inout Completion) -> [Completion.Delta] {
+    mutating func decode(_ value: JSONValue, into completion: inout Completion) throws(AttemptFailure) -> [Completion
+        .Delta]
+    {
         if completion.id.isEmpty {
             (completion.id, completion.model) = (value["id"]?.string ?? "", value["model"]?.string ?? "")
         }
@@ -25,6 +27,20 @@ struct ChatDecoder: CompletionDecoder {
             message["reasoning_content"]?.string ?? message["reasoning"]?.string, to: .reasoning,
             .reasoning("", signature: ""))
         deltas += add(message["content"]?.string, to: .text, .text(""))
+        // Mistral's reasoning models send a list of parts.
+        for part in message["content"]?.elements ?? [] {
+            switch part["type"]?.string {
+            case "text": deltas += add(part["text"]?.string, to: .text, .text(""))
+            case "thinking":
+                let text =
+                    part["thinking"]?.string ?? part["thinking"]?.elements?.compactMap { $0["text"]?.string }.joined()
+                deltas += add(text, to: .reasoning, .reasoning("", signature: ""))
+            case let type: throw Self.untranslatable("a part of the type \(type?.prefix(64) ?? "null")")
+            }
+        }
+        for key in ["images", "audio", "function_call"] where ![nil, .null, []].contains(message[key]) {
+            throw Self.untranslatable(key)
+        }
         deltas += add(message["refusal"]?.string, to: .refusal, .refusal(""))
         for (position, call) in (message["tool_calls"]?.elements ?? []).enumerated() {
             deltas += add(call, index: call["index"]?.wholeNumber ?? position, completion.id)
@@ -34,6 +50,10 @@ struct ChatDecoder: CompletionDecoder {
         if choice["finish_reason"] == "length" { completion.stopReason = .length }
         if choice["finish_reason"] == "content_filter" || current == .refusal { completion.stopReason = .refusal }
         return deltas
+    }
+
+    private static func untranslatable(_ subject: String) -> AttemptFailure {
+        AttemptFailure(.unsupported, "its response has \(subject), which has no translation; call /v1/chat/completions")
     }
 
     private mutating func add(_ text: String?, to kind: Current, _ block: Completion.Block) -> [Completion.Delta] {
@@ -46,24 +66,25 @@ struct ChatDecoder: CompletionDecoder {
     }
 
     private mutating func add(_ call: JSONValue, index: Int, _ responseID: String) -> [Completion.Delta] {
-        let (name, arguments) = (call["function"]?["name"]?.string ?? "", call["function"]?["arguments"]?.string ?? "")
-        let id = call["id"]?.string ?? "call_\(responseID)_\(index)"
+        let (name, id) = (call["function"]?["name"]?.string ?? "", call["id"]?.string ?? "")
+        // Some servers send the arguments as an object instead of as its text.
+        let arguments = call["function"]?["arguments"].flatMap { $0 == .null ? nil : $0.plain } ?? ""
         let more: [Completion.Delta] = arguments.isEmpty ? [] : [.append(arguments)]
-        guard case .toolCall(let first) = current else {
-            current = .toolCall(index)
-            return [.begin(.toolCall(id: id, name: name, arguments: ""))] + more
+        // Some servers give all calls the same index, so a new id with a name begins a call, too.
+        if let at = calls.lastIndex(where: { $0.index == index }), id.isEmpty || name.isEmpty || id == calls[at].id {
+            if at == 0 { return more }
+            calls[at].arguments += arguments
+            return []
         }
-        if index == first { return more }
-        if let at = laterCalls.lastIndex(where: { $0.index == index }) {
-            laterCalls[at].arguments += arguments
-        } else {
-            laterCalls.append((index, id, name, arguments))
-        }
-        return []
+        calls.append((index, id.isEmpty ? "call_\(responseID)_\(index)" : id, name, arguments))
+        current = .toolCall
+        return calls.count == 1 ? [.begin(.toolCall(id: calls[0].id, name: name, arguments: ""))] + more : []
     }
 
     func finish() -> [Completion.Delta] {
-        laterCalls.flatMap { [.begin(.toolCall(id: $0.id, name: $0.name, arguments: "")), .append($0.arguments)] }
+        calls.dropFirst().flatMap {
+            [.begin(.toolCall(id: $0.id, name: $0.name, arguments: "")), .append($0.arguments)]
+        }
             + (laterText.isEmpty ? [] : [.begin(.text("")), .append(laterText)])
     }
 }

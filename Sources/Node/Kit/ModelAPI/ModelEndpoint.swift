@@ -24,6 +24,8 @@ package enum ModelEndpoint: String, CaseIterable, Sendable {
     /// Whether the request body is `multipart/form-data` instead of JSON.
     package var isMultipart: Bool { self == .transcriptions || self == .translations }
 
+    package var generatesText: Bool { [.chat, .completions, .responses, .messages].contains(self) }
+
     package var isAnthropic: Bool { self == .messages || self == .countTokens }
 
     // MARK: - Errors

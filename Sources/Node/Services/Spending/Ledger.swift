@@ -2,10 +2,43 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import ModelAPI
 
 extension DocumentKind {
     /// A `Ledger`, by `Allowance.key`.
     package static let ledger = DocumentKind(rawValue: "ledger")
+}
+
+/// The cost of model calls in both units.
+struct Charge: Equatable, JSONRecord {
+    var tokens: UInt64 = 0, microdollars: UInt64 = 0
+
+    private static let maximum: UInt64 = 1 << 52, amount = JSONType<UInt64>.integer(0...Int(maximum))
+    static let fields: [JSONField<Self>] = [
+        .field("tokens", \.tokens, amount), .field("microdollars", \.microdollars, amount),
+    ]
+
+    subscript(unit: Unit) -> UInt64 { unit == .usd ? microdollars : tokens }
+
+    static func + (a: Charge, b: Charge) -> Charge {
+        Charge(
+            tokens: min(a.tokens + b.tokens, maximum),
+            microdollars: min(a.microdollars + b.microdollars, maximum))
+    }
+
+    static func - (a: Charge, b: Charge) -> Charge {
+        Charge(
+            tokens: a.tokens - min(a.tokens, b.tokens),
+            microdollars: a.microdollars - min(a.microdollars, b.microdollars))
+    }
+}
+
+extension Charge {
+    init(_ usage: TokenUsage, _ price: Price?) {
+        self.init(
+            tokens: UInt64(usage.total),
+            microdollars: UInt64(min(price?.microdollars(for: usage) ?? 0, 1e18).rounded(.up)))
+    }
 }
 
 /// The spending and the transfers of all nodes for one budget and period.
@@ -42,6 +75,9 @@ struct Ledger: Sendable {
     }
 
     private static let entries = Table(.ledger, "log", Entry.jsonType)
+    /// For each node, the part of its spending that running calls have reserved. It only tells peers that waiting for a
+    /// refund may help, so the budget holds even if it is out of date.
+    private static let running = Table(.ledger, "running", Charge.jsonType)
 
     let key: Name
     private var stakes: [Unit: [ReplicaID: Shares.Stake]] = [:]
@@ -110,7 +146,18 @@ struct Ledger: Sendable {
         }
     }
 
-    func write(_ tx: inout Transaction) throws(NodeError) {
-        try tx.set(Self.entries[Name("\(tx.cluster.myLog)")], in: key, to: own)
+    /// The amounts that the running calls of these nodes have reserved.
+    static func running(in key: Name, at nodes: Set<ReplicaID>, _ tx: borrowing Transaction) throws(NodeError) -> Charge
+    {
+        var sum = Charge()
+        for node in nodes { sum = sum + (try running[Name("\(node)")].value(of: key, tx) ?? Charge()) }
+        return sum
+    }
+
+    /// - Parameter reserved: The new amount that this node's running calls hold, or nil if it is unchanged.
+    func write(running reserved: Charge? = nil, _ tx: inout Transaction) throws(NodeError) {
+        let field = Self.running[Name("\(own.node)")]
+        let note = reserved.map { [$0 == Charge() ? field.unset : field.set($0)] } ?? []
+        try tx.putOrCreate(DocumentKind.ledger.name(key), [Self.entries[Name("\(tx.cluster.myLog)")].set(own)] + note)
     }
 }

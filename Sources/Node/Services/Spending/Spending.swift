@@ -16,7 +16,7 @@ package struct Spending: Service {
 
     package static let reconcilers = [
         Reconciler<Self>(\.slotChecks) { (service, _, _, tx) in try service.checkSlots(&tx) },
-        Reconciler<Self>(\.ledgers) { (_, key, _, tx) in try checkLedger(key, &tx) },
+        Reconciler<Self>(\.ledgers) { (service, key, _, tx) in try service.checkLedger(key, &tx) },
     ]
 
     /// The pause before peers are asked again for shares of the same ledger.
@@ -26,8 +26,8 @@ package struct Spending: Service {
 
     private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
     private var cachedSlots: (version: UInt64?, slots: Slots)?
-    /// The number of unsettled reservations of this node, by ledger.
-    private var openReservations: [Name: Int] = [:]
+    /// The sum of this node's unsettled reservations, by ledger.
+    private var running: [Name: Charge] = [:]
     private var lastRequests: [Name: Instant] = [:]
     private var counters = (reserved: 0, transfers: 0)
 
@@ -53,21 +53,9 @@ package struct Spending: Service {
         case reserved(Reservation, outputTokens: Int)
         /// Peers were asked for shares. The error applies if they do not respond.
         case awaitingPeers(NodeError)
-        /// Running calls of this node hold the rest, and will refund a part of it.
+        /// Running calls hold the rest, and may refund a part of it.
         case awaitingRefunds(NodeError)
         case refused(NodeError)
-    }
-
-    /// A call in both units.
-    fileprivate struct Charge: Sendable {
-        let tokens: UInt64, microdollars: UInt64
-
-        init(_ usage: TokenUsage, _ price: Price?) {
-            tokens = UInt64(usage.total)
-            microdollars = UInt64(min(price?.microdollars(for: usage) ?? 0, 1e18).rounded(.up))
-        }
-
-        subscript(unit: Unit) -> UInt64 { unit == .usd ? microdollars : tokens }
     }
 
     /// A cap below this would cut off nearly every response, so the call is refused instead.
@@ -97,18 +85,31 @@ package struct Spending: Service {
         func firstShort(_ length: Int) -> Int? {
             limits.indices.first { reachable[$0] < charge(length)[limits[$0].unit] }
         }
+        /// Whether the call would fit if all running calls were refunded.
+        func mayFitLater(_ length: Int) throws(NodeError) -> Bool {
+            for (free, (allowance, unit, shares)) in zip(reachable, limits) {
+                let reserved = try Ledger.running(in: allowance.key, at: present, tx)[unit]
+                if min(free + reserved, shares.amount) < charge(length)[unit] { return false }
+            }
+            return true
+        }
 
         var length = estimate.outputTokens
-        while estimate.needsCap, length > Self.shortestCap, let short = firstShort(length) {
-            if length <= Self.comfortableCap, openReservations[limits[short].allowance.key] != nil { break }
+        while estimate.needsCap, length > Self.shortestCap, firstShort(length) != nil {
+            if length <= Self.comfortableCap, try mayFitLater(length) { break }
             length = max(Self.shortestCap, length / 2)
         }
         let wanted = charge(length)
         if let short = firstShort(length) {
             let (allowance, unit, shares) = limits[short]
-            let error = Self.shortage(of: wanted[unit], unit, in: shares, allowance.scope, tx)
-            let mayFitLater = openReservations[allowance.key] != nil && wanted[unit] <= shares.amount
-            return mayFitLater ? .awaitingRefunds(error) : .refused(error)
+            guard try mayFitLater(length) else {
+                return .refused(Self.shortage(of: wanted[unit], unit, in: shares, allowance.scope, tx))
+            }
+            return .awaitingRefunds(
+                NodeError(
+                    .rateLimited,
+                    "running calls have reserved the rest of the budget of \(allowance.scope); retry when they have ended",
+                    retrySeconds: 5))
         }
         let lacking = limits.filter { $0.shares.free(at: me) < wanted[$0.unit] }
         if let first = lacking.first {
@@ -118,13 +119,14 @@ package struct Spending: Service {
                     "the nodes that hold the rest of the budget of \(first.allowance.scope) do not respond; retry, or use another node"
                 ))
         }
+        let totals = ledgers.map { (running[$0.key] ?? Charge()) + wanted }
         try tx.atomically { tx in
-            for var ledger in ledgers {
+            for (var ledger, total) in zip(ledgers, totals) {
                 for unit in Unit.allCases { ledger.spend(Int64(wanted[unit]), unit) }
-                try ledger.write(&tx)
+                try ledger.write(running: total, &tx)
             }
         }
-        for ledger in ledgers { openReservations[ledger.key, default: 0] += 1 }
+        for (ledger, total) in zip(ledgers, totals) where total != Charge() { running[ledger.key] = total }
         counters.reserved += 1
         return .reserved(Reservation(ledgers: ledgers.map(\.key), charge: wanted), outputTokens: length)
     }
@@ -154,13 +156,14 @@ package struct Spending: Service {
         _ reservation: Reservation, used: TokenUsage?, at price: Price?, _ tx: inout Transaction
     ) throws(NodeError) {
         for key in reservation.ledgers {
-            openReservations[key] = openReservations[key].flatMap { $0 > 1 ? $0 - 1 : nil }
+            let rest = (running[key] ?? Charge()) - reservation.charge
+            running[key] = rest == Charge() ? nil : rest
         }
-        guard let charge = used.map({ Charge($0, price) }) else { return }
+        let charge = used.map { Charge($0, price) } ?? reservation.charge
         for key in reservation.ledgers where tx.documents.exists(DocumentKind.ledger.name(key)) {
             var ledger = try Ledger(key, tx)
             for unit in Unit.allCases { ledger.spend(Int64(charge[unit]) - Int64(reservation.charge[unit]), unit) }
-            try ledger.write(&tx)
+            try ledger.write(running: running[key] ?? Charge(), &tx)
         }
     }
 
@@ -250,10 +253,10 @@ package struct Spending: Service {
     }
 
     /// Deletes a ledger that is no longer used, and inherits the stakes of nodes that an operator has removed.
-    private static func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+    private func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let document = DocumentKind.ledger.name(key)
         guard tx.documents.exists(document), let (period, budget) = key.splitAtSlash else { return .onChange }
-        var dueMs = Allowance.interval(of: period).map { $0.upperBound + ledgerKeptMs }
+        var dueMs = Allowance.interval(of: period).map { $0.upperBound + Self.ledgerKeptMs }
         var isUnused = !tx.documents.exists(DocumentKind.budget.name(budget))
         if let id = period.text.dropping(prefix: "execution ") {
             isUnused = isUnused || !tx.documents.exists(DocumentKind.execution.name(Name(id)))
@@ -267,6 +270,10 @@ package struct Spending: Service {
             return .onChange
         }
         var ledger = try Ledger(key, tx)
+        // The calls of this node's earlier process will never be refunded.
+        if running[key] == nil, tx.cluster.canDecide, try Ledger.running(in: key, at: [tx.cluster.me], tx) != Charge() {
+            try ledger.write(running: Charge(), &tx)
+        }
         let roster = tx.cluster.availability.roster
         let departed = ledger.holders.filter { !roster.contains($0) && tx.cluster.isRemoved($0) }
         guard !departed.isEmpty else { return NextCheck(atMs: dueMs, isLive: true) }

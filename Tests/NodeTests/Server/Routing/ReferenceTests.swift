@@ -89,11 +89,11 @@ struct ReferenceTests {
         let operation = operations[index]
         let (title, traits) = (Comment(rawValue: operation.title), operation.traits)
         switch traits.kind {
-        // A search may take its query as a body, and a redirect changes nothing.
+        // A search takes its query as a body. A model call writes only later, when it has a route.
         case .read:
             #expect(
                 operation.kind == .read || ["query", "estimate"].contains { operation.path.hasSuffix("/\($0)") }
-                    || operation.statuses.contains { $0.code == 307 }, title)
+                    || operation.tag.dialect.readsModelKey, title)
         case .write: #expect(operation.kind == .write, title)
         case .status: #expect(operation.kind == .status, title)
         case .stream: #expect(operation.isEndless, title)
