@@ -122,6 +122,12 @@ def test_only_a_call_without_a_key_needs_the_content_type(three, pair):
     assert requests.post(url, data=body, headers=form | {"Authorization": "Bearer hypha:ada"}, timeout=20).status_code == 200
 
 
+def test_a_providers_error_does_not_reveal_the_gateways_credentials(three, gateways, providers):
+    provider = providers(default=(400, rb'{"error": {"message": "?key=in\/query&v=1 in-header"}}', {}))
+    gateways(three, providers={"p": {"url": provider.url + "?key=in/query&v=1", "headers": {"X-Auth": "in-header"}}})
+    assert post(three[0]).json()["error"]["message"] == "?key=[key]&v=1 [key]"
+
+
 def test_only_listed_paths_and_models_reach_a_provider(three, pair):
     gateway, first, _ = pair
     for server in (three[0], gateway):

@@ -39,6 +39,7 @@ def spend(node, agent: str, **body) -> requests.Response:
     ("/api/budgets/agent/a", {"usd": -1}, "usd"), ("/api/budgets/agent/a", {"usd": 1, "per": "week"}, "per"),
     ("/api/budgets/agent/a", {"usd": 1, "per": "execution"}, "per"), ("/api/budgets/agents/a", {"usd": 1}, "scope"),
     ("/api/prices/m", {"output": 1}, "input"), ("/api/prices/m", {"input": 1e300}, "input"),
+    ("/api/budgets/agent/*", {"usd": 1}, "name"), ("/api/prices/gpt-*", {"input": 1}, "model"),
     ("/api/model-limits/cluster", {"rpm": 1}, "rpm"), ("/api/context/budgets/a", {"value": {"usd": 1}}, "namespace"),
 ])
 def test_a_setting_that_would_limit_nothing_is_refused(one, path, body, field):

@@ -109,6 +109,19 @@ def test_limits_hold_for_the_cluster_and_for_each_side_of_a_partition(world, gat
         assert all(response.ok for response in held.result())
 
 
+def test_the_default_cap_fits_a_small_limit_on_tokens(one, gateways, providers):
+    provider = providers()
+    gateways([one], providers={"p": provider})
+    put(one, "/api/model-limits/agent/small", tokens_per_minute=1_000)
+    assert post(one, key="hypha:small").ok and 400 < provider.seen[0].body["max_tokens"] <= 500
+
+
+def test_ollama_receives_the_length_limit_in_the_field_that_it_reads(one, gateways, providers):
+    provider = providers()
+    gateways([one], providers={"p": {"kind": "ollama", "url": provider.url, "discover": False}})
+    assert post(one, {"max_completion_tokens": 5}).ok and provider.seen[0].body["max_tokens"] == 5
+
+
 def test_a_limit_on_tokens_counts_running_calls_by_their_estimates(one, gateways, providers):
     gateways([one], providers={"p": providers(default=slow)})
     put(one, "/api/model-limits/agent/ada", tokens_per_minute=2_500)

@@ -220,6 +220,13 @@ def test_a_gateway_works_with_its_role(cluster, gateway, provider):
     poll(lambda: node.get("/api/tasks/stray").json()["status"] == "failed", 10, "a task that is no model's fails")
 
 
+def test_a_denial_of_a_model_holds_for_a_prompt_that_its_holder_executes(cluster, gateway, provider):
+    headers = {"Authorization": "Bearer " + key(cluster, "vain", "--role", "agent", "--can", "not use model big")}
+    assert status(cluster[0], "POST", "/compat/aethermind/api/agents", headers, {"name": "vain", "model": "m", "systemPrompt": "x"}) == 201
+    assert "not use model big" in str(fetch(cluster[0], "POST", "/api/agents/vain/execute", headers, None, {"input": "x"}))
+    assert not provider.seen
+
+
 def test_a_gateway_names_the_grant_that_it_lacks(cluster, gateways, provider):
     gateway = gateways(cluster, providers={"p": provider}, links=0, environment={"HYPHA_TOKEN": key(cluster, "weak")})
     assert gateway.process.wait(10) == 1

@@ -189,6 +189,9 @@ struct Provider: JSONRecord {
         return (declaredLengthField ?? (isOpenAI ? .maxCompletionTokens : .maxTokens)).rawValue
     }
 
+    /// Whether `max_completion_tokens` alone might be ignored, as it is by Ollama.
+    var needsMaxTokens: Bool { (declaredLengthField ?? (kind == .ollama ? .maxTokens : nil)) == .maxTokens }
+
     /// A request to this provider. `features` are the client's headers, which the file's own override.
     func request(
         _ method: String, _ endpoint: String, features: [Name: String] = [:], contentType: String = "",
@@ -207,8 +210,19 @@ struct Provider: JSONRecord {
         return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines) + body
     }
 
-    /// A provider's text without its key, which some providers repeat in their errors.
-    func redacting(_ bytes: [UInt8]) -> [UInt8] { key.isEmpty ? bytes : bytes.replacing(key.utf8, with: "[key]".utf8) }
+    /// A provider's text without the gateway's credentials, which some providers repeat in their errors.
+    func redacting(_ bytes: [UInt8]) -> [UInt8] {
+        let parameters = query.dropFirst().split(separator: "&").map { $0.split(separator: "=", maxSplits: 1) }
+        let settings =
+            headers.map { ($0.key.text, $0.value) }
+            + parameters.filter { $0.count == 2 }.map { (String($0[0]), String($0[1])) }
+        let secrets = settings.filter {
+            ["key", "token", "secret", "auth", "sig"].contains(where: $0.0.lowercased().contains)
+        }
+        // JSON may have a backslash before each slash.
+        return ([key] + secrets.map(\.1)).filter { !$0.isEmpty }.flatMap { [$0, $0.replacing("/", with: "\\/")] }
+            .reduce(bytes) { $0.replacing($1.utf8, with: "[key]".utf8) }
+    }
 }
 
 /// The head of an HTTP/1.1 request. Line breaks are dropped from all parts, so that no value can inject a header.

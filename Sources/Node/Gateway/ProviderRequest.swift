@@ -155,6 +155,9 @@ struct ProviderRequest: Sendable {
                 target == .chat ? provider.lengthField : target == .responses ? "max_output_tokens" : "max_tokens"
             body = body.setting([field: .number(cap)])
         }
+        if target == .chat, provider.needsMaxTokens, let length, body["max_tokens"]?.wholeNumber == nil {
+            body = body.setting(["max_tokens": .number(length)])
+        }
         body = body.setting(["model": .name(offer.route.model)])
         if isStream, target == .chat || target == .completions {
             let options = body["stream_options"].flatMap { $0 == .null ? nil : $0 } ?? [:]

@@ -94,6 +94,14 @@ extension Models {
         guard let permit = attempt.permit else {
             let keys = limitKeys(of: call, attempt.target.route, tx)
             guard !keys.isEmpty else { return true }
+            var estimate = estimate
+            // The default cap must not make the call too large for a limit, or use up all of it.
+            for key in keys where estimate.needsCap {
+                guard let most = try Limit.stored.value(of: key, tx)?.tokensPerMinute else { continue }
+                let share = (most - estimate.inputTokens) / (2 * estimate.choices)
+                estimate.outputTokens = min(estimate.outputTokens, max(Spending.shortestCap, share))
+            }
+            attempts[number]?.phase = .admitting(estimate, shortSince: nil)
             let tokens = estimate.inputTokens + estimate.outputTokens * estimate.choices
             attempts[number]?.permit = try limits.request(keys, tokens: tokens, &tx)
             return false

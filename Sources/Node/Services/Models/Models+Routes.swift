@@ -186,7 +186,7 @@ extension Models {
         static let fields: [JSONField<Self>] = [
             .required("scope", \.kind, named, "The kind of calls to limit."),
             .required(
-                "name", \.name, .name,
+                "name", \.name, Spending.exactName,
                 "An agent's id, a provider's name in the gateways' files, or a model's name at the client or the provider."
             ),
         ]

@@ -10,6 +10,15 @@ extension Spending {
     /// The limit on budgets, on prices, and on limits of model calls.
     private static let maximumSettings = 10_000
 
+    /// The name of a setting's subject. A pattern is refused, because it would be taken for a name and match nothing.
+    package static let exactName = JSONType<Name>.name.converting(
+        read: { (name: Name) throws(NodeError) in
+            guard name.text.utf8.contains(UInt8(ascii: "*")) || name == ">" || name.text.hasSuffix(".>") else {
+                return name
+            }
+            throw .invalid("patterns are not supported; give one name")
+        }, write: { $0 })
+
     package static let routes: [Route<Self>] =
         [
             Route(
@@ -51,7 +60,7 @@ extension Spending {
             read: { BudgetScope.Kind(rawValue: $0) ?? .agent }, write: { $0.rawValue })
         static let fields: [JSONField<Self>] = [
             .required("scope", \.kind, named, "The kind of the budget's owner."),
-            .required("name", \.name, .name, "The id of the agent or execution, or the name of the workflow."),
+            .required("name", \.name, exactName, "The id of the agent or execution, or the name of the workflow."),
         ]
     }
 
@@ -142,7 +151,7 @@ extension Spending {
 
         static let fields: [JSONField<Self>] = [
             .required(
-                "model", \.model, .name, "The provider's name for the model, or `PROVIDER/MODEL` for one provider.")
+                "model", \.model, exactName, "The provider's name for the model, or `PROVIDER/MODEL` for one provider.")
         ]
     }
 

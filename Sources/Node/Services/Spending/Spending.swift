@@ -59,7 +59,7 @@ package struct Spending: Service {
     }
 
     /// A cap below this would cut off nearly every response, so the call is refused instead.
-    private static let shortestCap = 16
+    package static let shortestCap = 16
     /// A call waits for refunds rather than run with a cap below this.
     private static let comfortableCap = 1_024
 

@@ -13,6 +13,9 @@ package struct TaskWorker: Sendable {
     package let attempt: Int, token: FencingToken
     /// The execution that the task is a step of.
     package let execution: Name?
+    /// For a prompt, the `not use model` grants of the callers who started the execution. The gateway calls the model
+    /// with its own token, so the node has to apply them.
+    package let modelDenials: [Grant]
 }
 
 /// The model calls that are recorded with the attempts that made them.
@@ -42,14 +45,15 @@ extension Tasks {
             token.map { attempt.token.rawValue <= $0 && $0 <= attempt.lastToken.rawValue } ?? true
         }
         guard let found else { return nil }
-        var payer = agent
+        var (payer, denials) = (agent, [Grant]())
         if let owner = state.terms.reservedFor.first, !state.terms.reservedFor.contains(agent),
             Prompt(of: owner, tx) != nil
         {
-            payer = owner
+            (payer, denials) = (owner, state.offer?.modelDenials ?? [])
         }
         return TaskWorker(
-            task: task, agent: payer, attempt: found.number, token: found.token, execution: state.offer?.owner)
+            task: task, agent: payer, attempt: found.number, token: found.token, execution: state.offer?.owner,
+            modelDenials: denials)
     }
 
     /// Whether a task has ended or was deleted.

@@ -86,6 +86,7 @@ struct StepSource: WorkSource {
             offer.demand = .blocked
             return offer
         }
+        offer.modelDenials = mandate.modelDenials
         (offer.restrictions, offer.refusal) = (mandate.restrictions, mandate.refusal(of: part, execution, tx))
         return offer
     }
