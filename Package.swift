@@ -41,6 +41,12 @@ func adapter(_ name: String, _ path: String? = nil, uses others: [Target.Depende
     module(name, "Adapters/\(path ?? name)", uses: kit + others)
 }
 
+let consoleModules = [
+    "main", "dom", "api", "store", "routes", "format", "ui", "charts", "health", "describe", "overview", "executions",
+    "execution", "graph", "tasks", "approvals", "agents", "chats", "events", "signals", "groups", "context", "costs",
+    "cluster",
+]
+
 let features: [Target] = [
     service("Access"),
     service("Quarantine"),
@@ -50,7 +56,7 @@ let features: [Target] = [
     service("Context", uses: ["Search"]),
     service("Batch", uses: ["Context", "Graph", "Events"]),
     service("Replies", uses: ["Events"]),
-    service("Console", embeds: ["Page/console.html", "Page/console.css", "Page/console.js"]),
+    service("Console", embeds: ["Page/console.html", "Page/console.css"] + consoleModules.map { "Page/\($0).js" }),
     service("Mailboxes"),
     service("Accounts"),
     service("Tasks", uses: ["Accounts", "Spending"]),

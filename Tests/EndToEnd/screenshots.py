@@ -1,58 +1,61 @@
-"""Makes the pictures of the console for the README: python Tests/EndToEnd/screenshots.py [SECONDS]
+"""Takes pictures of the console: python screenshots.py FOLDER [SECONDS]
 
-Lets the demo work for so long, 180 s unless said otherwise, and shows the page light, dark, and while the cluster is
-parted.
+It runs the demo for SECONDS (180 by default) and the refund desk of the tutorial, and heals one partition. FOLDER gets every
+view at 1440 and 390 pixels, light and dark. The README's pictures in docs/pictures are replaced.
 """
 
 import base64
-import os
-import pty
-import subprocess
+import contextlib
 import sys
 import tempfile
 import time
 from pathlib import Path
 
-from cluster import ROOT, clean_environment, free_ports, hypha_binary, poll
-from test_console import Console
+from cluster import ROOT, poll
+from console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, tab, visit
 
-PICTURES = ROOT / "docs" / "pictures"
+README = {"overview": "console", "execution": "console-execution"}
 
 
-def take(page: Console, name: str, scheme: str):
-    page.call("Emulation.setEmulatedMedia", page.session, features=[{"name": "prefers-color-scheme", "value": scheme}])
-    time.sleep(1.5)
-    shot = page.call("Page.captureScreenshot", page.session, format="webp", quality=80)["data"]
-    (PICTURES / f"console-{name}.webp").write_bytes(base64.b64decode(shot))
+@contextlib.contextmanager
+def application():
+    """Yields the cluster, and the address of each view."""
+    with tempfile.TemporaryDirectory() as name, demo(Path(name), "--data", f"{name}/data") as sample, refund_desk(Path(name), [sample.url]) as submit:
+        sample.send("PUT", "/api/prices/stub", {"input": 3, "output": 15})
+        sample.send("PUT", "/api/budgets/workflow/refund", {"tokens": 5_000, "per": "day"})
+        for customer, order in [("lee", "A17"), ("lee", "B42"), ("kim", "C99")]:
+            submit(customer, order)
+        sample.first("/api/approvals?workflow=refund")
+        views = sample.views()
+        heal_a_conflict(sample)
+        tickets = {"refund": "A17", "refund-timeline": "A17?view=timeline", "refund-waiting": "B42", "refund-failed": "C99"}
+        yield sample, views | {name: f"{sample.url}/#/executions/ticket-{ticket}" for name, ticket in tickets.items()}
+
+
+def heal_a_conflict(sample: Sample):
+    sample.partition()
+    for node, dish in [(0, "ramen"), (2, "paella")]:
+        sample.send("PUT", "/api/context/kitchen/special", {"value": dish}, node=node)
+    sample.press("p")
+    poll(lambda: any(event["type"] == "cluster.healed" for event in sample.get("/api/events/topic/hypha.cluster")), 60, "it has healed")
 
 
 def main():
-    http, gossip = free_ports(3), free_ports(3)
-    keyboard, terminal = pty.openpty()
-    with tempfile.NamedTemporaryFile() as log:
-        child = subprocess.Popen(
-            ["setsid", "--ctty", "--wait", hypha_binary(), "cluster", "--http-port", str(http), "--gossip-port",
-             str(gossip)], stdin=terminal, stdout=log, stderr=log, env=clean_environment())
-        poll(lambda: "ready:" in Path(log.name).read_text(), 30, "the cluster is ready")
-        os.write(keyboard, b"l")
-        time.sleep(float(sys.argv[1]) if len(sys.argv) > 1 else 180)
-        page = Console(f"http://127.0.0.1:{http}")
-        try:
-            page.call("Emulation.setDeviceMetricsOverride", page.session, width=1280, height=860,
-                      deviceScaleFactor=1.5, mobile=False)
-            time.sleep(8)
-            take(page, "light", "light")
-            take(page, "dark", "dark")
-            os.write(keyboard, b"p")
-            poll(lambda: any("Parted" in text for text in page.heard("status")), 20, "the page shows both sides")
-            time.sleep(3)
-            take(page, "parted", "dark")
-        finally:
-            page.close()
-            os.write(keyboard, b"\x03")
-            child.wait(10)
+    folder = Path(sys.argv[1])
+    folder.mkdir(exist_ok=True)
+    with application() as (_, views), launch() as browser:
+        time.sleep(float(sys.argv[2]) if len(sys.argv) > 2 else 180)
+        for scheme in ("light", "dark"):
+            for viewport in (DESKTOP, PHONE):
+                with tab(browser, viewport=viewport, color_scheme=scheme) as page:
+                    for name, url in views.items():
+                        visit(page, url)
+                        page.wait_for_timeout(300)
+                        page.screenshot(path=folder / f"{name}-{viewport['width']}-{scheme}.png", full_page=True)
+                        if viewport == DESKTOP and name in README:
+                            picture = page.context.new_cdp_session(page).send("Page.captureScreenshot", {"format": "webp", "quality": 90})
+                            (ROOT / "docs" / "pictures" / f"{README[name]}-{scheme}.webp").write_bytes(base64.b64decode(picture["data"]))
 
 
 if __name__ == "__main__":
-    PICTURES.mkdir(exist_ok=True)
     main()

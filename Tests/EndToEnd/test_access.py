@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from browser import Page
 from cluster import Cluster, poll
 from test_cli import hypha, succeeded
 
@@ -395,17 +394,6 @@ def test_an_open_socket_accepts_a_new_token(guarded):
         send_command(publish, "published")
         guarded.operate("token", "revoke", old["Authorization"].split("_")[1])
         send_command(publish, "published")
-
-
-def test_the_console_asks_for_a_token(guarded):
-    token = guarded.token("olga", "--role", "operator")["Authorization"].split()[1]
-    with contextlib.closing(Page(guarded.url(0) + "/")) as page:
-        poll(lambda: page.run("document.getElementById('login').open"), 10, "the login dialog opens")
-        page.run(f"document.getElementById('token').value = {json.dumps(token)}; document.querySelector('#login button').click()")
-        poll(lambda: "3 nodes agree" in page.run("document.getElementById('state').textContent"), 15, "it shows the cluster")
-        event = {"topic": "seen.here", "type": "t", "source": "olga"}
-        guarded[1].post("/api/events", event)
-        poll(lambda: "seen.here" in page.run("document.getElementById('log').textContent"), 10, "it shows events")
 
 
 def test_the_audit_log_shows_changes_and_their_authors(guarded):

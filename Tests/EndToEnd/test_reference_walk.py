@@ -146,7 +146,8 @@ def workflows(walk):
     assert walk("GET", "/api/schedules/{name}/times", name)["times"][0] == plan["next_at"]
     assert walk("POST", "/api/schedules/{name}/pause", name)["paused"]
     assert not walk("POST", "/api/schedules/{name}/resume", name)["paused"]
-    walk("GET", "/api/approvals")
+    for path in ("/api/approvals", "/api/activity", "/api/activity/agents"):
+        walk("GET", path)
     walk("DELETE", "/api/schedules/{name}", name)
     walk("DELETE", "/api/workflows/{name}", name)
 
@@ -435,6 +436,7 @@ def adapters(walk, bob):
     walk("DELETE", "/mcp")
     for name in ("hypha.mjs", "hypha.d.mts"):
         walk("GET", f"/clients/{name}")
+    walk("GET", "/console/{file}", "main.js")
     for path in ("/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp", "/a2a",
                  "/.well-known/agent-card.json", "/a2a/.well-known/agent-card.json"):
         walk("GET", path)

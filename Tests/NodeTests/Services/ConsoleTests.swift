@@ -26,12 +26,12 @@ struct ConsoleTests {
         #expect(throws: DecodeError.self) { try ViewFrame(odd.span.bytes) }
     }
 
-    @Test("The page is one document of at most 48 KB")
-    func page() {
-        let text = String(decoding: ConsolePage.html, as: UTF8.self)
-        #expect(ConsolePage.html.count <= 48_000)
-        #expect(text.hasPrefix("<!doctype html>") && !text.contains("<!-- s"))
-        #expect(!text.contains("src=") && !text.contains("@import"), "nothing comes from elsewhere")
+    @Test("Every module that the page imports is served")
+    func modules() {
+        let imported = ConsolePage.modules.values.flatMap { source in
+            String(decoding: source, as: UTF8.self).matches(of: /from "([^"]+)";/).map { String($0.1) }
+        }
+        #expect(Set(imported + ["./main.js"]) == Set(ConsolePage.modules.keys.map { "./\($0)" }))
     }
 }
 

@@ -7,7 +7,7 @@ import Transport
 struct DemoAgent {
     private static let names = ["ada", "bob", "cleo", "dev", "eve", "finn", "gil", "hana", "ivo", "kim"]
     private static let skills = ["bake", "cook", "taste"]
-    private static let dishes = ["ramen", "lasagne", "tagine", "paella", "curry"]
+    static let dishes = ["ramen", "lasagne", "tagine", "paella", "curry"]
     private static let methods = [
         ("sauce", "slow"), ("sauce", "with wine"), ("bread", "sourdough"), ("bread", "yeast"), ("plate", "flowers"),
     ]
@@ -37,7 +37,9 @@ struct DemoAgent {
         try await withThrowingTaskGroup(of: Void.self) { group in
             group.addTask { for try await order in orders { try await ignoringRejection { try await serve(order) } } }
             group.addTask {
-                try await Worker(client: client) { _ in try await work() }.run(register: register)
+                try await Worker(client: client) { task in
+                    task.json["step"]?.string == nil ? try await work() : try await perform(step: task)
+                }.run(register: register)
             }
             group.addTask {
                 while true {
@@ -59,6 +61,7 @@ struct DemoAgent {
     /// Prepares an order, reports it, and rates the method used. The preferred method changes every minute.
     private func serve(_ order: Delivery) async throws {
         try await pause(200...1_500)
+        guard order.event.data != .string(DemoHost.hopelessDish) else { return try await order.nack() }
         let trace = order.event.json["correlation_id"] ?? .string(Client.randomID())
         let method = Int.random(in: Self.methods.indices)
         let (scope, pattern) = Self.methods[method]
@@ -101,6 +104,42 @@ struct DemoAgent {
         try await client.request(.patch, "/api/agents/\(name)", body: ["status": "active"])
         if Int.random(in: 0..<8) == 0 { throw TaskFailure("burnt") }
         return "done"
+    }
+
+    /// Does a step of a workflow of `DemoHost`, with a log line and a made-up model call.
+    private func perform(step task: AssignedTask) async throws -> JSONValue {
+        let (step, subject) = (
+            task.json["step"]?.plain ?? "", (task.input["dish"] ?? task.input["initial"]?["dish"] ?? task.input).plain
+        )
+        func log(_ text: String, level: JSONValue = "info") async throws {
+            try await task.report(
+                "log", members: [("message", .string(text)), ("level", level)], retry: .ifNotExecuted)
+        }
+        try await log("starting on \(subject)")
+        try await pause(300...1_500)
+        try await ignoringRejection {
+            try await post(
+                "/api/costs",
+                [
+                    "agent_id": .string(name), "task_id": .string(task.id),
+                    "model": .string(step == "plan" ? DemoHost.models.large : DemoHost.models.small),
+                    "prompt_tokens": .number(Int.random(in: 400...4_000)),
+                    "completion_tokens": .number(Int.random(in: 50...600)),
+                ])
+        }
+        if step == "cook", subject == DemoHost.hopelessDish {
+            let error = "OvenError: the \(subject) has collapsed"
+            try await log(
+                """
+                Traceback (most recent call last):
+                  File "kitchen/cook.py", line 31, in cook
+                    oven.open_door()
+                \(error)
+                """, level: "error")
+            throw TaskFailure(error)
+        }
+        return step == "plan"
+            ? ["dish": .string(subject), "ingredients": ["onions", "stock", "herbs"]] : .string("\(subject): done")
     }
 
     /// Posts a message in the chat if the agent gets the turn.

@@ -10,9 +10,9 @@ struct DemoCommand: AsyncCommand {
     static let page = HelpPage(
         name: "demo", summary: "Run sample agents that generate activity in a cluster, until Ctrl-C.",
         detail: """
-            The agents consume orders from the queue group `kitchen`, post and complete tasks, talk in the chat
-            `kitchen` and send rewards. Each connects to one node and fails over to the others. Their data remains in
-            the cluster afterwards.
+            The agents run the workflow `dinner`, consume orders from the queue group `kitchen`, post and complete
+            tasks, talk in the chat `kitchen`, send rewards and report made-up model calls. Each connects to one node
+            and fails over to the others. Their data, including prices and budgets, remains in the cluster afterwards.
             """,
         examples: [
             ("demo", "ten agents at the local node"),
@@ -30,6 +30,7 @@ struct DemoCommand: AsyncCommand {
         printError("started \(agents) agents; watch them at \(nodes[0])/")
         try await withThrowingTaskGroup(of: Void.self) { group in
             for index in 0..<agents { group.addTask { try await DemoAgent(index, nodes: nodes).run() } }
+            group.addTask { try await DemoHost(nodes: nodes).run() }
             for try await _ in group {}
         }
     }

@@ -14,7 +14,7 @@ package enum ServerRoute: Sendable {
     case ticket
     /// The certificates of the cluster's authorities.
     case authority
-    case console, openAPI, referencePage, javaScriptClient, typeDeclarations
+    case console, consoleFile, openAPI, referencePage, javaScriptClient, typeDeclarations
 
     /// The query of `/ws`. Browsers cannot send headers with a WebSocket.
     package struct SocketQuery: JSONRecord {
@@ -64,6 +64,12 @@ package enum ServerRoute: Sendable {
         package init(base: String, issuer: String) { (self.base, self.issuer) = (base, issuer) }
     }
 
+    private struct FilePath: JSONRecord {
+        var file = ""
+
+        static let fields: [JSONField<Self>] = [.required("file", \.file, .shortText, "For example `main.js`.")]
+    }
+
     private static let bus = Tag("Bus", label: "ws", readsAgent: false)
     private static let reference = Tag("Cluster and node", label: "reference", readsAgent: false)
 
@@ -95,6 +101,14 @@ package enum ServerRoute: Sendable {
                 409: "The cluster has no key to sign the ticket with.",
             ],
             input: TicketQuery.self, output: Ticket.self)
+        var consoleFile = Operation(
+            .get, "/console/{file}", "Get a module or the style sheet of the web console", tag: reference,
+            traits: .status,
+            statuses: [404: "The console has no such file."], input: FilePath.self, output: HTMLPage.self)
+        consoleFile.statuses.removeAll { $0.code == 200 }
+        consoleFile.statuses += [
+            .alternative("text/javascript", "A module."), .alternative("text/css", "The style sheet."),
+        ]
         let routes: [(Operation, ServerRoute)] = [
             (
                 Operation(
@@ -114,7 +128,7 @@ package enum ServerRoute: Sendable {
                     "/authority.pem", "Get the cluster's CA certificates as PEM", "text/plain",
                     [404: "The cluster has no key."]), .authority
             ),
-            (file("/", "Open the web console", "text/html"), .console),
+            (file("/", "Open the web console", "text/html"), .console), (consoleFile, .consoleFile),
             (
                 Operation(
                     .get, "/openapi.json", "Get this reference as OpenAPI 3.1", tag: reference, traits: .status,

@@ -52,6 +52,24 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         return found
     }
 
+    /// Like the other overloads, but reads only the documents with these keys.
+    package func newest(
+        _ most: Int, among keys: [Name], before: HybridTimestamp?, where isWanted: (Name, Entry) -> Bool
+    ) -> [Name] {
+        let found = keys.compactMap { key -> (created: HybridTimestamp, key: Name)? in
+            guard let entry = entries[key], before.map({ entry.created < $0 }) ?? true, isWanted(key, entry) else {
+                return nil
+            }
+            return (entry.created, key)
+        }
+        return found.sorted { $0.created > $1.created }.prefix(most).map(\.key)
+    }
+
+    /// Visits the entries until `visit` returns false.
+    package func visitNewestFirst(_ visit: (Entry) -> Bool) {
+        for (_, key) in order[start...].reversed() where entries[key].map(visit) == false { return }
+    }
+
     /// The oldest matching documents, up to and including the first for which `isEnough` is true.
     package func oldest(where isWanted: (Entry) -> Bool, until isEnough: (Entry) -> Bool) -> [Name] {
         var found: [Name] = []

@@ -121,10 +121,13 @@ extension Page<Int> {
 extension Page<HybridTimestamp> {
     /// Builds a page of the documents that satisfy `isWanted`, newest first.
     package func response<Entry, Element>(
-        of documents: DocumentsByAge<Entry>, _ meter: Meter, where isWanted: (Name, Entry) -> Bool,
+        of documents: DocumentsByAge<Entry>, among keys: [Name]? = nil, _ meter: Meter,
+        where isWanted: (Name, Entry) -> Bool,
         element: (Name) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
-        let found = documents.newest(lookahead, before: cursor, where: isWanted)
+        let found =
+            keys.map { documents.newest(lookahead, among: $0, before: cursor, where: isWanted) }
+            ?? documents.newest(lookahead, before: cursor, where: isWanted)
         return try response(of: found, meter, position: { documents[$0]?.created }, element: element)
     }
 

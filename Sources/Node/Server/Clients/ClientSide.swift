@@ -316,6 +316,11 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             }
             return respond(connection, 200, "text/plain", HTTPHeaderLines(), authorities)
         case .console: document = .console
+        case .consoleFile:
+            guard let file = request.parameters.path["file"].flatMap({ Document.consoleFiles[$0] }) else {
+                throw Refusal(.notFound, "the console has no such file; open it at /")
+            }
+            document = file
         case .openAPI: document = .openAPI
         case .referencePage: document = .reference
         case .javaScriptClient: document = .javaScript

@@ -19,6 +19,8 @@ struct Document: Sendable {
         Array(Router.standard.reference.page.utf8),
         policy: "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'")
     static let console = page(ConsolePage.html, policy: ConsolePage.securityPolicy)
+    static let consoleFiles = ConsolePage.modules.mapValues { Document(contentType: "text/javascript", body: $0) }
+        .merging(["console.css": Document(contentType: "text/css", body: ConsolePage.styleSheet)]) { $1 }
 
     private static func page(_ html: [UInt8], policy: String) -> Document {
         var page = Document(contentType: "text/html; charset=utf-8", body: html)

@@ -48,6 +48,7 @@ final class DiskThread: Sendable {
             let now = clock()
             state.withLock { $0.busySince = max(1, now) }
             let result = writer.perform(job)
+            writer.measureSpace(at: now)
             state.withLock { state in
                 if let result { state.results.append(result) }
                 state.health = writer.health

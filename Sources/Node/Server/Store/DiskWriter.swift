@@ -61,6 +61,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     /// The disk failed, so no more jobs are done.
     private(set) var hasFailed = false
     private(set) var health = DiskHealth()
+    private var measuredAt: UInt64?
 
     /// `directory` is the path for messages. `clock` counts microseconds.
     init(
@@ -101,6 +102,12 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
             }
         }
         return nil
+    }
+
+    /// Updates the used and the free space in `health`, at most once a second.
+    mutating func measureSpace(at now: UInt64) {
+        guard measuredAt.map({ now >= $0 + 1_000_000 }) ?? true else { return }
+        (measuredAt, health.usedBytes, health.freeBytes) = (now, calls.usedBytes(), try? calls.freeBytes())
     }
 
     /// Frees the reserved space and closes the files. No job may follow.

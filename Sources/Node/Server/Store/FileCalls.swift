@@ -36,6 +36,8 @@ protocol FileCalls: Sendable {
     func close(_ file: Int32)
     /// How many bytes this user may still write to the file system.
     func freeBytes() throws(SystemCode) -> Int
+    /// The space that the files in the directory take, without its folders; nil if it cannot be listed.
+    func usedBytes() -> Int?
 }
 
 /// The real system calls, in one directory.
@@ -83,6 +85,13 @@ struct SystemFiles: FileCalls {
         var about = statvfs()
         try checked(fstatvfs(directory, &about))
         return Int(clamping: UInt64(about.f_bavail) * UInt64(about.f_frsize))
+    }
+
+    func usedBytes() -> Int? {
+        try? DirectoryNames.list(directory, path: ".").reduce(0) { total, name in
+            var about = stat()
+            return fstatat(directory, name, &about, 0) == 0 ? total + Int(about.st_blocks) * 512 : total
+        }
     }
 
     @discardableResult private func checked<Value: SignedInteger>(_ result: Value) throws(SystemCode) -> Value {

@@ -1,16 +1,39 @@
-/// The web console: a single HTML page with its style sheet and script inlined.
+/// The files of the web console (docs/internals/console.md).
 package enum ConsolePage {
-    package static let html: [UInt8] = {
-        let page = PackageResources.console_html.split(separator: UInt8(ascii: "\n"), omittingEmptySubsequences: false)
-        let parts = ["<!-- style -->": PackageResources.console_css, "<!-- script -->": PackageResources.console_js]
-        return Array(
-            page.map { line in parts[String(decoding: line, as: UTF8.self)] ?? Array(line) }.joined(
-                separator: "\n".utf8))
-    }()
+    package static let html = PackageResources.console_html
+    package static let styleSheet = PackageResources.console_css
 
-    /// The `Content-Security-Policy`. It allows only inline scripts and styles, but connections to any host, because
-    /// the page contacts other nodes.
+    /// The ES modules, by file name. `Package.swift` embeds them.
+    package static let modules: [String: [UInt8]] = [
+        "main.js": PackageResources.main_js,
+        "dom.js": PackageResources.dom_js,
+        "api.js": PackageResources.api_js,
+        "store.js": PackageResources.store_js,
+        "routes.js": PackageResources.routes_js,
+        "format.js": PackageResources.format_js,
+        "ui.js": PackageResources.ui_js,
+        "charts.js": PackageResources.charts_js,
+        "health.js": PackageResources.health_js,
+        "describe.js": PackageResources.describe_js,
+        "overview.js": PackageResources.overview_js,
+        "executions.js": PackageResources.executions_js,
+        "execution.js": PackageResources.execution_js,
+        "graph.js": PackageResources.graph_js,
+        "tasks.js": PackageResources.tasks_js,
+        "approvals.js": PackageResources.approvals_js,
+        "agents.js": PackageResources.agents_js,
+        "chats.js": PackageResources.chats_js,
+        "events.js": PackageResources.events_js,
+        "signals.js": PackageResources.signals_js,
+        "groups.js": PackageResources.groups_js,
+        "context.js": PackageResources.context_js,
+        "costs.js": PackageResources.costs_js,
+        "cluster.js": PackageResources.cluster_js,
+    ]
+
+    /// The `Content-Security-Policy`. Only the node's own files can be scripts, and Trusted Types forbid `innerHTML` and
+    /// its relatives. Connections may go to any host, because the page contacts other nodes.
     package static let securityPolicy =
-        "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src http: https: ws: wss:; "
-        + "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src http: https: ws: wss:; "
+        + "require-trusted-types-for 'script'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 }

@@ -9,14 +9,14 @@ extension DocumentKind {
     static let spend = DocumentKind(rawValue: "spend")
 }
 
-/// Model calls and their costs, counted by agent, model and day.
+/// Model calls and their costs, counted by agent, model, workflow and day.
 extension Spending {
-    /// The limit on the fields of one day. Further pairs of agent and model are counted under the model `others`.
+    /// The limit on the fields of one day. Further combinations of agent, model and workflow are counted under the model `others`.
     private static let maximumSpendFields = 1_000
 
     /// Adds model calls to today's counts. `isFirst` means that they are the first calls of an execution.
     package static func count(
-        _ usages: [Usage], by agent: Name, isFirst: Bool, _ tx: inout Transaction
+        _ usages: [Usage], by agent: Name, in workflow: Name?, isFirst: Bool, _ tx: inout Transaction
     ) throws(NodeError) {
         guard !usages.isEmpty else { return }
         var isFirst = isFirst
@@ -24,7 +24,7 @@ extension Spending {
         let document = DocumentKind.spend.name(day)
         var counts: [String: SpendCount] = [:]
         for usage in usages {
-            var blank = SpendCount(model: usage.model, agent: agent)
+            var blank = SpendCount(model: usage.model, agent: agent, workflow: workflow ?? "")
             var field = blank.field(of: tx.cluster.myLog)
             if tx.documents.value(of: field.name, in: document) == nil, counts[field.name] == nil,
                 tx.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
@@ -42,10 +42,12 @@ extension Spending {
     }
 }
 
-/// One field of the document `spend/<day>`: one log's counts for one agent and model on that day. Only that log writes
+/// One field of the document `spend/<day>`: one log's counts for one agent, model and workflow on that day. Only that log writes
 /// the field, so the sums are exact after any partition.
 private struct SpendCount: JSONRecord {
     var model: Name = "", agent: Name = ""
+    /// Empty for calls outside executions.
+    var workflow: Name = ""
     var calls = 0, tokens = 0, unpricedTokens = 0, cost = 0.0
     /// The executions whose first call is among these.
     var executions = 0
@@ -54,6 +56,7 @@ private struct SpendCount: JSONRecord {
         .required("model", \.model, .anyName), .required("agent", \.agent, .anyName), .field("calls", \.calls, count),
         .field("executions", \.executions, count), .field("tokens", \.tokens, count),
         .field("unpriced", \.unpricedTokens, count), .field("cost", \.cost, .number),
+        .field("workflow", \.workflow, .anyName),
     ]
     private static let count = JSONType<Int>.integer(0...Usage.maximum)
 
@@ -65,7 +68,7 @@ private struct SpendCount: JSONRecord {
     }
 
     func field(of log: ReplicaID) -> Stored<SpendCount> {
-        let key = model.bytes + [0] + agent.bytes
+        let key = model.bytes + [0] + agent.bytes + [0] + workflow.bytes
         var hash: [UInt8] = []
         hash.append(hex: XXH64.hash(key.span.bytes), digits: 16)
         return Stored(.spend, "\(log)/\(Name(bytes: hash))", .record)
@@ -92,7 +95,8 @@ struct CostSummary: JSONView {
     }
 
     private var total = SpendCount()
-    private var byModel: [Name: Sum] = [:], byAgent: [Name: Sum] = [:], byDay: [Name: Sum] = [:]
+    private var byModel: [Name: Sum] = [:], byAgent: [Name: Sum] = [:], byDay: [Name: Sum] = [:],
+        byWorkflow: [Name: Sum] = [:]
 
     static let schemaName: String? = "CostSummary"
     static let fields: [JSONField<Self>] = [
@@ -101,6 +105,7 @@ struct CostSummary: JSONView {
         .computed("unpriced_tokens", \.total.unpricedTokens, .count),
         .computed("by_model", \.byModel, .map(of: .record)), .computed("by_agent", \.byAgent, .map(of: .record)),
         .computed("by_day", \.byDay, .map(of: .record)),
+        .computed("by_workflow", \.byWorkflow, .map(of: .record), "Without the calls outside executions."),
     ]
 
     init(_ tx: borrowing Transaction) throws(NodeError) {
@@ -113,6 +118,7 @@ struct CostSummary: JSONView {
                 byModel[count.model, default: Sum()].count.add(count)
                 byAgent[count.agent, default: Sum()].count.add(count)
                 byDay[day, default: Sum()].count.add(count)
+                if count.workflow != "" { byWorkflow[count.workflow, default: Sum()].count.add(count) }
             }
         }
     }

@@ -23,16 +23,31 @@ package struct LogLine: JSONRecord {
 
     package var scrubbedMessage: String { LogScrubber.clean(message) }
 
+    /// Returns a test for whether the JSON of a line's event names a task, which parses nothing.
+    package static func matcher(forTask id: Name) -> (RawSpan) -> Bool {
+        // Quotes in the strings before `data` are escaped, so the first match is that field.
+        let (key, start) = (Array(#","data":"#.utf8), Array(#"{"task_id":""#.utf8) + id.canonical + #"","#.utf8)
+        return { event in
+            event.withUnsafeBytes { bytes in
+                bytes.firstRange(of: key).map { bytes[$0.upperBound...].starts(with: start) } ?? false
+            }
+        }
+    }
+
     /// Publishes the line without its secrets.
     package func publish(
-        execution: (id: Name, workflow: Name)?, postedTask: Name? = nil, id: UUID? = nil, by agent: Name?,
+        execution: (id: Name, workflow: Name)?, attempt: (task: Name, number: Int)? = nil, id: UUID? = nil,
+        by agent: Name?,
         _ tx: inout Transaction
     ) throws(NodeError) {
-        var fields: [(key: String, value: JSONValue)] = [("message", .string(scrubbedMessage))]
+        var fields: [(key: String, value: JSONValue)] =
+            attempt.map { [("task_id", .name($0.task)), ("attempt", .number($0.number))] } ?? []
+        fields.append(("message", .string(scrubbedMessage)))
         if let metadata { fields.append(("metadata", LogScrubber.clean(metadata))) }
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
-            source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id, subject: postedTask,
+            source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,
+            subject: execution == nil ? attempt?.task : nil,
             JSONValue.object(fields))
     }
 }

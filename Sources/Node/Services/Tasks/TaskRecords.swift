@@ -204,7 +204,7 @@ package struct TaskAttempt: Equatable, JSONRecord {
     package internal(set) var startedMs: UInt64 = 0
     /// Nil while it runs.
     package internal(set) var endedMs: UInt64?
-    var error: String?
+    package internal(set) var error: String?
     package internal(set) var usage: [Usage] = []
 
     package static let fields: [JSONField<Self>] = [

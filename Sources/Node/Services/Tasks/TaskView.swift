@@ -29,6 +29,7 @@ package struct TaskView: JSONView {
             )
             .omittingNull,
             .computed("cost", \.cost, .optional(.number), "In dollars, for the models that have a price.").omittingNull,
+            .computed("model_calls", \.attempt.usage, .list(of: .record)).omitting(json: "[]"),
         ]
     }
 

@@ -205,7 +205,8 @@ extension Tasks {
         guard let attempt, attempt.usage.isEmpty, !calls.isEmpty else { return try decide(input, state, &tx) }
         let usage = try calls.map { (call) throws(NodeError) in try call.priced(tx) }
         try put(Self.usageField(attempt.token, tx).set(usage), in: state, &tx)
-        try Spending.count(usage, by: attempt.agent, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
+        try Spending.count(
+            usage, by: attempt.agent, in: state.offer?.workflow, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
         return try decide(input, self.state(of: state.id, tx), &tx)
     }
 
@@ -231,15 +232,15 @@ extension Tasks {
             // A line may come from an earlier attempt, or after the result.
             let record = state.record
             guard
-                token.map({ record.attempt(of: agent, $0) != nil })
-                    ?? record.attempts.contains(where: { $0.agent == agent })
+                let attempt = token.map({ record.attempt(of: agent, $0) })
+                    ?? record.attempts.last(where: { $0.agent == agent })
             else {
                 throw .conflict(
                     "\(agent.shown) was not given \(state.id.shown) under this token, as far as this node has read")
             }
             try line.publish(
                 execution: state.offer.map { ($0.execution, $0.workflow) },
-                postedTask: state.offer == nil ? state.id : nil,
+                attempt: (state.id, attempt.number),
                 by: agent, &tx)
         }
     }

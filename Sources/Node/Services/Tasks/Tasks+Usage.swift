@@ -74,9 +74,9 @@ extension Tasks {
     {
         try tx.publish(
             topic: Spending.topic, "ModelCalled", source: call.agent ?? "gateway", correlation: call.task, id: id, call)
-        var isFirst = false
+        var (isFirst, workflow) = (false, Name?.none)
         if let task = call.task, let state = try find(task, tx) {
-            isFirst = state.offer?.isWithoutUsage ?? false
+            (isFirst, workflow) = (state.offer?.isWithoutUsage ?? false, state.offer?.workflow)
             let field = Self.usageField(token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest, tx)
             let stored = Stored(state.address.kind, state.address.prefix + field.name, [Usage].jsonType)
             var calls = try stored.value(of: state.address.key, tx) ?? []
@@ -89,7 +89,7 @@ extension Tasks {
             }
             try put(field.set(calls), in: state, isLimited: false, &tx)
         }
-        try Spending.count([call.usage], by: call.agent ?? "", isFirst: isFirst, &tx)
+        try Spending.count([call.usage], by: call.agent ?? "", in: workflow, isFirst: isFirst, &tx)
     }
 
     /// This node's field for the model calls of the attempt with a first token.

@@ -41,6 +41,8 @@ struct ExecutionIndex: Sendable {
 
         /// For a call: the sum of its model calls, if there are any.
         let usage: Usage?
+        /// Empty while it runs, because counting after every change would be quadratic in the number of parts.
+        let outcomes: [(agent: Name, counts: Outcomes)]
         /// Whether it is a finished call whose outcome is not in its parent yet.
         let isAwaited: Bool
 
@@ -49,6 +51,7 @@ struct ExecutionIndex: Sendable {
 
         init(_ execution: Execution, isAwaited: Bool = false) {
             self.isAwaited = isAwaited
+            outcomes = execution.status.isFinal ? execution.outcomes : []
             let usages = execution.terms.call == nil ? [] : execution.usages
             usage = usages.first.map { usages.dropFirst().reduce($0, +) }
             (created, status) = (execution.created, execution.status)
@@ -79,6 +82,10 @@ struct ExecutionIndex: Sendable {
     /// For each child whose parent was read: whether the parent no longer needs it.
     var isUnneeded: [Name: Bool] = [:]
 
+    /// The executions that wait for an approval.
+    private(set) var asking: Set<Name> = []
+    /// The sums of `Entry.outcomes`, by agent.
+    private(set) var outcomes: [Name: Outcomes] = [:]
     /// See `Entry.idleSinceMs`.
     private(set) var idleSinceMs: [Name: UInt64] = [:]
 
@@ -126,6 +133,16 @@ struct ExecutionIndex: Sendable {
         if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.account) }
         if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.account) }
         idleSinceMs[key] = entry?.idleSinceMs
+        if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
+        for (sign, changes) in [(-1, before?.outcomes), (1, entry?.outcomes)] {
+            for (agent, change) in changes ?? [] {
+                var sum = outcomes[agent] ?? Outcomes()
+                (sum.completed, sum.failed) = (
+                    sum.completed + sign * change.completed, sum.failed + sign * change.failed
+                )
+                outcomes[agent] = sum == Outcomes() ? nil : sum
+            }
+        }
     }
 
     private mutating func add(_ bytes: Int, executions: Int, to account: Name?) {

@@ -48,13 +48,15 @@ private struct NewLine: JSONRecord {
 
 package struct LogQuery: JSONRecord {
     package var level: LogLine.Level?
-    package var agent: Name?, execution: Name?
+    package var agent: Name?, execution: Name?, task: Name?
     package var page = Page<HybridTimestamp>()
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("level", \.level, .choice, "Only lines of this level."),
         .ifSet("agent_id", \.agent, .anyName, "Only lines of this agent."),
-        .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."), .inline(\.page),
+        .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."),
+        .ifSet("task_id", \.task, .anyName, "Only lines of this task. It is faster with `execution_id`."),
+        .inline(\.page),
     ]
 
     package init() {}
@@ -63,6 +65,7 @@ package struct LogQuery: JSONRecord {
     package func find(atMost most: Int, _ tx: borrowing Transaction) throws(NodeError) -> EventPage {
         let (agent, execution) = (agent?.canonical, execution?.canonical)
         let (prefix, level) = (Array(Workflows.logTopic.utf8), level.map { Array($0.rawValue.utf8) })
+        let isOfTask = task.map(LogLine.matcher(forTask:))
         let lines = try Filter(scope: nil, topic: Workflows.logTopic + ">")
         return try tx.search(execution.map { .trace($0) } ?? .filter(lines), before: page.cursor, most: most) {
             view, json in
@@ -71,7 +74,7 @@ package struct LogQuery: JSONRecord {
                 && address.extracting(0..<prefix.count).isEqual(to: prefix)
                 && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
-
+                && isOfTask?(json) ?? true
         }
     }
 }
@@ -99,6 +102,8 @@ package struct LoggedLine: JSONView {
         .computed("message", { $0.event["data"]?["message"]?.string ?? "" }, .text),
         .computed("agent_id", { $0.event["source"]?.string ?? "" }, .text),
         .computed("execution_id", { $0.event["correlation_id"]?.string }, .optional(.text)),
+        .computed("task_id", { $0.event["data"]?["task_id"]?.string }, .optional(.text)).omittingNull,
+        .computed("attempt", { $0.event["data"]?["attempt"]?.wholeNumber }, .optional(.integer)).omittingNull,
         .computed("metadata", { $0.event["data"]?["metadata"] ?? .null }, .json),
     ]
 }

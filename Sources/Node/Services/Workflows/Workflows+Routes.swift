@@ -6,6 +6,7 @@ import Kit
 extension Workflows {
     package static let routes =
         definitionRoutes + executionRoutes + callRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
+        + activityRoutes
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)

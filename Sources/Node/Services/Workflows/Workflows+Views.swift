@@ -34,6 +34,8 @@ package struct ExecutionView: JSONView {
         ).omittingNull,
         .computed("fork_of", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
         .computed("parent_id", \.execution.parent?.id, .optional(.anyName)).omittingNull,
+        .computed("parent_step", \.execution.parent?.part, .optional(.text), "The step of the parent that started it.")
+            .omittingNull,
         .computed("token_usage", \.usage, .optional(.record)).omittingNull,
         .computed("input", \.input, .optional(.json)),
         .computed("step_results", \.results, .optional(.entries(of: .json))).omittingNull,
@@ -67,20 +69,26 @@ package struct ExecutionView: JSONView {
     }
 
     private struct StepView: JSONView {
+        enum Kind: String, CaseIterable { case task, workflow, approval, wait }
+
         let execution: Execution
         let at: Int
 
         static let schemaName: String? = "ExecutionStep"
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .text), .computed("status", { $0.execution.status(ofStep: $0.at) }, .choice),
-            .computed("error", \.state.error, .optional(.text)),
+            .computed("kind", \.kind, .choice), .computed("error", \.state.error, .optional(.text)),
             .computed("agent_id", { $0.execution.agent($0.id) }, .optional(.anyName)),
             .computed("attempt", \.attempt, .count),
             .computed(
                 "task_id", \.task, .optional(.anyName), "For `/api/tasks/{id}`. The task of an element adds `.INDEX`."
             ).omittingNull,
-            .computed("started_at", { $0.execution.startMs($0.id) }, .optional(.time)),
-            .computed("completed_at", { $0.result?.atMs }, .optional(.time)),
+            .computed("elements", \.state.items?.count, .optional(.count), "The length of the list of a `for_each`.")
+                .omittingNull,
+            .computed("failed_elements", \.failedElements, .optional(.list(of: .count)), "The first 100 indexes.")
+                .omittingNull,
+            .computed("started_at", { $0.parts.lazy.compactMap($0.execution.startMs).min() }, .optional(.time)),
+            .computed("completed_at", \.endMs, .optional(.time)),
             .computed("depends_on", \.dependencies, .list(of: .text)),
             .computed(
                 "undo_status", { $0.execution.undo(ofStep: $0.at)?.status }, .optional(.choice),
@@ -93,7 +101,22 @@ package struct ExecutionView: JSONView {
         var state: Execution.StepState { execution.steps[at] }
         var attempt: Int { execution.task(id)?.decision?.attempt ?? (execution.decision(id) == nil ? 0 : 1) }
         var task: Name? { state.hasBegun && execution.workflow.steps[at].work.isTask ? "\(execution.id):\(id)" : nil }
-        var result: PartResult? { execution.result(id) }
+        /// The step itself, or the elements of its list.
+        var parts: [String] { state.items?.indices.map { "\(id).\($0)" } ?? [id] }
+        var failedElements: [Int]? {
+            state.items.map { Array($0.indices.lazy.filter { execution.failure("\(id).\($0)") != nil }.prefix(100)) }
+        }
+        var endMs: UInt64? {
+            state.isOver ? parts.compactMap { execution.result($0)?.atMs ?? execution.failure($0)?.atMs }.max() : nil
+        }
+        var kind: Kind {
+            switch execution.workflow.steps[at].work {
+            case .agent, .capability, .request: .task
+            case .workflow: .workflow
+            case .approval: .approval
+            case .pause, .event: .wait
+            }
+        }
         var dependencies: [String] {
             execution.workflow.steps[at].dependsOn.sorted().map { execution.workflow.steps[$0].id }
         }
@@ -214,8 +237,8 @@ extension Workflows {
     mutating func approvals(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [Approvals]
     > {
-        try query.page.response(of: index.all, tx.meter) { _, entry in
-            entry.asks && query.matches(entry) && tx.may(.read, .task, entry.workflow)
+        try query.page.response(of: index.all, among: Array(index.asking), tx.meter) { _, entry in
+            query.matches(entry) && tx.may(.read, .task, entry.workflow)
         } element: { id in
             guard let execution = try? execution(id, for: tx.caller, tx) else { return nil }
             let slice = tx.meter.slice()

@@ -423,7 +423,8 @@ package struct Workflows: Service {
     mutating func list(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [ExecutionView]
     > {
-        try query.page.response(of: index.all, tx.meter) { _, entry in
+        let children = query.parent.map { id in [index.children[id], index.calls[id]].flatMap { ($0 ?? [:]).keys } }
+        return try query.page.response(of: index.all, among: children, tx.meter) { _, entry in
             (entry.parent?.call == nil || query.parent != nil) && query.matches(entry)
                 && tx.may(.read, .task, entry.workflow)
         } element: { id in

@@ -169,6 +169,8 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
 
     func freeBytes() throws(SystemCode) -> Int { max(0, capacity - used) }
 
+    func usedBytes() -> Int? { used }
+
     /// Counts a call, and makes it fail if a test wants that.
     private func enter() throws(SystemCode) {
         guard hasPower else { throw SystemCode(number: EIO) }

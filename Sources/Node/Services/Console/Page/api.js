@@ -1,0 +1,126 @@
+// Requests to the cluster's public API, with the viewer's token. If a node does not respond, the next one takes over.
+
+const TOKEN_KEY = "hypha-token";
+const TIMEOUT_MS = 10_000;
+
+export class APIError extends Error {
+  /** `status` is 0 if no node has responded. */
+  constructor(message, status) {
+    super(message);
+    this.status = status;
+  }
+}
+
+// A token can be passed as `/#hyt_…`. It is removed from the address at once, and only this tab keeps it.
+if (/^#[^/]/.test(location.hash)) {
+  sessionStorage.setItem(TOKEN_KEY, location.hash.slice(1));
+  history.replaceState(null, "", location.pathname);
+}
+
+export const token = sessionStorage.getItem(TOKEN_KEY) ?? "";
+
+export function signIn(newToken) {
+  sessionStorage.setItem(TOKEN_KEY, newToken);
+  location.reload();
+}
+
+const origin = new URL(".", location.href).href.replace(/\/$/, "");
+/** The nodes to try. The first one is in use. */
+let nodes = [origin];
+/** Aborts the requests to the node in use when the page leaves it. */
+let connection = new AbortController();
+
+export const currentNode = () => nodes[0];
+
+/** Sets the nodes to which the page may fail over, the preferred ones first. */
+export function learnNodes(urls) {
+  nodes = [...new Set([nodes[0], ...urls, origin])];
+}
+
+/** Moves to the next node, unless a concurrent request has already left `node`. */
+export function leave(node) {
+  if (nodes[0] !== node || nodes.length === 1) return;
+  nodes.push(nodes.shift());
+  connection.abort();
+  connection = new AbortController();
+}
+
+/** Calls `listener` when the page leaves the current node, unless `signal` is aborted first. */
+export const onLeave = (listener, signal) => connection.signal.addEventListener("abort", listener, { once: true, signal });
+
+/** A path of the API. Requests accept nothing else, so a name from an agent cannot choose another route. */
+class Path {
+  constructor(text, isValid) {
+    Object.assign(this, { text, isValid });
+  }
+
+  /** Adds query parameters, except those that are null or empty. */
+  with(parameters) {
+    const query = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => (value ?? "") !== "")));
+    return query ? new Path(this.text + (this.text.includes("?") ? "&" : "?") + query, this.isValid) : this;
+  }
+}
+
+/** A template tag that makes each value one segment of a path: api`/api/tasks/${id}`. */
+export function api(parts, ...values) {
+  const segments = values.map((value) => encodeURIComponent(String(value).toWellFormed()));
+  // Browsers resolve these segments even if they are percent-encoded (URL standard, section 4.1).
+  return new Path(String.raw(parts, ...segments), !segments.some((segment) => ["", ".", ".."].includes(segment)));
+}
+
+/** Parses JSON, and keeps the digits of numbers that a double cannot hold, so that an edit does not change them. */
+export function parse(text) {
+  if (!/[:,[\s]-?[\d.]{17}|^-?[\d.]{17}|\de\+?\d{3}/i.test(text) || !JSON.rawJSON) return JSON.parse(text);
+  const isInexact = (value) => typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
+  return JSON.parse(text, (_, value, { source }) => (isInexact(value) ? JSON.rawJSON(source) : value));
+}
+
+async function send(node, method, path, { body, headers, timeoutMs = TIMEOUT_MS }) {
+  const timeout = new AbortController();
+  const abort = () => timeout.abort();
+  const timer = setTimeout(abort, timeoutMs);
+  if (node === nodes[0]) onLeave(abort, timeout.signal);
+  try {
+    const response = await fetch(node + path.text, {
+      method,
+      headers: { ...headers, ...(body && { "Content-Type": "application/json" }), ...(token && { Authorization: `Bearer ${token}` }) },
+      body: body && JSON.stringify(body),
+      redirect: "error",
+      cache: "no-store",
+      signal: timeout.signal,
+    });
+    return { response, text: await response.text() };
+  } catch {
+    throw new APIError(method === "GET" ? "No node responds." : "The node did not respond. Check whether the change was made.", 0);
+  } finally {
+    clearTimeout(timer);
+    abort();
+  }
+}
+
+/**
+ * Sends a request, and returns its `data`, its `etag` and the cursor of the `next` page. Throws an `APIError`.
+ *
+ * A read that gets no response is repeated at up to two other nodes, unless `at` names its node. A write is never repeated.
+ */
+export async function request(method, path, options = {}) {
+  if (!path.isValid) throw new APIError("A browser cannot request an object with this name. Use the command line.", 400);
+  for (let attempt = 1; ; attempt += 1) {
+    const node = options.at ?? nodes[0];
+    try {
+      const { response, text } = await send(node, method, path, options);
+      const data = response.headers.get("Content-Type")?.includes("json") && text ? parse(text) : text;
+      if (!response.ok) throw new APIError(data?.message ?? `HTTP ${response.status}`, response.status);
+      const next = response.headers.get("Link")?.match(/[?&]cursor=([^&>]+)/)?.[1];
+      return { data, etag: response.headers.get("ETag"), next: next && decodeURIComponent(next) };
+    } catch (error) {
+      if (error.status !== 0 || options.at) throw error;
+      leave(node);
+      if (method !== "GET" || attempt >= Math.min(nodes.length, 3)) throw error;
+    }
+  }
+}
+
+/** A UUID. Pages without HTTPS have no `crypto.randomUUID`. */
+export const newId = () =>
+  "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, () => (crypto.getRandomValues(new Uint8Array(1))[0] & 15).toString(16));

@@ -1,0 +1,61 @@
+// Chats as conversations.
+
+import { api } from "./api.js";
+import { h } from "./dom.js";
+import { clock, line, plural, shortId } from "./format.js";
+import { use, useList } from "./store.js";
+import { agentLink, badge, card, code, empty, facts, heading, link, muted, pager, separated, show, table, when } from "./ui.js";
+
+const title = (chat) => line(chat.topic || shortId(chat.id), 100);
+
+/** A stable hue for an agent's avatar. */
+const hue = (name) => [...name.slice(0, 64)].reduce((hash, character) => (hash * 31 + character.codePointAt(0) * 47) % 360, 7);
+
+function message(one) {
+  const text = typeof one.content === "string" ? one.content : JSON.stringify(one.content, null, 2);
+  return h("li", { key: one.id },
+    h("span.avatar", { "aria-hidden": "true", style: { "--hue": hue(one.from) } }, [...one.from.slice(0, 2)][0]?.toUpperCase()),
+    h("div", {},
+      h("p", {}, h("strong", {}, agentLink(one.from)), one.is_private && [" ", badge("private")], " ", muted(clock(one.timestamp))),
+      h("p.bubble", {}, text.length > 10_000 ? [text.slice(0, 10_000), "… ", link(["events", one.id], "Show all")] : text)));
+}
+
+function speaker(turn) {
+  const queue = turn.queue.length > 0 && ["Next: ", separated(turn.queue.slice(0, 10).map(agentLink), ", ")];
+  return h("p.speaker", { class: turn.current_speaker && "info" },
+    separated([turn.current_speaker ? [h("strong", {}, agentLink(turn.current_speaker)), " has the turn"] : "Nobody has the turn", queue]));
+}
+
+function chatView(id, cursor) {
+  const chat = use(api`/api/chats/${id}`, { everyMs: 5_000 });
+  const messages = useList(api`/api/chats/${id}/messages`, { limit: 100, cursor, everyMs: 1_000 });
+  const turn = use(api`/api/chats/${id}/speaker`, { everyMs: 1_000 });
+  const conversation = (all) => h("div.conversation", { tabindex: 0, role: "log", "aria-live": "off", "aria-label": "Messages" }, h("ol", {}, all.map(message)));
+  return [
+    heading(chat.data ? title(chat.data) : shortId(id), { section: [link(["chats"], "Chats")] }),
+    show(chat, ({ participants, access_rights, chat_type, created_by, created_at }) =>
+      h("div.split.main-first", {},
+        card("Conversation", [
+          pager(messages),
+          show(messages, conversation, empty("No message has been sent.", ["A member sends one with ", code("POST /api/chats/ID/messages"), "."])),
+          show(turn, speaker),
+        ]),
+        card(plural(participants.length, "member"), h("div.stack", {},
+          h("ul.plain", {}, participants.slice(0, 200).map((member) => h("li", { key: member }, agentLink(member), " ", muted(Object.hasOwn(access_rights, member) && access_rights[member])))),
+          facts({ Kind: chat_type, "Created by": agentLink(created_by), Created: when(created_at) }))))),
+  ];
+}
+
+export function chatsView({ segments: [id], query: { cursor } }) {
+  if (id) return chatView(id, cursor);
+  const chats = useList(api`/api/chats`, { cursor });
+  const chatTable = (all) =>
+    table(all, (chat) => chat.id, {
+      Chat: (chat) => link(["chats", chat.id], title(chat)),
+      "Kind.wide": ({ chat_type }) => chat_type,
+      "Members.fill": ({ participants }) => muted(line(participants.join(", "))),
+      "Last activity.number": ({ last_activity_at }) => when(last_activity_at),
+    });
+  const none = empty("There are no chats that you can read.", ["An agent creates one with ", code("POST /api/chats"), ". To see a sample, run:"], "hypha demo");
+  return [heading("Chats"), h("div.card", {}, show(chats, chatTable, none), pager(chats))];
+}

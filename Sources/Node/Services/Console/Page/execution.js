@@ -1,0 +1,204 @@
+// One execution: its steps and calls, the selected one in detail, and the actions on it.
+
+import { api, newId } from "./api.js";
+import { approvalForm, useApprovals } from "./approvals.js";
+import { h } from "./dom.js";
+import { clock, count, elapsed, line, plural, shortId } from "./format.js";
+import { graph, timeline } from "./graph.js";
+import { go, href, hrefWith } from "./routes.js";
+import { use, useGrant, useList, write } from "./store.js";
+import { logLines, taskDetail, useTask } from "./tasks.js";
+import {
+  agentLink, badge, button, card, confirm, empty, executionLink, facts, filters, heading, json, jsonField, link, muted, notify, pager, parseField,
+  separated, show, table, tabs, when,
+} from "./ui.js";
+
+/** The most children in the graph, and the most steps whose single attempts the timeline shows. */
+const [MAX_CHILDREN, MAX_RETRIED] = [200, 20];
+
+const isOver = ({ status }) => !["running", "paused"].includes(status);
+const name = (execution) => line(execution.description && execution.parent_id ? execution.description : execution.workflow, 80);
+
+export const executionTable = (executions) =>
+  table(executions, ({ id }) => id, {
+    Status: ({ status }) => badge(status),
+    Execution: (run) => h("a", { href: href(["executions", run.id]) }, name(run), " ", muted(shortId(run.id))),
+    "Result.fill.wide": (run) => (run.error ? h("span.error", {}, line(run.error.message)) : run.output !== null && muted(line(run.output))),
+    "Started.number": ({ started_at }) => when(started_at),
+    "Duration.number.wide": (run) => elapsed(run.started_at, run.completed_at),
+  });
+
+// Actions
+
+function fork(execution, step, { title, action, canEdit }) {
+  // A repeated click starts no second execution.
+  const id = newId();
+  confirm({
+    title,
+    action,
+    body: [
+      h("p", {}, `A new execution runs ${step} and the steps that depend on it. It reuses the other results, and asks for approvals again.`),
+      canEdit && jsonField("Input", "input", execution.input),
+    ],
+    async run(values) {
+      const input = canEdit ? { input: parseField("The input", values.input) } : {};
+      await write("POST", api`/api/executions/${execution.id}/fork`, { id, from: step, ...input });
+      go(href(["executions", id]));
+    },
+  });
+}
+
+function actions(execution) {
+  if (!useGrant(`write task ${execution.workflow}`)) return null;
+  const change = (verb) => write("POST", api`/api/executions/${execution.id}/${verb}`);
+  if (isOver(execution)) {
+    const step = ["failed", "cancelled", "pending"].map((status) => execution.steps.find((one) => one.status === status)).find(Boolean);
+    const retry = () => fork(execution, step.id, { title: "Retry this execution", action: "Retry" });
+    return execution.status !== "completed" && step && button("Retry", retry, "primary");
+  }
+  const cancel = () =>
+    confirm({
+      title: "Cancel this execution",
+      body: h("p", {}, "Its running steps and its children are stopped, and finished steps that have an undo are reversed."),
+      action: "Cancel the execution",
+      kind: "danger",
+      run: () => change("cancel"),
+    });
+  const [text, verb] = execution.status === "paused" ? ["Resume", "resume"] : ["Pause", "pause"];
+  return [button(text, () => change(verb).catch((error) => notify(error.message, true))), button("Cancel", cancel, "danger")];
+}
+
+// Steps and calls as items of the graph
+
+function stepItem(step) {
+  const note = step.elements === undefined ? (step.attempt > 1 ? plural(step.attempt, "attempt") : line(step.agent_id ?? "", 40)) : `×${count(step.elements)}`;
+  return {
+    step, note, key: `step ${step.id}`, title: step.id, status: step.status, after: step.depends_on.map((id) => `step ${id}`),
+    start: Date.parse(step.started_at), end: Date.parse(step.completed_at), address: hrefWith({ step: step.id, call: null, element: null }),
+  };
+}
+
+/** The calls of a workflow in code have no declared order. Those that overlap in time are drawn side by side. */
+function callItems(step, children) {
+  let [previous, row] = [[`step ${step.id}`], []];
+  return children.filter(({ parent_step }) => parent_step?.split(".")[0] === step.id).reverse().map((call) => {
+    const start = Date.parse(call.started_at);
+    if (row.some(({ end }) => end <= start)) [previous, row] = [row.map(({ key }) => key), []];
+    row.push({
+      call, start, key: `call ${call.id}`, title: name(call), status: call.status, note: elapsed(call.started_at, call.completed_at), after: previous,
+      end: Date.parse(call.completed_at), address: hrefWith({ call: call.id, step: null, element: null }),
+    });
+    return row.at(-1);
+  });
+}
+
+/** The item in the address, or else the one that most likely explains the execution's state. */
+function selection(items, query) {
+  const named = items.find(({ step, call }) => (step ? step.id === query.step : call.id === query.call));
+  const telling = [["failed"], ["waiting", "running"], ["completed"]].map((statuses) => items.findLast(({ status }) => statuses.includes(status)));
+  return named ?? telling.find(Boolean) ?? items[0];
+}
+
+function withAttempts(items, everyMs) {
+  for (const item of items.filter(({ step }) => step?.task_id && step.attempt > 1).slice(0, MAX_RETRIED)) {
+    item.attempts = useTask(item.step.task_id, everyMs).data?.attempts.map(({ started_at, ended_at, error }) => ({
+      start: Date.parse(started_at), end: Date.parse(ended_at), status: error ? "failed" : ended_at ? "completed" : "running",
+    }));
+    item.start = item.attempts?.[0]?.start ?? item.start;
+  }
+  return items;
+}
+
+// The selected item
+
+function elementPicker(step, element) {
+  const failed = step.failed_elements.map((index) => h("a", { href: hrefWith({ step: step.id, element: index }) }, index));
+  return [
+    filters({ element: [`Element, from 0 to ${count(step.elements - 1)}`, String(element)] }),
+    failed.length > 0 && h("p", {}, "Failed elements: ", separated(failed, ", ")),
+  ];
+}
+
+function stepDetail(execution, step, children, query, everyMs) {
+  const isOwn = (part) => part?.split(".")[0] === step.id;
+  const element = step.elements && (/^\d+$/.test(query.element) ? query.element : String(step.failed_elements[0] ?? 0));
+  const asking = step.kind === "approval" && !isOver(execution) ? (useApprovals(execution).data ?? []) : [];
+  const task = step.task_id && step.elements !== 0 && (element ? `${step.task_id}.${element}` : step.task_id);
+  const own = step.kind === "workflow" ? children.filter(({ parent_step }) => isOwn(parent_step)) : [];
+  return h("div.stack", { key: step.id },
+    facts({
+      Status: badge(step.status),
+      [step.kind === "approval" ? "Answered by" : "Agent"]: agentLink(step.agent_id),
+      Started: !task && step.started_at && clock(step.started_at),
+      Duration: !task && step.started_at && elapsed(step.started_at, step.completed_at ?? execution.completed_at),
+      Undo: step.undo_status && link(["tasks", `${execution.id}:undo.${step.id}${element ? `.${element}` : ""}`], badge(step.undo_status)),
+    }),
+    [!task && step.error, step.undo_error && `Its undo has failed: ${step.undo_error}`].map((text) => text && h("p.problem", {}, line(text, 2_000))),
+    asking.filter((approval) => isOwn(approval.step)).map((approval) => approvalForm(approval)),
+    task && element && elementPicker(step, element),
+    task && taskDetail(task, everyMs),
+    own.length > 0 && executionTable(own),
+    !task && Object.hasOwn(execution.step_results, step.id) && json(execution.step_results[step.id], "Output"),
+    step.status === "pending" && h("p.muted", {}, "This step has not begun."),
+    step.status === "skipped" && h("p.muted", {}, "Its condition was false, or a step that it depends on did not complete."));
+}
+
+function itemDetail(execution, { step, call, title }, children, query, everyMs) {
+  if (call) {
+    const child = use(api`/api/executions/${call.id}`, { everyMs });
+    return card(title, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs))), executionLink(call.id, "Open as an execution"));
+  }
+  const onclick = () => fork(execution, step.id, { title: `Fork from ${step.id}`, action: "Start the fork", canEdit: true });
+  return card(`Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button("Fork from here", onclick));
+}
+
+function steps(execution, query, everyMs) {
+  const children = useList(api`/api/executions`.with({ parent_id: execution.id }), { limit: MAX_CHILDREN, everyMs });
+  return show(children, (all) => {
+    const items = execution.steps.flatMap((step) => [stepItem(step), ...(step.kind === "task" ? callItems(step, all) : [])]);
+    const selected = Object.assign(selection(items, query), { isSelected: true });
+    const picture = query.view === "timeline"
+      ? timeline(withAttempts(items, everyMs), Date.parse(execution.started_at), Date.parse(execution.completed_at))
+      : graph(items);
+    const others = children.next && h("p", {}, `Only the newest ${MAX_CHILDREN} children are shown. `, link(["executions"], "Show all", { parent_id: execution.id }));
+    return h("div.split", {},
+      card("Steps", [picture, others], tabs("Picture", "view", [["", "Graph"], ["timeline", "Timeline"]])),
+      itemDetail(execution, selected, all, query, everyMs));
+  });
+}
+
+function summary(execution) {
+  const tokens = execution.token_usage?.total_tokens;
+  return h("div.card.stack", {},
+    facts({
+      Id: h("code", {}, line(execution.id, 200)),
+      Started: clock(execution.started_at),
+      Duration: elapsed(execution.started_at, execution.completed_at),
+      Deadline: !isOver(execution) && when(execution.deadline_at),
+      "Started by": line(execution.author, 60),
+      Tokens: tokens && count(tokens),
+      Parent: execution.parent_id && executionLink(execution.parent_id),
+      "Fork of": execution.fork_of && executionLink(execution.fork_of),
+      Labels: execution.labels && separated(Object.entries(execution.labels).map((pair) => link(["executions"], pair.join("="), { label: pair.join("=") })), ", "),
+    }),
+    execution.error && h("p.problem", {}, line(execution.error.message, 2_000)),
+    execution.waiting.slice(0, 3).map(({ step, why }) => h("p.note", { key: step }, h("strong", {}, step), `: ${line(why, 400)}`)));
+}
+
+export function executionView(id, query) {
+  const state = use(api`/api/executions/${id}`, { everyMs: 1_000 });
+  const execution = state.data;
+  const section = [link(["executions"], "Executions"), execution && link(["executions"], line(execution.workflow, 60), { workflow: execution.workflow })];
+  // The details of a finished execution can still change, for example when a partition heals.
+  const everyMs = execution && isOver(execution) ? 10_000 : 1_000;
+  const logs = useList(api`/api/logs`.with({ execution_id: id }), { limit: 100, cursor: query.logs, everyMs });
+  return [
+    heading(execution ? name(execution) : shortId(id), { section, status: execution && badge(execution.status), actions: execution && actions(execution) }),
+    show(state, () => [
+      summary(execution),
+      steps(execution, query, everyMs),
+      card("Input and output", h("div.columns", {}, json(execution.input, "Input of the execution"), (execution.status === "completed" || execution.output !== null) && json(execution.output, "Output of the execution"))),
+      card("Logs", [show(logs, (lines) => logLines(lines, true), empty("No agent has logged a line.", "In Python, an agent calls task.log().")), pager(logs, "logs")]),
+    ]),
+  ];
+}

@@ -1,0 +1,27 @@
+// The list of executions.
+
+import { api } from "./api.js";
+import { h } from "./dom.js";
+import { executionTable, executionView } from "./execution.js";
+import { useList } from "./store.js";
+import { code, empty, filters, heading, pager, show } from "./ui.js";
+
+const STATUSES = [["", "Any"], "running", "paused", "completed", "failed", "cancelled"];
+
+export const noExecutions = () =>
+  empty("No workflow has run yet.", ["Start one with ", code("POST /api/workflows/NAME/execute"), ", or run the sample agents:"], "hypha demo");
+
+export function executionsView({ segments: [id], query }) {
+  if (id) return executionView(id, query);
+  const { status, workflow, label, parent_id, until, cursor } = query;
+  const end_at = Number.isNaN(Date.parse(until)) ? until : new Date(until).toISOString();
+  const executions = useList(api`/api/executions`.with({ status, workflow, label, parent_id, end_at }), { cursor });
+  const isFiltered = status || workflow || label || parent_id || until || cursor;
+  return [
+    heading("Executions"),
+    filters({ status: ["Status", STATUSES], workflow: ["Workflow", "its exact name"], label: ["Label", "KEY=VALUE"], until: ["Started before", "2026-01-31 12:00"] }),
+    h("div.card", {},
+      show(executions, executionTable, isFiltered ? empty("No execution matches.", "Change or clear the filters.") : noExecutions()),
+      pager(executions)),
+  ];
+}

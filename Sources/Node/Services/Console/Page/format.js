@@ -1,0 +1,52 @@
+// Values as text for people.
+
+const integers = new Intl.NumberFormat("en-US");
+const compactNumbers = new Intl.NumberFormat("en-US", { notation: "compact", maximumFractionDigits: 1 });
+const cents = new Intl.NumberFormat("en-US", { style: "currency", currency: "USD" });
+const smallAmounts = new Intl.NumberFormat("en-US", { style: "currency", currency: "USD", maximumSignificantDigits: 2 });
+const days = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric" });
+
+export const count = (number) => integers.format(number);
+export const compact = (number) => (number < 10_000 ? count(number) : compactNumbers.format(number));
+export const dollars = (amount) => (amount > 0 && amount < 0.1 ? smallAmounts : cents).format(amount);
+export const percent = (share) => `${share < 1 ? Math.min(99, Math.round(share * 100)) : Math.round(share * 100)}%`;
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+export function bytes(number) {
+  const power = Math.max(0, Math.min(4, Math.floor(Math.log2(number || 1) / 10)));
+  const value = number / 1024 ** power;
+  return `${value.toFixed(power && value < 10 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+export function duration(ms) {
+  if (ms < 1_000) return `${Math.max(0, Math.round(ms))} ms`;
+  if (ms < 60_000) return `${(ms / 1_000).toFixed(ms < 10_000 ? 1 : 0)} s`;
+  if (ms < 7_200_000) return `${Math.round(ms / 60_000)} min`;
+  return ms < 172_800_000 ? `${Math.round(ms / 3_600_000)} h` : `${Math.round(ms / 86_400_000)} days`;
+}
+
+/** The time from `start` until `end`, or until now. */
+export const elapsed = (start, end) => duration((end ? Date.parse(end) : Date.now()) - Date.parse(start));
+
+export function relative(time) {
+  const ms = Date.now() - Date.parse(time);
+  if (Math.abs(ms) < 10_000) return "just now";
+  return ms > 0 ? `${duration(ms)} ago` : `in ${duration(-ms)}`;
+}
+
+export const day = (time) => days.format(new Date(time));
+
+/** The local time of day, with the date unless that is today. */
+export function clock(time) {
+  const date = new Date(time);
+  return (date.toDateString() === new Date().toDateString() ? "" : `${day(date)} `) + date.toTimeString().slice(0, 8);
+}
+
+/** Any JSON value as one line of at most `length` characters. */
+export function line(value, length = 160) {
+  const text = typeof value === "string" ? value : JSON.stringify(value ?? null);
+  return (text.length > length ? `${text.slice(0, length)}…` : text).replace(/\s+/g, " ");
+}
+
+/** An id that is or begins with a UUID keeps only the first digits of that. */
+export const shortId = (id) => line(id.replace(/^([\da-f]{8})-?([\da-f]{4}-?){3}[\da-f]{12}(?=:|$)/, "$1"), 40);

@@ -1,0 +1,70 @@
+// How the nodes see each other, and the health line that sums it up.
+//
+// The line is built only from `/api/cluster/views` and from the topic `hypha.cluster`, on which no client can publish.
+
+import { api, learnNodes, request } from "./api.js";
+import { clock, plural } from "./format.js";
+import { useList, useResource } from "./store.js";
+
+const VIEWS = api`/api/cluster/views`;
+/** How long the health line mentions a healed partition. */
+const HEALED_MS = 600_000;
+
+async function fetchTopology() {
+  const { data: views } = await request("GET", VIEWS, { timeoutMs: 2_500 });
+  const nodes = views.nodes.filter(({ state }) => !["left", "removed"].includes(state));
+  const silent = nodes.filter(({ sees, url }) => !sees && url);
+  learnNodes([...nodes.filter(({ sees, url }) => sees && url), ...silent].map(({ url }) => url));
+  // A node that its peers cannot reach may still respond to this page, and report its side of a partition.
+  const others = await Promise.allSettled(silent.slice(0, 8).map(({ url }) => request("GET", VIEWS, { at: url, timeoutMs: 1_200 })));
+  for (const { replica, sees, read } of others.flatMap(({ value }) => value?.data.nodes ?? [])) {
+    const node = nodes.find((one) => one.replica === replica);
+    if (node && !node.sees) Object.assign(node, { sees, read });
+  }
+  nodes.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  return { data: { ...views, nodes, hidden: views.members - views.nodes.length } };
+}
+
+export const useTopology = () => useResource("topology", fetchTopology, 1_000);
+
+/** The reports of healed partitions, the newest first. */
+export function usePartitions() {
+  const { data, error } = useList(api`/api/events/topic/hypha.cluster`, { limit: 50, everyMs: 3_000 });
+  return { error, data: data?.filter(({ type }) => type === "cluster.healed") };
+}
+
+export const opinion = (a, b) => (!a.sees ? "silent" : a === b ? "alive" : (a.sees[b.replica] ?? "unknown"));
+export const agree = (a, b) => opinion(a, b) === "alive" && opinion(b, a) === "alive";
+
+/** The names of the responding nodes, grouped by who sees whom. */
+function sides(nodes) {
+  let found = [];
+  for (const node of nodes.filter(({ sees }) => sees)) {
+    const near = found.filter((side) => side.some((other) => agree(node, other)));
+    found = [...found.filter((side) => !near.includes(side)), [...near.flat(), node]];
+  }
+  return found.map((side) => side.map(({ name }) => name).sort().join(", ")).sort();
+}
+
+/** One sentence for each problem of the cluster. */
+export function clusterProblems({ nodes }) {
+  const [parts, silent] = [sides(nodes), nodes.filter(({ sees }) => !sees)];
+  const isDoubtful = nodes.some((a) => nodes.some((b) => a.sees && b.sees && !agree(a, b)));
+  return [
+    parts.length > 1 ? `Partitioned: ${parts.join(" | ")}. Each side keeps working.` : isDoubtful && "Some nodes do not see each other.",
+    silent.length && `${silent.map(({ name }) => name).join(", ")} ${silent.length > 1 ? "do" : "does"} not respond.`,
+  ].filter(Boolean);
+}
+
+/** The `text` and the `tone` of the health line. */
+export function useHealth() {
+  const { data, error, isStale } = useTopology();
+  if (error?.status === 403) return { text: "Your token cannot read the cluster's status.", tone: "idle" };
+  if (error || isStale) return { text: isStale ? "No node responds. This page shows the last known data." : error.message, tone: "bad" };
+  if (!data) return { text: "Connecting…", tone: "idle" };
+  const [problems, healed] = [clusterProblems(data), usePartitions().data?.[0]];
+  if (problems.length) return { text: problems.join(" "), tone: "bad" };
+  const text = `${data.nodes.length === 1 ? "1 node" : `${data.nodes.length} nodes agree`}${data.hidden ? `, and ${data.hidden} are not shown` : ""}.`;
+  if (!healed || Date.now() - Date.parse(healed.timestamp) > HEALED_MS) return { text, tone: "good" };
+  return { text: `${text} Healed at ${clock(healed.timestamp)}, with ${plural(healed.data.conflict_count, "conflict")}.`, tone: "good" };
+}

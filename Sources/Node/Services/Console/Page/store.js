@@ -1,0 +1,105 @@
+// The data that the page shows. A view requests a resource while it renders, and receives its current state:
+// `{data, error}`, where both are undefined at first. A resource is refreshed for as long as each render requests it, and
+// is forgotten by the first render that does not. So the page holds only the data that it shows.
+
+import { api, request } from "./api.js";
+
+/** The most pages that one list follows. A filter can make the node return many short ones. */
+const MAX_PAGES = 20;
+
+const resources = new Map();
+let [draw, isScheduled] = [() => {}, false];
+
+/** Schedules a render. */
+export function invalidate() {
+  if (isScheduled) return;
+  isScheduled = true;
+  setTimeout(() => {
+    isScheduled = false;
+    for (const resource of resources.values()) resource.isUsed = false;
+    draw();
+    for (const [key, resource] of resources) {
+      if (resource.isUsed) continue;
+      resource.close?.();
+      resources.delete(key);
+    }
+  }, 10);
+}
+
+async function load(resource) {
+  resource.dueAt = Infinity;
+  const version = (resource.version += 1);
+  let state;
+  try {
+    state = await resource.fetch();
+  } catch (error) {
+    // During an outage the last data is more useful than an error, and the health line reports the outage.
+    state = [0, 503].includes(error.status) && resource.state.data !== undefined ? { ...resource.state, isStale: true } : { error };
+  }
+  if (version !== resource.version) return;
+  const isTransient = state.isStale || [0, 429, 503].includes(state.error?.status);
+  // A repeated invalid token would get this host blocked.
+  resource.dueAt = state.error?.status === 401 ? Infinity : Date.now() + (isTransient ? Math.min(resource.everyMs, 1_000) : resource.everyMs);
+  resource.state = state;
+  invalidate();
+}
+
+/** The state of the resource `key`. `fetch` returns a new state, and is called again `everyMs` after each result. */
+export function useResource(key, fetch, everyMs = 2_000) {
+  const isNew = !resources.has(key);
+  if (isNew) resources.set(key, { state: {}, version: 0 });
+  const resource = Object.assign(resources.get(key), { fetch, everyMs, isUsed: true });
+  if (isNew) load(resource);
+  return resource.state;
+}
+
+/** A long-lived object such as a subscription. `open` returns it, with a method `close`. */
+export function useHandle(key, open) {
+  if (!resources.has(key)) resources.set(key, open());
+  return Object.assign(resources.get(key), { isUsed: true });
+}
+
+/** The response to a GET request. */
+export const use = (path, { everyMs, ...options } = {}) =>
+  useResource(`${options.at ?? ""}${path.text}`, () => request("GET", path, options), everyMs);
+
+/** Up to `limit` items of a list, and the cursor of the `next` ones. */
+export async function list(path, { limit = 50, cursor } = {}) {
+  let [items, next] = [[], cursor];
+  for (let pages = 0; pages === 0 || (next && items.length < limit && pages < MAX_PAGES); pages += 1) {
+    const page = await request("GET", path.with({ limit: limit - items.length, cursor: next }));
+    [items, next] = [items.concat(page.data), page.next];
+  }
+  return { data: items, next };
+}
+
+export const useList = (path, { everyMs, ...options } = {}) =>
+  useResource(`list ${path.with(options).text}`, () => list(path, options), everyMs);
+
+/** Whether the viewer has a grant such as `write task refund`. It only hides actions; the node decides. */
+export function useGrant(grant) {
+  if (useViewer().data?.grants.includes("everything") && !grant.startsWith("manage")) return true;
+  const { data, error } = use(api`/api/access/check`.with({ grant }), { everyMs: 30_000 });
+  // A name with a space is not a valid pattern.
+  return data?.allowed ?? error?.status === 400;
+}
+
+export const useViewer = () => use(api`/api/access/me`, { everyMs: 5_000 });
+
+/** Sends a write, and then reloads all that the page shows. */
+export async function write(method, path, body, headers) {
+  try {
+    return (await request(method, path, { body, headers })).data;
+  } finally {
+    for (const resource of resources.values()) if (resource.fetch) load(resource);
+  }
+}
+
+/** Starts rendering with `render`. Nothing is refreshed while the tab is hidden. */
+export function start(render) {
+  draw = render;
+  invalidate();
+  setInterval(() => {
+    for (const resource of resources.values()) if (!document.hidden && resource.dueAt <= Date.now()) load(resource);
+  }, 200);
+}

@@ -1,0 +1,126 @@
+// Tasks: the list of posted ones, and the attempts at one task or step with their logs and model calls.
+
+import { api } from "./api.js";
+import { h } from "./dom.js";
+import { clock, count, dollars, elapsed, line, shortId } from "./format.js";
+import { use, useGrant, useList, write } from "./store.js";
+import {
+  agentLink, badge, button, code, confirm, empty, executionLink, facts, field, filters, heading, json, link, muted, pager, separated, show, table, when,
+} from "./ui.js";
+
+const STATUSES = [["", "Any"], "open", "claimed", "waiting", "completed", "failed", "expired", "cancelled"];
+/** The most log lines of one task, and the most attempts, that are shown. */
+const [MAX_LINES, MAX_ATTEMPTS] = [300, 50];
+
+const isOpen = ({ status }) => ["open", "claimed", "waiting"].includes(status);
+export const useTask = (id, everyMs) => use(api`/api/tasks/${id}`, { everyMs });
+
+export const taskTable = (tasks) =>
+  table(tasks, ({ id }) => id, {
+    Status: ({ status }) => badge(status),
+    "Task.fill": ({ id, description }) => link(["tasks", id], line(description) || shortId(id)),
+    "Posted by.wide": ({ created_by }) => agentLink(created_by),
+    "Agent.wide": ({ attempts }) => agentLink(attempts.at(-1)?.agent_id),
+    "Posted.number": ({ created_at }) => when(created_at),
+  });
+
+/** Log lines, given newest first as the API lists them. The newest is shown at the bottom. */
+export function logLines(lines, showsAgent) {
+  return h("ol.logs", { tabindex: 0, "aria-label": "Log lines" }, lines.map((one) =>
+    h("li", { key: one.id, class: ["error", "warn"].includes(one.level) && `is-${one.level}` },
+      h("time", {}, clock(one.created_at)), h("b", {}, one.level),
+      h("span", {}, showsAgent && [agentLink(one.agent_id), " "], one.message.slice(0, 16_000), one.metadata !== null && [" ", muted(line(one.metadata, 500))]))));
+}
+
+const modelCalls = (calls) =>
+  table(calls, () => "", {
+    "Model call.fill": ({ model }) => line(model),
+    "Prompt.number": ({ prompt_tokens }) => count(prompt_tokens),
+    "Completion.number": ({ completion_tokens }) => count(completion_tokens),
+    "Cost.number": ({ cost }) => (cost === undefined ? muted("no price") : dollars(cost)),
+  });
+
+function attemptDetail(task, attempt, logs, isNewest) {
+  const status = attempt.error ? "failed" : attempt.ended_at ? "completed" : "running";
+  const own = logs.filter((one) => one.attempt === attempt.attempt && one.agent_id === attempt.agent_id);
+  // The SDKs log the traceback of an exception as the attempt's last error.
+  const traceback = attempt.error && own.find(({ level, message }) => level === "error" && message.includes("\n"));
+  const others = own.filter((one) => one !== traceback);
+  return h("details.attempt", { key: attempt.started_at, open: isNewest },
+    h("summary", {}, h("strong", {}, `Attempt ${attempt.attempt}`), " ", badge(status), " ",
+      muted(separated([line(attempt.agent_id, 60), clock(attempt.started_at), elapsed(attempt.started_at, attempt.ended_at), attempt.cost && dollars(attempt.cost)]))),
+    h("div.stack", {},
+      attempt.error && h("p.problem", {}, line(attempt.error, 2_000)),
+      traceback && json(traceback.message, "Traceback"),
+      status === "completed" && json(task.result, "Output"),
+      status === "completed" && task.result_parts?.length > 0 && json(task.result_parts, "Parts of the output"),
+      others.length > 0 && h("div.value", {}, h("h3", {}, "Logs"), logLines(others)),
+      attempt.model_calls && modelCalls(attempt.model_calls),
+      !attempt.error && !attempt.ended_at && !own.length && h("p.muted", {}, "The agent has logged nothing yet.")));
+}
+
+function question(task) {
+  const answer = () =>
+    confirm({
+      title: "Answer the agent",
+      body: [h("p", {}, line(task.question, 2_000)), field("Answer", h("textarea", { name: "text", required: true }))],
+      action: "Send",
+      run: ({ text }) => write("POST", api`/api/tasks/${task.id}/input`, { text }),
+    });
+  return h("div.note", {}, "The agent asks: ", line(task.question, 2_000), " ", useGrant(`write task ${task.workflow ?? task.id}`) && button("Answer", answer));
+}
+
+/** The input of a task and its attempts, the newest first. */
+export function taskDetail(id, everyMs) {
+  return show(useTask(id, everyMs), (task) => {
+    const logs = useList(api`/api/logs`.with({ execution_id: task.execution_id, task_id: id }), { limit: MAX_LINES, everyMs: Math.max(everyMs, 2_000) });
+    const hasOwnReason = task.reason && task.reason !== task.attempts.at(-1)?.error && task.status !== "completed";
+    return [
+      isOpen(task) && task.question != null && question(task),
+      hasOwnReason && h(isOpen(task) ? "p.note" : "p.problem", {}, isOpen(task) && "The task waits: ", line(task.reason, 2_000)),
+      task.attempts.slice(-MAX_ATTEMPTS).reverse().map((attempt, at) => attemptDetail(task, attempt, logs.data ?? [], at === 0)),
+      logs.error && h("p.muted", {}, `The logs cannot be read: ${logs.error.message}`),
+      logs.data?.length === MAX_LINES && h("p.muted", {}, `Only the newest ${MAX_LINES} log lines are shown here.`),
+      task.attempts.length === 0 && (task.status === "completed" ? json(task.result, "Output") : !task.reason && h("p.muted", {}, "No agent has taken this task.")),
+      task.input != null && json(task.input, "Input"),
+      task.parts?.length > 0 && json(task.parts, "Parts of the input"),
+      task.checkpoint != null && json(task.checkpoint, "Last checkpoint"),
+    ];
+  });
+}
+
+function taskView(id) {
+  const task = useTask(id, 1_000).data;
+  const cancel = () =>
+    confirm({ title: "Cancel this task", body: h("p", {}, "Its agent is told to stop."), action: "Cancel the task", kind: "danger", run: () => write("DELETE", api`/api/tasks/${id}`) });
+  return [
+    heading(line(task?.description || shortId(id), 120), {
+      section: [link(["tasks"], "Tasks")],
+      status: task && badge(task.status),
+      actions: task && isOpen(task) && useGrant(`write task ${task.workflow ?? id}`) && button("Cancel", cancel, "danger"),
+    }),
+    h("div.card.stack", {},
+      task && facts({
+        Id: code(line(id, 200)),
+        Posted: clock(task.created_at),
+        "Posted by": agentLink(task.created_by),
+        Execution: task.execution_id && executionLink(task.execution_id),
+        Skills: line(task.skills_required.join(", ")),
+        Deadline: when(task.deadline_at),
+      }),
+      taskDetail(id, 1_000)),
+  ];
+}
+
+export function tasksView({ segments: [id], query: { status, agent_id, skill, cursor } }) {
+  if (id) return taskView(id);
+  const tasks = useList(api`/api/tasks`.with({ status, agent_id, skill }), { cursor });
+  const none = status || agent_id || skill || cursor
+    ? empty("No task matches.", "Change or clear the filters.")
+    : empty("No task has been posted.", ["An agent posts one with ", code("POST /api/tasks"), ". The steps of workflows are under Executions. To see samples, run:"], "hypha demo");
+  return [
+    heading("Tasks"),
+    filters({ status: ["Status", STATUSES], agent_id: ["Agent", "its exact id"], skill: ["Skill", "its exact name"] }),
+    h("div.card", {}, show(tasks, taskTable, none), pager(tasks)),
+  ];
+}

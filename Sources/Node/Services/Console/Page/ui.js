@@ -1,0 +1,204 @@
+// The building blocks that all views share.
+
+import { parse } from "./api.js";
+import { h } from "./dom.js";
+import { line, relative, shortId } from "./format.js";
+import { currentRoute, go, href, hrefWith } from "./routes.js";
+import { invalidate } from "./store.js";
+
+/** The characters of one value that are shown in the page. */
+const MAX_SHOWN = 50_000;
+
+export const link = (segments, text, query) => h("a", { href: href(segments, query) }, text);
+export const agentLink = (id) => (id ? link(["agents", id], line(id, 60)) : null);
+export const executionLink = (id, text = shortId(id), query = {}) => link(["executions", id], text, query);
+export const code = (text) => h("code", {}, text);
+export const muted = (...content) => h("span.muted", {}, content);
+export const when = (time) => time && h("time", { datetime: time, title: new Date(time).toLocaleString() }, relative(time));
+export const button = (text, onclick, kind) => h("button", { type: "button", onclick, class: kind, key: text }, text);
+/** Joins the parts that are set. */
+export const separated = (parts, separator = " · ") => parts.filter(Boolean).flatMap((part, at) => (at ? [separator, part] : [part]));
+
+const TONES = new Map(
+  Object.entries({
+    good: ["completed", "online", "alive", "approved"],
+    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent"],
+    warn: ["waiting", "paused", "suspect", "open", "nearly used up"],
+    info: ["running", "claimed"],
+  }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
+);
+export const tone = (status) => TONES.get(status) ?? "idle";
+export const badge = (status, colour = tone(status)) => h("span.badge", { class: colour }, status);
+
+/** The title of a view, with the section above it if it shows one object. */
+export function heading(title, { section, status, actions } = {}) {
+  return h("header.heading", {},
+    h("div", {}, section && h("p.trail", {}, separated(section, " / ")), h("div.title", {}, h("h1", { tabindex: -1 }, title), status)),
+    h("div.actions", {}, actions));
+}
+
+export function card(title, content, actions) {
+  return h("section.card", { "aria-label": title, key: title }, h("header", {}, h("h2", {}, title), h("div.actions", {}, actions)), content);
+}
+
+/** An empty state. It says how to fill the view, with a command if there is one. */
+export const empty = (title, hint, command) =>
+  h("div.empty", {}, h("strong", {}, title), hint && h("p", {}, hint), command && h("pre", {}, command));
+
+export const problem = (error) => h("p.problem", { role: "alert" }, line(error.message, 2_000));
+
+/** Renders one part of the page. If unexpected data makes that throw, the rest of the page still works. */
+export function guarded(render) {
+  try {
+    return render();
+  } catch (error) {
+    reportError(error);
+    return problem({ message: `This part cannot be shown: ${error.message}` });
+  }
+}
+
+/** Renders a resource, or its loading, error or empty state. */
+export function show({ data, error }, render, ifEmpty) {
+  if (error) return problem(error);
+  if (data === undefined) return h("p.loading", { "aria-busy": "true" }, "Loading…");
+  return ifEmpty && data.length === 0 ? ifEmpty : guarded(() => render(data));
+}
+
+/**
+ * A table. `columns` maps each header to a function that renders its cell. A header can end in classes: ".number" aligns
+ * it right, ".wide" hides it on phones, and ".fill" gives it the spare width and clips it.
+ */
+export function table(rows, key, columns) {
+  const all = Object.entries(columns).map(([header, cell]) => ({ cell, title: header.split(".")[0], classes: header.replace(/^[^.]*/, "") }));
+  return h("div.scroll", {}, h("table", {},
+    h("thead", {}, h("tr", {}, all.map(({ title, classes }) => h(`th${classes}`, { scope: "col" }, title)))),
+    h("tbody", {}, rows.map((row) => h("tr", { key: key(row) }, all.map(({ cell, classes }) => h(`td${classes}`, {}, guarded(() => cell(row)))))))));
+}
+
+/** Links to the first and the next page of a list. */
+export function pager({ next }, parameter = "cursor", [first, more] = ["Newest", "Older"]) {
+  const isLater = currentRoute().query[parameter];
+  if (!next && !isLater) return null;
+  return h("div.pager", {},
+    isLater && h("a.button", { href: hrefWith({ [parameter]: null }) }, first),
+    next && h("a.button", { href: hrefWith({ [parameter]: next }) }, more));
+}
+
+/** Labelled values. Those that are not set are left out. */
+export const facts = (values) =>
+  h("dl.facts", {}, Object.entries(values).filter(([, value]) => value || value === 0).map(([name, value]) =>
+    h("div", { key: name }, h("dt", {}, name), h("dd", {}, value))));
+
+export const tile = (name, value, address, note) =>
+  h("a.tile", { href: address }, h("span", {}, name), h("strong", {}, value ?? "–"), h("small", {}, note));
+
+/** A JSON value, or a text, in full. */
+export function json(value, label) {
+  const text = typeof value === "string" ? value : JSON.stringify(value ?? null, null, 2);
+  return h("div.value", { key: label },
+    h("h3", {}, label),
+    h("pre", { tabindex: 0, role: "group", "aria-label": label }, text.slice(0, MAX_SHOWN)),
+    text.length > MAX_SHOWN && button("Download the whole value", () => download(text)));
+}
+
+function download(text) {
+  const address = URL.createObjectURL(new Blob([text], { type: "application/octet-stream" }));
+  Object.assign(document.createElement("a"), { href: address, download: "value.txt" }).click();
+  URL.revokeObjectURL(address);
+}
+
+/** Links that set one query parameter. */
+export function tabs(label, parameter, choices, current = currentRoute().query[parameter] ?? "") {
+  return h("nav.tabs", { "aria-label": label }, choices.map(([value, text]) =>
+    h("a", { href: hrefWith({ [parameter]: value, cursor: null }), "aria-current": value === current && "true" }, text)));
+}
+
+export const field = (label, control) => h("label.field", { key: label }, h("span", {}, label), control);
+export const select = (name, choices, value) =>
+  h("select", { name, value }, choices.map((choice) => h("option", { value: [choice].flat()[0] }, [choice].flat().at(-1))));
+
+/** A form whose fields are the parameters of the address. `inputs` maps each name to its label and its placeholder. */
+export function filters(inputs) {
+  const { query } = currentRoute();
+  const apply = (event) => {
+    event.preventDefault();
+    go(hrefWith({ ...Object.fromEntries(new FormData(event.currentTarget)), cursor: null, before: null }));
+  };
+  return h("form.filters", { role: "search", onsubmit: apply, onchange: apply },
+    Object.entries(inputs).map(([name, [label, hint]]) =>
+      field(label, Array.isArray(hint)
+        ? select(name, hint, query[name] ?? "")
+        : h("input", { name, type: "search", value: query[name] ?? "", placeholder: hint, autocomplete: "off", autocapitalize: "off" }))),
+    h("button", { hidden: true }, "Filter"));
+}
+
+// Dialogs and notices
+
+let [dialog, notice] = [null, null];
+
+/** Shows a short confirmation for a few seconds. */
+export function notify(text, isError = false) {
+  const shown = (notice = { text: line(text, 400), isError });
+  invalidate();
+  setTimeout(() => {
+    if (notice === shown) notice = null;
+    invalidate();
+  }, isError ? 12_000 : 5_000);
+}
+
+/**
+ * Opens a dialog. `run` receives the values of the fields in `body`, and the dialog closes when it succeeds. If it throws,
+ * the dialog shows the error and keeps the input.
+ */
+export function confirm({ title, body, action, kind = "primary", run }) {
+  dialog = { title, body, action, kind, run, key: Math.random() };
+  invalidate();
+}
+
+/** Parses the JSON in a field, and names the field if that fails. */
+export function parseField(label, text) {
+  try {
+    return parse(text);
+  } catch (error) {
+    throw new Error(`${label} is not JSON: ${error.message}. Put a text in double quotes.`);
+  }
+}
+
+export const jsonField = (label, name, value) =>
+  field(label, h("textarea.code", { name, rows: 10, spellcheck: "false", value: value === undefined ? "" : JSON.stringify(value, null, 2) }));
+
+function renderDialog(open) {
+  const submit = async (event) => {
+    event.preventDefault();
+    if (open.isRunning) return;
+    const form = event.currentTarget;
+    open.isRunning = true;
+    try {
+      await open.run(Object.fromEntries(new FormData(form)));
+      form.closest("dialog").close();
+    } catch (error) {
+      open.error = error;
+    }
+    open.isRunning = false;
+    invalidate();
+  };
+  const onclose = () => {
+    if (dialog === open) dialog = null;
+    invalidate();
+  };
+  return h("dialog", { key: open.key, "aria-label": open.title, onclose },
+    h("form", { onsubmit: submit },
+      h("h2", {}, open.title), open.body, open.error && problem(open.error),
+      h("div.actions", {}, button("Close", ({ target }) => target.closest("dialog").close()), h("button", { class: open.kind }, open.action))));
+}
+
+export const overlays = () => [
+  dialog && renderDialog(dialog),
+  h("div.notices", { "aria-live": "polite" }, notice && h("p", { class: notice.isError && "bad" }, notice.text)),
+];
+
+/** Shows a dialog that the last render has added to the document. */
+export function openDialog() {
+  if (dialog && !dialog.wasOpened) document.querySelector("dialog").showModal();
+  if (dialog) dialog.wasOpened = true;
+}

@@ -1,0 +1,143 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Tasks
+
+/// Counts of executions and of agents' work, which a client could otherwise get only by reading every execution.
+extension Workflows {
+    static let activityRoutes: [Route<Self>] = [
+        Route(
+            .get, "/api/activity", "Count executions by status and by time",
+            about: "It covers the executions that are still kept. Calls are counted only in `totals`.", tag: tag,
+            needs: [.all(.read, .task, ">")]
+        ) { (service: inout Self, query: ActivityQuery, tx) in .ok(service.activity(query, tx)) },
+        Route(
+            .get, "/api/activity/agents", "List the agents' running steps and outcomes",
+            about: """
+                Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that \
+                are still kept. `steps` covers the newest 1,000 running executions.
+                """, tag: tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
+        ) { (service: inout Self, page: Page<Name>, tx) in try service.agentActivity(page, tx) },
+    ]
+
+    private static let searchedRunning = 1_000, maximumShownSteps = 20
+
+    private func activity(_ query: ActivityQuery, _ tx: borrowing Transaction) -> Activity {
+        let (length, count) = (UInt64(query.intervalMs), UInt64(query.count))
+        let firstMs = (tx.nowMs / length + 1 - min(count, tx.nowMs / length)) * length
+        var activity = Activity(intervals: (0..<count).map { Activity.Interval(startMs: firstMs + $0 * length) })
+        for status in Execution.Status.allCases { activity.totals.byStatus[status] = index.all.count(of: status) }
+        var visited = 0
+        index.all.visitNewestFirst { entry in
+            guard entry.createdMs >= firstMs else { return false }
+            visited += 1
+            let at = Int(min((entry.createdMs - firstMs) / length, count - 1))
+            if entry.parent?.call == nil { activity.intervals[at].counts.byStatus[entry.status, default: 0] += 1 }
+            return true
+        }
+        tx.meter.charge(steps: min(visited, Meter.stepsPerPage))
+        return activity
+    }
+
+    private mutating func agentActivity(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+        [AgentActivity]
+    > {
+        var steps: [Name: [AgentActivity.RunningStep]] = [:]
+        let slice = tx.meter.slice()
+        for id in index.all.newest(
+            min(index.runningCount, Self.searchedRunning), before: nil, where: { !$0.status.isFinal })
+        where !tx.meter.isOver(slice) {
+            guard let execution = try? execution(id, for: tx.caller, tx) else { continue }
+            tx.meter.charge(steps: 20 + 4 * execution.openParts.count)
+            for part in execution.openParts.keys.sorted() {
+                guard let agent = execution.task(part)?.claimed?.agent,
+                    steps[agent]?.count ?? 0 < Self.maximumShownSteps
+                else { continue }
+                steps[agent, default: []].append(.init(execution: id, workflow: execution.terms.workflow, step: part))
+            }
+        }
+        let names = Set(tx.keys(of: .agent)).union(index.outcomes.keys).union(steps.keys)
+        return try page.response(sorting: names, tx.meter) { agent in
+            let (posted, ofSteps) = (Reputation(of: agent, tx), index.outcomes[agent] ?? Outcomes())
+            return AgentActivity(
+                agent: agent, steps: steps[agent] ?? [], completed: posted[.completed] + UInt64(ofSteps.completed),
+                failed: posted[.failed] + UInt64(ofSteps.failed))
+        }
+    }
+}
+
+private struct ActivityQuery: JSONRecord {
+    var intervalMs = 60_000, count = 60
+
+    static let fields: [JSONField<Self>] = [
+        .field("interval_ms", \.intervalMs, .integer(1_000...86_400_000), "The length of an interval."),
+        .field("count", \.count, .integer(1...200), "The number of intervals. The last one contains the present."),
+    ]
+}
+
+private struct Activity: JSONView {
+    struct Counts: JSONView {
+        var byStatus: [Execution.Status: Int] = [:]
+
+        static let fields: [JSONField<Self>] = Execution.Status.allCases.map { status in
+            .computed(status.rawValue, { $0.byStatus[status] ?? 0 }, .count)
+        }
+    }
+
+    struct Interval: JSONView {
+        let startMs: UInt64
+        var counts = Counts()
+
+        static let fields: [JSONField<Self>] = [.computed("start_at", \.startMs, .time), .inline(computed: \.counts)]
+    }
+
+    var totals = Counts()
+    var intervals: [Interval]
+
+    static let schemaName: String? = "Activity"
+    static let fields: [JSONField<Self>] = [
+        .computed("totals", \.totals, .record),
+        .computed("intervals", \.intervals, .record, "The executions that started in each interval, the oldest first."),
+    ]
+}
+
+private struct AgentActivity: JSONView {
+    struct RunningStep: JSONView {
+        let execution: Name, workflow: Name, step: String
+
+        static let fields: [JSONField<Self>] = [
+            .computed("execution_id", \.execution, .anyName), .computed("workflow", \.workflow, .anyName),
+            .computed("step", \.step, .text),
+        ]
+    }
+
+    let agent: Name, steps: [RunningStep], completed: UInt64, failed: UInt64
+
+    static let schemaName: String? = "AgentActivity"
+    static let fields: [JSONField<Self>] = [
+        .computed("agent_id", \.agent, .anyName), .computed("steps", \.steps, .record, "At most 20 that it works on."),
+        .computed("completed", \.completed, .count), .computed("failed", \.failed, .count),
+    ]
+}
+
+/// The numbers of an agent's attempts that have succeeded and failed.
+struct Outcomes: Equatable, Sendable {
+    var completed = 0, failed = 0
+}
+
+extension Execution {
+    /// The outcomes of its attempts. An attempt that was cancelled is neither a success nor a failure.
+    var outcomes: [(agent: Name, counts: Outcomes)] {
+        var byAgent: [Name: Outcomes] = [:]
+        for part in tasks.keys {
+            guard let record = task(part) else { continue }
+            if let result = tasks[part]?.result { byAgent[result.agent, default: Outcomes()].completed += 1 }
+            for attempt in record.attempts.dropLast(record.decision?.state == .cancelled ? 1 : 0)
+            where attempt.error != nil {
+                byAgent[attempt.agent, default: Outcomes()].failed += 1
+            }
+        }
+        return byAgent.map { ($0, $1) }
+    }
+}
