@@ -179,7 +179,7 @@ def test_a_token_in_the_address_is_removed_from_it_and_a_missing_grant_is_named(
 
 
 def test_a_partition_and_its_conflicts_are_shown(page, world):
-    a, b, c = world.launch("abc")
+    a, b, c = world.launch("a b c")
     visit(page, f"{a.url}/#/cluster")
     expect(page.get_by_role("status")).to_have_text("3 nodes agree.")
     expect(region(page, "Roster").get_by_role("row", name="voter")).to_contain_text([re.compile(r"\d [KM]iB with [\d.]+ [MGT]iB free")] * 3)

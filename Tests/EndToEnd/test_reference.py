@@ -8,6 +8,7 @@ from pathlib import Path
 
 from browser import Page
 from cluster import poll
+from gateways import gateways, providers  # noqa: F401
 
 CONFIG = Path(__file__).with_name("schemathesis.toml")
 # It needs about two minutes of a processor, and shares two of them with the other tests.
@@ -75,9 +76,11 @@ def test_lists_report_how_many_nodes_are_reachable(make_cluster):
         poll(lambda: cluster[0].get(path).headers["Hypha-Reachable"] == "2/3", 20, f"{path} reports one unreachable node")
 
 
-def test_every_response_matches_the_reference(make_cluster, tmp_path):
+def test_every_response_matches_the_reference(make_cluster, gateways, providers, tmp_path):
     # Use short timeouts, so that requests that can never succeed do not use up the test's time.
     nodes = make_cluster(3, extra=("--clock-wait", "200ms", "--ack-timeout", "300ms")).start()
+    # Without any gateway, each model call would wait for one.
+    gateways(nodes, providers={"p": providers()})
     command = [
         sys.executable, "-c", SCHEMATHESIS, "--config-file", str(CONFIG), "--no-color", "run",
         f"{nodes[0].url}/openapi.json", "--max-examples", "3",

@@ -189,7 +189,7 @@ def test_a_gateway_serves_only_its_tenants_and_each_has_its_own_budgets(cluster,
 
     assert call("initech").status_code == 503 and not provider.seen
     assert budget("acme", "PUT", tokens=0).ok and budget("globex", "PUT", tokens=10_000).ok and budget("").status_code == 404
-    assert call("acme").json()["error"]["code"] == "budget_exceeded" and call("globex").ok and call("").ok
+    assert call("acme").json()["error"]["code"] == "insufficient_quota" and call("globex").ok and call("").ok
     assert budget("acme", "PUT", tokens=10_000).ok and call("acme").ok and call("acme").ok
     poll(lambda: [budget(tenant).json()["tokens_spent"] for tenant in tenants[:2]] == [30, 15], 10, "each tenant has paid for its calls")
     assert spent(node, "payer")["tokens"] == 15

@@ -165,7 +165,7 @@ class NATS(Connection):
 
     @staticmethod
     def publish(subject: str, value, reply: str = "", headers=None) -> str:
-        payload, target = json.dumps(value), f"{subject} {reply}".strip()
+        payload, target = json.dumps(value, default=bytes.decode), f"{subject} {reply}".strip()
         if not headers:
             return f"PUB {target} {len(payload)}\r\n{payload}\r\n"
         head = "NATS/1.0\r\n" + "".join(f"{name}: {text}\r\n" for name, text in headers.items()) + "\r\n"

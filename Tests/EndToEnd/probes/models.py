@@ -5,7 +5,7 @@ import time
 
 from cluster import poll
 from gateways import Gateway
-from probes.inputs import GET, HOUR, KIB, MIB, MINUTE, POST, PUT, fields, introduce, name, names, sized, text
+from probes.inputs import DELETE, GET, HOUR, KIB, MIB, MINUTE, POST, PUT, fields, introduce, name, names, sized, text
 from probes.table import Section
 from probes.target import PATIENCE_S
 from provider import Provider, chunk, completion
@@ -221,9 +221,10 @@ def budget_amounts(t):
     for unit, limit in (("usd", 1_000_000), ("tokens", 10**12)):
         assert t.boundary(limit, lambda amount: PUT("/api/budgets/cluster", {unit: amount}), 400)[f"{unit}_left"] == limit
         t.send(complete(prompt()))
+        t.send(DELETE("/api/budgets/cluster"), 204)
 
 
-@probe("pairs of agent and model in the costs of one day", slow=True)
+@probe("combinations of agent, model and workflow in the costs of one day", slow=True)
 def cost_counts(t):
     t.fill(1_002, lambda number: POST("/api/costs", {"agent_id": "ada", "model": name(number), "prompt_tokens": 1}))
     by_model = t.get("/api/costs/summary")["by_model"]

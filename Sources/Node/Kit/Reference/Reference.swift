@@ -182,7 +182,9 @@ extension Operation {
         let own = Set(statuses.map(\.code))
         return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }.map { status in
             guard status.code >= 400, let schema = tag.dialect.errorSchema else { return status }
-            return Status(code: status.code, about: status.about, schema: schema)
+            // The HTTP server refuses a request that is too large before it knows the route.
+            let forms = status.code == 413 ? Schema.anyOf([schema, NodeError.jsonType.schema(.response)]) : schema
+            return Status(code: status.code, about: status.about, schema: forms)
         }
     }
 

@@ -64,16 +64,19 @@ package struct Models: Service {
 
     // MARK: - Gateways
 
+    private static let notText = "send text: messages are JSON"
+
     /// Handles a binary message on `/ws`. Only a gateway may send one.
     package mutating func receive(_ message: RawSpan, from session: SessionID, _ tx: inout Transaction) {
         guard Self.mayServe(session, tx) else {
-            return tx.clients.end(session, code: 1_003, "send text: messages are JSON")
+            return tx.clients.end(session, code: 1_003, Self.notText)
         }
         do throws(NodeError) {
             for (attempt, frame) in try GatewayFrame.decode(message) { try handle(frame, attempt, from: session, &tx) }
             pool.gateways[session]?.heardAt = tx.now
             scheduleTick(tx)
         } catch {
+            guard pool.gateways[session] != nil else { return tx.clients.end(session, code: 1_003, Self.notText) }
             tx.log(.warning, "closing the connection of a gateway: \(error.message)")
             tx.clients.end(session, code: 1_002, String(error.problem.prefix(100)))
         }

@@ -16,7 +16,7 @@ function message(one) {
   return h("li", { key: one.id },
     h("span.avatar", { "aria-hidden": "true", style: { "--hue": hue(one.from) } }, [...one.from.slice(0, 2)][0]?.toUpperCase()),
     h("div", {},
-      h("p", {}, h("strong", {}, agentLink(one.from)), one.is_private && [" ", badge("private")], " ", muted(clock(one.timestamp))),
+      h("div.sender", {}, h("strong", {}, agentLink(one.from)), one.is_private && [" ", badge("private")], " ", muted(clock(one.timestamp))),
       h("p.bubble", {}, text.length > 10_000 ? [text.slice(0, 10_000), "… ", link(["events", one.id], "Show all")] : text)));
 }
 

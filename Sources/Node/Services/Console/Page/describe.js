@@ -86,11 +86,14 @@ const SYSTEM_TOPICS = [
   [/^hypha\.replies\./, ({ source, data }) => [agent(source), " replied", reason(data)]],
 ];
 
+/** The topic of a bus event. An event with a scope has none, even if its sender has added a field of that name. */
+export const topicOf = (event) => (typeof event.scope === "string" ? null : event.topic);
+
 export function describe(event) {
-  const describeSystem = event.topic && SYSTEM_TOPICS.find(([pattern]) => pattern.test(event.topic))?.[1];
+  const topic = topicOf(event);
+  const describeSystem = topic && SYSTEM_TOPICS.find(([pattern]) => pattern.test(topic))?.[1];
   if (describeSystem) return describeSystem(event);
-  if (event.topic) return [agent(event.source), ` published ${line(event.type, 60)}`, reason(event.data)];
-  if (!event.scope) return [agent(event.from ?? event.sender), " sent a message", reason(event.content)];
+  if (topic) return [agent(event.source), ` published ${line(event.type, 60)}`, reason(event.data)];
   const { pattern, action, value } = event.payload ?? {};
   const detail = pattern ?? action;
   return [agent(event.agent_id), ` sent a ${event.type}`, reason(detail === undefined ? event.payload : `${line(detail)} ${value === undefined ? "" : line(value, 20)}`)];

@@ -2,7 +2,7 @@
 
 import { api, currentNode, onLeave, parse, token } from "./api.js";
 import { span } from "./charts.js";
-import { describe } from "./describe.js";
+import { describe, topicOf } from "./describe.js";
 import { h } from "./dom.js";
 import { clock, duration, line, shortId } from "./format.js";
 import { href, hrefWith } from "./routes.js";
@@ -74,18 +74,19 @@ export const eventList = (events) =>
     h("li", { key: event.id },
       h("a.time", { href: href(["events", event.id]) }, clock(event.timestamp)),
       h("span.sentence", {}, guarded(() => describe(event))),
-      h("span.address", {}, line(event.topic ?? event.scope ?? "", 80)))));
+      h("span.address", {}, line(topicOf(event) ?? event.scope, 80)))));
 
 function eventView(id) {
   const detail = (event) => {
-    const trace = event.trace_id ?? event.correlation_id;
-    const parents = event.scope && Array.isArray(event.parent_ids) ? event.parent_ids.slice(0, 20) : [];
+    const topic = topicOf(event);
+    const trace = topic ? event.correlation_id : event.trace_id;
+    const parents = !topic && Array.isArray(event.parent_ids) ? event.parent_ids.slice(0, 20) : [];
     return h("div.card.stack", {},
       h("p.question", {}, describe(event)),
       facts({
         Time: clock(event.timestamp),
-        Topic: event.topic && link(["events"], line(event.topic), { topic: line(event.topic, 1_024) }),
-        Scope: event.scope && link(["events"], line(event.scope), { kind: "semp", topic: line(event.scope, 1_024) }),
+        Topic: topic && link(["events"], line(topic), { kind: "bus", topic }),
+        Scope: !topic && link(["events"], line(event.scope), { kind: "semp", topic: event.scope }),
         Type: line(event.type ?? "", 100),
         "Accepted by": link(["cluster", event.origin], event.origin),
         Trace: typeof trace === "string" && link(["traces", trace], shortId(trace)),

@@ -1,6 +1,7 @@
 // Queue groups: their backlogs, consumers and dead letters.
 
 import { api, currentNode, request } from "./api.js";
+import { topicOf } from "./describe.js";
 import { h } from "./dom.js";
 import { bytes, count, duration, line, plural } from "./format.js";
 import { useTopology } from "./health.js";
@@ -55,8 +56,8 @@ const copyId = ({ id }) => id.replace(/[\da-f]{8}$/, (digits) => (~parseInt(digi
  */
 async function redeliver(group, letter) {
   const { data: stored } = await request("GET", api`/api/events/${letter.correlation_id}`);
-  const kind = group.filter.topic ? "topic" : "scope";
-  if (typeof stored[kind] !== "string" || !matchesPattern(group.filter[kind] ?? ">", stored[kind])) throw new Error("the event is not one of this group");
+  const kind = topicOf(stored) ? "topic" : "scope";
+  if (kind !== (group.filter.topic ? "topic" : "scope") || !matchesPattern(group.filter[kind] ?? ">", stored[kind])) throw new Error("the event is not one of this group");
   const { timestamp, origin, replica, seq, stamp, signals, ...event } = stored;
   confirm({
     title: "Redeliver this event",
