@@ -91,6 +91,7 @@ nav:
           - operations/remote-clients.md
           - operations/tenants.md
       - Operations:
+          - operations/console.md
           - operations/monitoring.md
           - operations/durability.md
           - operations/backup.md
@@ -150,6 +151,7 @@ nav:
           - internals/store.md
           - internals/archive.md
           - internals/models.md
+          - internals/console.md
           - internals/large-clusters.md
           - internals/cost.md
           - internals/simulator.md

@@ -29,7 +29,7 @@ def test_the_demo_fills_every_view_and_each_is_accessible(browser, sample, viewp
     sample.first("/api/approvals")
     sample.first("/api/chats/kitchen/messages")
     with tab(browser, viewport=viewport, color_scheme=scheme) as page:
-        hosts = set()
+        hosts, violations = set(), []
         page.on("request", lambda request: hosts.add(urlsplit(request.url).hostname))
         for name, url in sample.views().items():
             visit(page, url)
@@ -37,9 +37,8 @@ def test_the_demo_fills_every_view_and_each_is_accessible(browser, sample, viewp
             expect(page.get_by_role("alert"), name).to_have_count(0)
             assert not re.search(r"\b(undefined|NaN|\[object)", page.get_by_role("main").inner_text()), name
             assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"], name
-            violations = Axe().run(page, options=WCAG_AA).response["violations"]
-            assert not [(one["id"], one["nodes"][0]["html"][:200]) for one in violations], name
-        assert hosts == {"127.0.0.1"}
+            violations += [(name, one["id"], one["nodes"][0]["html"][:200]) for one in Axe().run(page, options=WCAG_AA).response["violations"]]
+        assert not violations and hosts == {"127.0.0.1"}, violations
 
 
 def test_the_keys_of_hypha_cluster_show_on_the_page(page, sample):
