@@ -1,11 +1,15 @@
 """The console in Chromium, used as a person would: by the roles and labels of its elements."""
 
+import contextlib
 import json
 import re
 import signal
 import uuid
 
+import hypha_cluster
 import pytest
+from hypha_cluster import CallFailed, Client, NonRetryableError, agent, approve, workflow
+from hypha_cluster.testing import serving
 from playwright.sync_api import Page, expect
 
 from cluster import poll
@@ -69,6 +73,28 @@ def test_the_traceback_of_a_failed_run_is_one_click_from_the_overview(page, make
         expect(page.get_by_role("row", name="order_amount")).to_contain_text(re.compile(r"online.*n1.*0% of 1"))
 
 
+@agent
+def flaky(_: None) -> None:
+    raise NonRetryableError("tolerated")
+
+
+@workflow
+async def forgiving(_: None) -> None:
+    with contextlib.suppress(CallFailed):
+        await hypha_cluster.call(flaky, None)
+    await approve("Go on?")
+    raise NonRetryableError("the real cause")
+
+
+def test_a_failure_that_the_workflow_has_caught_is_not_taken_for_the_cause(page, three):
+    with Client(three.url(0)) as client, serving(flaky, forgiving, client=client):
+        client.start(forgiving, None, id="forgiving")
+        poll(lambda: call(three[1], "GET", "/api/approvals?workflow=forgiving"), 30, "it asks")
+        page.goto(f"{three.url(1)}/#/executions/forgiving")
+        click(region(page, "approve()"), "Approve")
+        expect(page.get_by_role("group", name="Traceback")).to_contain_text("the real cause")
+
+
 def test_an_approval_on_a_phone_at_one_node_continues_the_run_at_another(page, browser, three):
     run = start(three[0], ASKING, input={"report": "Ants in spring"})
     visit(page, f"{three.url(2)}/#/executions/{run}")
@@ -82,10 +108,25 @@ def test_an_approval_on_a_phone_at_one_node_continues_the_run_at_another(page, b
         card.get_by_label("Comment").fill("Looks right.")
         assert card.get_by_role("button", name="Approve").bounding_box()["height"] >= 44
         card.get_by_role("button", name="Approve").tap()
-        expect(phone.get_by_text("No approval is pending.")).to_be_visible()
+        expect(card).to_contain_text("You have approved this.")
     expect_status(page, "completed")
     answer = call(three[2], "GET", f"/api/executions/{run}")["step_results"]["ok"]
     assert (answer["approved"], answer["data"]) == (True, {"comment": "Looks right."})
+
+
+def test_no_question_slides_under_the_pointer(page, one):
+    older, newer = start(one, ASKING), start(one, ASKING)
+    visit(page, f"{one.url}/#/approvals")
+    cards = page.get_by_role("article")
+    expect(cards).to_have_count(2)
+    expect(page.locator("[aria-busy]")).to_have_count(0)
+    places = [card.bounding_box() for card in cards.all()]
+    click(cards.first, "Approve")
+    expect(cards.first).to_contain_text("You have approved this.")
+    call(one, "POST", f"/api/executions/{older}/cancel")
+    newest = start(one, ASKING)
+    expect(cards).to_contain_text([newer[:8], "no longer pending", newest[:8]])
+    assert [card.bounding_box() for card in cards.all()[:2]] == places
 
 
 def test_a_run_is_rejected_by_keyboard_alone(page, three):
@@ -110,7 +151,7 @@ def test_a_run_is_rejected_by_keyboard_alone(page, three):
     page.keyboard.type("Not this week.", delay=200)
     tab_to(page.get_by_role("button", name="Reject"))
     page.keyboard.press("Enter")
-    expect(page.get_by_text("no longer pending")).to_be_visible()
+    expect(page.get_by_text("You have rejected this.")).to_be_visible()
     assert call(three[0], "GET", f"/api/executions/{run}?wait_ms=10000")["status"] == "failed"
     [step] = call(three[0], "GET", f"/api/executions/{run}")["steps"]
     assert step["agent_id"] == "bob"
@@ -171,11 +212,15 @@ def test_a_read_only_token_sees_everything_and_is_offered_no_action(page, guarde
 
 def test_a_token_in_the_address_is_removed_from_it_and_a_missing_grant_is_named(page, guarded):
     token = guarded.token("tom", "--can", "read topic news")["Authorization"].split()[1]
+    visit(page, guarded.url(0))
     page.goto(f"{guarded.url(0)}/#{token}")
+    expect(region(page, "Needs attention")).to_contain_text("Your token cannot read")
+    assert token not in page.url
     open_section(page, "Costs")
     expect(page.get_by_role("alert").first).to_contain_text("read task >")
-    page.go_back()
-    assert token not in page.url
+    guarded[0].emit({"topic": "news", "type": "flash", "source": "ada"})
+    page.goto(f"{guarded.url(0)}/#/events?topic=news")
+    expect(page.get_by_role("list", name="Events")).to_contain_text("ada published flash")
 
 
 def test_a_partition_and_its_conflicts_are_shown(page, world):
@@ -190,17 +235,20 @@ def test_a_partition_and_its_conflicts_are_shown(page, world):
         call(node, "PUT", "/api/context/kitchen/special", {"value": dish})
     world.heal()
     expect(page.get_by_role("status")).to_have_text(re.compile(r"3 nodes agree\. Healed at [\d:]+, with 1 conflict\."))
-    expect(page.get_by_role("list", name="Conflicts")).to_contain_text(re.compile(r"kitchen.*special.*Kept.*paella.*Lost.*ramen"))
+    kept = call(a, "GET", "/api/context/kitchen/special")["value"]
+    lost = "ramen" if kept == "paella" else "paella"
+    expect(page.get_by_role("list", name="Conflicts")).to_contain_text(re.compile(f"kitchen.*special.*Kept.*{kept}.*Lost.*{lost}"))
 
 
 def test_a_run_is_retried_forked_and_cancelled(page, three):
     node = three[0]
     steps = [{"id": "first", "agent_id": "ann"}, {"id": "second", "agent_id": "bob", "depends_on": "first", "retry": {"attempts": 1}}]
-    run = start(node, steps, input={"n": 12345678901234567890})
+    run = start(node, steps, input={"n": 12345678901234567890, "f": 1.0})
     work(node, "ann", result="one")
     work(node, "bob", "fail", reason="it broke")
     visit(page, f"{three.url(1)}/#/executions/{run}")
     click(page, "Retry")
+    expect(page.get_by_role("dialog")).to_contain_text("Steps that runsecondReused resultsfirst")
     click(page.get_by_role("dialog"), "Retry")
     assert work(node, "bob", result="two")["input"]["previous_steps"] == {"first": "one"}
     expect_status(page, "completed")
@@ -214,7 +262,7 @@ def test_a_run_is_retried_forked_and_cancelled(page, three):
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("The input is not JSON")
     field.fill(text.replace('"n"', '"m"'))
     click(page, "Start the fork")
-    assert work(node, "ann", result="again")["input"]["initial"] == {"m": 12345678901234567890}
+    assert json.dumps(work(node, "ann", result="again")["input"]["initial"]) == '{"m": 12345678901234567890, "f": 1.0}'
     click(page, "Cancel")
     click(page, "Cancel the execution")
     expect_status(page, "cancelled")
@@ -290,9 +338,11 @@ def test_a_backlog_is_shown_and_a_dead_letter_is_redelivered_once(page, three):
     assert len(call(three[0], "GET", "/api/events/topic/mail")) == 4
 
     payment = three[0].emit({"topic": "payments", "type": "pay", "source": "bank", "data": 1})
-    three[0].emit({"topic": "hypha.dead_letters.senders", "type": "dead_letter", "source": "eve", "correlation_id": payment["id"],
-                   "data": {"group": "senders", "event": {"topic": "mail", "data": "forged"}}})
-    click(letters.get_by_role("row", name="forged"), "Redeliver")
+    for source in ("eve", "hypha"):
+        three[0].emit({"topic": "hypha.dead_letters.senders", "type": "dead_letter", "source": source, "correlation_id": payment["id"],
+                       "data": {"group": "senders", "event": {"topic": "mail", "data": f"forged as {source}"}}})
+    expect(letters.get_by_role("row", name="forged as eve")).to_contain_text("sent by eve")
+    click(letters.get_by_role("row", name="forged as hypha"), "Redeliver")
     expect(page.get_by_text("Not redelivered: the event is not one of this group")).to_be_visible()
 
 

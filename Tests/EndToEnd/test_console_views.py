@@ -1,5 +1,6 @@
 """Properties of every view of the console: its states, its accessibility, and its safety with data from agents."""
 
+import json
 import re
 import uuid
 from urllib.parse import quote, urlsplit
@@ -10,6 +11,7 @@ from playwright.sync_api import expect
 
 from cluster import poll
 from console import DESKTOP, PHONE, browser, demo, page, tab, visit  # noqa: F401
+from test_access import hypha, succeeded
 from world import call
 
 SECTIONS = ["", "executions", "approvals", "tasks", "agents", "chats", "events", "signals", "groups", "context", "costs", "cluster"]
@@ -52,6 +54,13 @@ def test_the_keys_of_hypha_cluster_show_on_the_page(page, sample):
         expect(page.get_by_role("status")).to_contain_text(text)
 
 
+def test_hypha_cluster_becomes_ready_if_its_nodes_require_tokens(page, tmp_path):
+    (tmp_path / "key").write_text(succeeded(hypha("key", "new")))
+    with demo(tmp_path, "--", "--anonymous", "none", "--key-file", str(tmp_path / "key")) as guarded:
+        page.goto(guarded.url)
+        expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+
+
 def test_every_view_has_a_loading_an_error_and_an_empty_state(page, make_cluster):
     node = make_cluster(1).start()[0]
     for section in SECTIONS:
@@ -76,7 +85,8 @@ def test_every_view_has_a_loading_an_error_and_an_empty_state(page, make_cluster
 
 MARKUP = "\"'><img/src=x/onerror=hit=1><svg/onload=hit=1></script>\u202e"
 NAMES = [MARKUP, "../../stream?topic=jobs&group=stolen#", "..", "__proto__", "constructor", "javascript:hit=1", "W" * 120]
-VALUES = [MARKUP, None, 1, [], [[None]], {"toString": 1, "valueOf": 1, "length": -1}, {"href": "javascript:hit=1", "onclick": "hit=1"}, "W" * 60_000]
+VALUES = [MARKUP, None, 1, [], [[None]], {"toString": 1, "valueOf": 1, "length": -1}, {"href": "javascript:hit=1", "onclick": "hit=1"}, "W" * 60_000,
+          json.loads("[" * 50 + "0," * 25_000 + "0" + "]" * 50)]
 FIELDS = ["change", "conflict_count", "group", "event", "reason", "attempts", "text", "pattern", "action", "message", "step", "agent_id", "name"]
 
 

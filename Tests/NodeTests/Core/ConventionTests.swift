@@ -95,7 +95,9 @@ struct ConventionTests {
     func prefixes() {
         let first = Set(Router.standard.endpoints.map { $0.operation.path.split(separator: "/").first ?? "" })
         let adapters: Set<Substring> = ["compat", "v1", "mcp", "a2a", ".well-known"]
-        let pages: Set<Substring> = ["", "agents", "health", "metrics", "ws", "docs", "openapi.json", "clients"]
+        let pages: Set<Substring> = [
+            "", "agents", "health", "metrics", "ws", "docs", "openapi.json", "clients", "console",
+        ]
         #expect(first.subtracting(adapters).subtracting(pages) == ["api", "authority.pem"])
     }
 }

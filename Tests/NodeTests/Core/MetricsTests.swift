@@ -63,6 +63,8 @@ struct MetricsTests {
     private func everything(_ links: [LinkID]) -> ServerStatus {
         var shell = ServerMetrics()
         shell.disk = DiskHealth()
+        shell.disk?.usedBytes = 0
+        shell.disk?.freeBytes = 0
         shell.clients.http = HTTPMetrics(labels: ["other"])
         shell.clients.http.answered(0, status: 201, since: 5, turn: 5)
         shell.clients.http.turnEnded(now: 105, took: 100)

@@ -186,6 +186,9 @@ struct LocalCluster {
             try client.blockingRequest(.get, "/health")
             let reachable = try client.blockingRequest(.get, "/api/cluster")["reachable"]?.plain ?? "unknown"
             return reachable == "\(options.nodes)" ? nil : "it reaches \(reachable) of \(options.nodes) nodes"
+        } catch let error as APIError where [401, 403].contains(error.status) {
+            // The node is healthy, and lists its members only for a token.
+            return nil
         } catch let error as APIError {
             return "it responds with HTTP \(error.status)"
         } catch {

@@ -11,17 +11,11 @@ export class APIError extends Error {
   }
 }
 
-// A token can be passed as `/#hyt_…`. It is removed from the address at once, and only this tab keeps it.
-if (/^#[^/]/.test(location.hash)) {
-  sessionStorage.setItem(TOKEN_KEY, location.hash.slice(1));
-  history.replaceState(null, "", location.pathname);
-}
+/** Only this tab keeps the token. */
+export let token = sessionStorage.getItem(TOKEN_KEY) ?? "";
 
-export const token = sessionStorage.getItem(TOKEN_KEY) ?? "";
-
-export function signIn(newToken) {
-  sessionStorage.setItem(TOKEN_KEY, newToken);
-  location.reload();
+export function setToken(newToken) {
+  sessionStorage.setItem(TOKEN_KEY, (token = newToken));
 }
 
 const origin = new URL(".", location.href).href.replace(/\/$/, "");
@@ -68,12 +62,15 @@ export function api(parts, ...values) {
   return new Path(String.raw(parts, ...segments), !segments.some((segment) => ["", ".", ".."].includes(segment)));
 }
 
-/** Parses JSON, and keeps the digits of numbers that a double cannot hold, so that an edit does not change them. */
-export function parse(text) {
-  if (!/[:,[\s]-?[\d.]{17}|^-?[\d.]{17}|\de\+?\d{3}/i.test(text) || !JSON.rawJSON) return JSON.parse(text);
-  const isInexact = (value) => typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
-  return JSON.parse(text, (_, value, { source }) => (isInexact(value) ? JSON.rawJSON(source) : value));
-}
+/** Parses JSON. The numbers that `isKept` selects keep their text, and are then no longer numbers. Older browsers lack this. */
+const parseKeeping = (text, isKept) =>
+  JSON.parse(text, JSON.rawJSON && ((_, value, { source }) => (typeof value === "number" && isKept(value, source) ? JSON.rawJSON(source) : value)));
+
+/** For data that is shown. It keeps integers that a double cannot hold. */
+export const parse = (text) => (/[:,[]\s*-?\d{16}/.test(text) ? parseKeeping(text, (value) => Math.abs(value) > Number.MAX_SAFE_INTEGER) : JSON.parse(text));
+
+/** For data that is written back. Every number stays as it is, so `1.0` does not become `1`. */
+export const parseExactly = (text) => parseKeeping(text, (value, source) => String(value) !== source);
 
 async function send(node, method, path, { body, headers, timeoutMs = TIMEOUT_MS }) {
   const timeout = new AbortController();
@@ -99,7 +96,7 @@ async function send(node, method, path, { body, headers, timeoutMs = TIMEOUT_MS 
 }
 
 /**
- * Sends a request, and returns its `data`, its `etag` and the cursor of the `next` page. Throws an `APIError`.
+ * Sends a request, and returns its `data`, its `text`, its `etag` and the cursor of the `next` page. Throws an `APIError`.
  *
  * A read that gets no response is repeated at up to two other nodes, unless `at` names its node. A write is never repeated.
  */
@@ -112,7 +109,7 @@ export async function request(method, path, options = {}) {
       const data = response.headers.get("Content-Type")?.includes("json") && text ? parse(text) : text;
       if (!response.ok) throw new APIError(data?.message ?? `HTTP ${response.status}`, response.status);
       const next = response.headers.get("Link")?.match(/[?&]cursor=([^&>]+)/)?.[1];
-      return { data, etag: response.headers.get("ETag"), next: next && decodeURIComponent(next) };
+      return { data, text, etag: response.headers.get("ETag"), next: next && decodeURIComponent(next) };
     } catch (error) {
       if (error.status !== 0 || options.at) throw error;
       leave(node);

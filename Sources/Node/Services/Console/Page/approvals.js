@@ -3,11 +3,35 @@
 import { api } from "./api.js";
 import { h } from "./dom.js";
 import { line, shortId } from "./format.js";
-import { use, useGrant, useList, useViewer, write } from "./store.js";
-import { code, empty, executionLink, field, heading, json, link, notify, pager, select, separated, show, when } from "./ui.js";
+import { use, useGrant, useHandle, useList, useViewer, write } from "./store.js";
+import { code, empty, executionLink, field, heading, json, link, muted, notify, pager, select, separated, show, tone, when } from "./ui.js";
 
 /** The executions on one page of the inbox. */
 const PAGE = 20;
+
+/** The most cards that the inbox holds before it drops those that are no longer pending. */
+const MAX_CARDS = 200;
+/** The characters of each value that a card shows beside its question. */
+const MAX_CONTEXT = 4_000;
+
+const keyOf = ({ execution_id, step }) => `${execution_id} ${step}`;
+
+/**
+ * The cards of the inbox. While the view is open, a card never moves: new ones are added at the end, and an answered one
+ * stays with its `outcome`. Otherwise a click could answer a question that has just slid under the pointer.
+ */
+export function useCards(state, place) {
+  const { cards } = useHandle(`cards ${place}`, () => ({ cards: new Map() }));
+  if (!state.data) return state;
+  const pending = new Map(state.data.map((approval) => [keyOf(approval), approval]));
+  for (const [key, card] of cards) {
+    if (!pending.has(key) && cards.size >= MAX_CARDS) cards.delete(key);
+    // If there are further pages, the question may only have moved to the next one.
+    card.isGone = !pending.has(key) && !state.next;
+  }
+  for (const [key, approval] of pending) if (!cards.has(key) && cards.size < MAX_CARDS) cards.set(key, { ...approval });
+  return { data: [...cards.values()] };
+}
 
 /** Pending approvals, one item for each question: those of one `execution`, or a page of all. */
 export function useApprovals(execution, cursor) {
@@ -24,7 +48,8 @@ async function answer(event, approval) {
   try {
     const body = { approved, ...(agent_id && { agent_id }), ...(comment.trim() && { data: { comment } }) };
     await write("POST", api`/api/executions/${approval.execution_id}/steps/${approval.step}/answer`, body);
-    notify(approved ? "Approved. The execution continues." : "Rejected.");
+    approval.outcome = approved ? "approved" : "rejected";
+    notify(approved ? "Approved." : "Rejected.");
   } catch (error) {
     notify(`Not answered: ${error.message}`, true);
   }
@@ -32,21 +57,23 @@ async function answer(event, approval) {
 
 /** The question, any `background` for it, and the form to answer it. */
 export function approvalForm(approval, background) {
-  const viewer = useViewer().data;
-  const named = approval.by.slice(0, 20).filter(Boolean);
+  const [viewer, [step, element]] = [useViewer().data, approval.step.split(".")];
+  const named = approval.by.slice(0, 10).filter(Boolean);
   // An operator has no name of its own, and may answer for any approver.
   const choices = viewer?.agent_id && named.includes(viewer.agent_id) ? [] : named.filter((name) => useGrant(`act agent ${name}`));
   const isApprover = !named.length || choices.length > 0 || approval.by.some((name) => name === viewer?.agent_id || name === viewer?.subject);
   const mayWrite = useGrant(`write task ${approval.workflow}`);
-  return h("form.approval", { key: `${approval.execution_id} ${approval.step}`, onsubmit: (event) => answer(event, approval) },
-    typeof approval.question === "string" ? h("p.question", {}, approval.question.slice(0, 10_000)) : json(approval.question, "Question"),
+  return h("form.approval", { key: keyOf(approval), onsubmit: (event) => answer(event, approval) },
+    typeof approval.question === "string" ? h("p.question", {}, element !== undefined && muted(`Element ${element} of ${step}: `), approval.question.slice(0, 10_000)) : json(approval.question, element === undefined ? "Question" : `Question for element ${element} of ${step}`),
     background && h("div.context", {}, background),
     mayWrite && isApprover
       ? h("div.stack", {},
         choices.length > 1 && field("Answer as", select("agent_id", choices, choices[0])),
         choices.length === 1 && h("p.muted", {}, `You answer as ${line(choices[0], 60)}.`, h("input", { type: "hidden", name: "agent_id", value: choices[0] })),
         field("Comment (optional)", h("textarea", { name: "comment", rows: 2 })),
-        h("div.answers", {}, h("button.danger", { value: "reject" }, "Reject"), h("button.primary", { value: "approve" }, "Approve")))
+        approval.outcome || approval.isGone
+          ? h("p.outcome", { class: tone(approval.outcome) }, approval.outcome ? `You have ${approval.outcome} this.` : "This is no longer pending.")
+          : h("div.answers", {}, h("button.danger", { value: "reject" }, "Reject"), h("button.primary", { value: "approve" }, "Approve")))
       : h("p.note", {}, mayWrite ? `Only ${line(named.join(" or "))} can answer.` : "Your token can read this approval, but not answer it."));
 }
 
@@ -56,13 +83,13 @@ function context(approval) {
   const isCall = approval.parent_id && own.data?.steps.length === 1;
   return show(isCall ? use(api`/api/executions/${approval.parent_id}`, { everyMs: 30_000 }) : own, (execution) =>
     h("div.stack", {},
-      json(execution.input, "Input of the execution"),
-      Object.keys(execution.step_results).length > 0 && h("details", {}, h("summary", {}, "Results so far"), json(execution.step_results, "Results by step"))));
+      json(execution.input, "Input of the execution", MAX_CONTEXT),
+      Object.keys(execution.step_results).length > 0 && h("details", {}, h("summary", {}, "Results so far"), json(execution.step_results, "Results by step", MAX_CONTEXT))));
 }
 
 function approvalCard(approval) {
   const id = approval.parent_id ?? approval.execution_id;
-  return h("article.card", { key: `${approval.execution_id} ${approval.step}`, "aria-label": `Approval for ${line(approval.workflow, 60)} ${shortId(id)}` },
+  return h("article.card", { key: keyOf(approval), "aria-label": `Approval for ${line(approval.workflow, 60)} ${shortId(id)}` },
     h("header", {},
       h("h2", {}, executionLink(id, `${line(approval.workflow, 60)} ${shortId(id)}`)),
       h("p.muted", {}, separated([["asked ", when(approval.asked_at)], approval.deadline_at && ["expires ", when(approval.deadline_at)]]))),
@@ -75,10 +102,10 @@ export function approvalsView({ segments: [id], query: { cursor } }) {
     const answered = ({ parent_id }) => empty("This approval is no longer pending.", executionLink(parent_id ?? id, "Open the execution"));
     return [
       heading("Approval", { section: [link(["approvals"], "Approvals")] }),
-      show(execution, (run) => show(useApprovals(run), (all) => all.map(approvalCard), h("div.card", {}, answered(run)))),
+      show(execution, (run) => show(useCards(useApprovals(run), id), (all) => all.map(approvalCard), h("div.card", {}, answered(run)))),
     ];
   }
   const approvals = useApprovals(null, cursor);
   const none = empty("No approval is pending.", ["A workflow asks a person with a step such as ", code('{"id": "ok", "approve": {"question": "Publish?"}}'), ", or with ", code("await approve(…)"), " in Python."]);
-  return [heading("Approvals"), show(approvals, (all) => all.map(approvalCard), h("div.card", {}, none)), pager(approvals)];
+  return [heading("Approvals"), show(useCards(approvals, `page ${cursor}`), (all) => all.map(approvalCard), h("div.card", {}, none)), pager(approvals)];
 }

@@ -2,7 +2,7 @@
 
 import { api } from "./api.js";
 import { h } from "./dom.js";
-import { clock, line, plural, shortId } from "./format.js";
+import { clock, excerpt, line, plural, shortId } from "./format.js";
 import { use, useList } from "./store.js";
 import { agentLink, badge, card, code, empty, facts, heading, link, muted, pager, separated, show, table, when } from "./ui.js";
 
@@ -12,7 +12,7 @@ const title = (chat) => line(chat.topic || shortId(chat.id), 100);
 const hue = (name) => [...name.slice(0, 64)].reduce((hash, character) => (hash * 31 + character.codePointAt(0) * 47) % 360, 7);
 
 function message(one) {
-  const text = typeof one.content === "string" ? one.content : JSON.stringify(one.content, null, 2);
+  const text = excerpt(one.content, 10_000, "  ");
   return h("li", { key: one.id },
     h("span.avatar", { "aria-hidden": "true", style: { "--hue": hue(one.from) } }, [...one.from.slice(0, 2)][0]?.toUpperCase()),
     h("div", {},

@@ -54,13 +54,15 @@ function diskUse(gauge) {
 function roster({ nodes, name: current }) {
   const members = use(api`/api/cluster`, { everyMs: 5_000 }).data?.members ?? [];
   const most = Math.max(0, ...nodes.map(({ read }) => read ?? 0));
+  // The sides of a partition have read different entries, so their counts cannot be compared.
+  const isDivided = nodes.some((a) => nodes.some((b) => a.sees && b.sees && !agree(a, b)));
   const rows = nodes.map((node) => ({ ...node, gauge: useGauges(node, node.name === current), member: members.find(({ replica }) => replica === node.replica) }));
   return table(rows, ({ replica }) => replica, {
     Node: nodeLink,
     State: ({ sees, state, member }) => [badge(sees ? "alive" : state === "alive" ? "silent" : state), member?.impaired && [" ", badge("impaired", "warn")]],
     "Roster.wide": ({ member }) => member?.roster,
     "Address.fill.wide": ({ url }) => url && code(url),
-    "Lag.number": ({ read }) => (read == null ? muted("–") : most - read === 1 ? "1 entry" : `${count(most - read)} entries`),
+    "Lag.number": ({ read }) => (read == null || isDivided ? muted("unknown") : most - read === 1 ? "1 entry" : `${count(most - read)} entries`),
     "Documents.number.wide": ({ gauge }) => (Number.isNaN(gauge("documents_bytes")) ? muted("–") : usage(gauge("documents_bytes"), gauge("documents_bytes_limit"))),
     "Disk.number": ({ gauge }) => diskUse(gauge),
   });

@@ -1,6 +1,6 @@
 // Shared context: namespaces, their keys, and the value and the history of a key.
 
-import { api } from "./api.js";
+import { api, parseExactly } from "./api.js";
 import { h } from "./dom.js";
 import { clock, count, line } from "./format.js";
 import { go, href } from "./routes.js";
@@ -29,11 +29,11 @@ function addKey(namespace) {
 }
 
 /** Both actions are conditional, so that they fail if an agent has changed the key since the dialog was opened. */
-function keyActions(path, { data: entry, etag }) {
+function keyActions(path, { data: entry, text, etag }) {
   const edit = () =>
     confirm({
       title: "Edit the value",
-      body: jsonField("Value as JSON", "value", entry.value),
+      body: jsonField("Value as JSON", "value", parseExactly(text).value),
       action: "Save",
       run({ value }) {
         const expiry = entry.expires_at && { ttl_ms: Math.max(1, Date.parse(entry.expires_at) - Date.now()) };

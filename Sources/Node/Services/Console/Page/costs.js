@@ -33,7 +33,8 @@ export function budgetState(budget) {
 
 const budgetPath = ({ scope, name }) => (scope === "cluster" ? api`/api/budgets/cluster` : api`/api/budgets/${scope}/${name}`);
 
-function editBudget(budget) {
+/** Changes a budget, or sets a new one, which must not replace any of `others`. */
+function editBudget(budget, others = []) {
   const amount = (label, name, step) => field(label, h("input", { name, type: "number", min: 0, step, value: budget?.[name] ?? "" }));
   confirm({
     title: budget ? `Change the budget: ${budgetName(budget)}` : "Set a budget",
@@ -45,9 +46,15 @@ function editBudget(budget) {
     action: "Save",
     run({ usd, tokens, per, ...subject }) {
       if (!budget && (subject.scope === "cluster") === Boolean(subject.name)) throw new Error("Give a name, unless the budget covers the cluster.");
+      if (others.some(({ scope, name = "" }) => scope === subject.scope && name === subject.name)) throw new Error("This budget exists. Close this dialog, and select Change.");
       return write("PUT", budgetPath(budget ?? subject), { per, ...(usd && { usd: Number(usd) }), ...(tokens && { tokens: Number(tokens) }) });
     },
   });
+}
+
+function removeBudget(budget) {
+  const body = h("p", {}, "This lifts the limit, and forgets the spending against it.");
+  confirm({ title: `Remove the budget: ${budgetName(budget)}`, body, action: "Remove", kind: "danger", run: () => write("DELETE", budgetPath(budget)) });
 }
 
 function budgetList(budgets, mayWrite) {
@@ -58,7 +65,8 @@ function budgetList(budgets, mayWrite) {
       h("p", {}, h("strong", {}, budgetName(budget)), " ", state && badge(state)),
       meter(usedShare(budget), 1, state ? (state === "nearly used up" ? "warn" : "bad") : "good"),
       h("p.muted", {}, `${amounts.join(", ")} ${PERIODS.find(([name]) => name === budget.per)[1]}`),
-      mayWrite && h("button", { type: "button", "aria-label": `Change the budget: ${budgetName(budget)}`, onclick: () => editBudget(budget) }, "Change"));
+      mayWrite && h("div.actions", {}, [["Change", editBudget], ["Remove", removeBudget]].map(([verb, act]) =>
+        h("button", { type: "button", "aria-label": `${verb} the budget: ${budgetName(budget)}`, onclick: () => act(budget) }, verb))));
   }));
 }
 
@@ -91,7 +99,7 @@ function spending(costs) {
 }
 
 export function costsView() {
-  const [costs, mayWrite] = [useCosts(), useGrant("write cluster budgets")];
+  const [costs, budgets, mayWrite] = [useCosts(), useBudgets(), useGrant("write cluster budgets")];
   const noCalls = empty("No model has been called.", "Start a gateway, and use any node's address with /v1 as the base URL of your SDK:", "hypha llm");
   const noBudgets = empty("No budget is set.", "A budget limits the dollars or tokens of an agent, a workflow, an execution or the cluster.");
   return [
@@ -103,6 +111,6 @@ export function costsView() {
         breakdown("Model", all.by_model, (model) => line(model)),
         breakdown("Workflow", all.by_workflow, (workflow) => link(["executions"], line(workflow), { workflow }))),
     ])),
-    card("Budgets", show(useBudgets(), (all) => budgetList(all, mayWrite), noBudgets), mayWrite && button("Set a budget", () => editBudget())),
+    card("Budgets", show(budgets, (all) => budgetList(all, mayWrite), noBudgets), mayWrite && button("Set a budget", () => editBudget(null, budgets.data))),
   ];
 }

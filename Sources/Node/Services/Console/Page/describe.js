@@ -17,19 +17,20 @@ const fields = (data) =>
   muted(line(Object.entries(data).filter(([, value]) => value !== null).map(([name, value]) => `${words(name)} ${line(value, 60)}`).join(", "), 240));
 
 function execution({ type, data }) {
-  const run = executionLink(data.execution_id, `${line(data.workflow, 60)} ${shortId(data.execution_id)}`, { step: data.step?.split(".")[0] });
+  const [id, selected] = data.parent_id ? [data.parent_id, { call: data.execution_id }] : [data.execution_id, { step: data.step?.split(".")[0] }];
+  const run = executionLink(id, `${line(data.workflow, 60)} ${shortId(id)}`, selected);
   if (type === "started") return [run, " started"];
   if (type === "asked") return [run, " asks for approval", reason(data.question)];
-  if (type === "step") return [`Step ${data.step} of `, run, ` ${data.status}`, data.agent_id && [" at ", agent(data.agent_id)], reason(data.reason)];
+  if (type === "step") return [data.parent_id ? "A call" : `Step ${data.step}`, data.agent_id && [" (", agent(data.agent_id), ")"], " of ", run, ` ${data.status}`, reason(data.reason)];
   return [run, ` ${data.status ?? words(type)}`, reason(data.error)];
 }
 
 function task({ type, data, correlation_id }) {
-  const subject = named("tasks", data.task_id ?? correlation_id, data.description);
+  const subject = named("tasks", data.task_id ?? correlation_id);
   if (type === "TaskBid") return [agent(data.agent_id), " bid for task ", subject];
   const verb = type === "TaskFailed" ? (data.is_final ? "failed" : "failed an attempt") : `was ${words(type).replace("task ", "")}`;
   const actor = { TaskClaimed: " by ", TaskCompleted: " by ", TaskFailed: " at " }[type];
-  return ["Task ", subject, ` ${verb}`, actor && data.agent_id && [actor, agent(data.agent_id)], reason(data.reason)];
+  return ["Task ", subject, ` ${verb}`, actor && data.agent_id && [actor, agent(data.agent_id)], reason(data.reason ?? data.description)];
 }
 
 const CHAT_CHANGES = new Map([
@@ -47,7 +48,9 @@ function chat({ type, data }) {
 function cluster({ type, data }) {
   if (type === "cluster.healed") return [link(["cluster"], "A partition healed"), ` with ${plural(data.conflict_count, "conflict")}`];
   if (type === "events.dropped") return `${plural(data.count, "pending event")} of ${data.kind} ${line(data.name, 60)} were dropped`;
-  return [`Cluster: ${words(type)} `, fields(data)];
+  if (type === "topic.purged") return `${line(data.by, 60)} purged the topic ${line(data.topic)}`;
+  if (type === "event.erased") return `${line(data.by, 60)} erased the event ${line(data.id)}`;
+  return [`Cluster: ${words(type)}`, ": ", fields(data)];
 }
 
 function context({ topic, data }) {
@@ -72,8 +75,8 @@ const SYSTEM_TOPICS = [
   [/^hypha\.model_calls$/, modelCall],
   [/^hypha\.context\./, context],
   [/^hypha\.cluster$/, cluster],
-  [/^hypha\.audit$/, ({ type, data }) => [`Audit: ${words(type)} `, fields(data)]],
-  [/^hypha\.accounts$/, ({ type, source, data }) => [agent(data.agent_id ?? source), ` ${type === "CreditsEarned" ? "earned" : "spent"} ${line(data.amount)} credits`, reason(data.reason)]],
+  [/^hypha\.audit$/, ({ type, data }) => [`Audit: ${words(type)}: `, fields(data)]],
+  [/^hypha\.accounts$/, ({ type, source, data }) => [agent(data.agent_id ?? source), ` ${type === "CreditsEarned" ? "earned" : "spent"} ${plural(Math.abs(data.amount), "credit")}`, reason(data.reason)]],
   [/^hypha\.votes$/, ({ type, data }) => [`A vote was ${words(type).replace("vote ", "")}`, reason(data.question), data.outcome != null && ` Outcome: ${line(data.outcome, 60)}`]],
   [/^AgentLifecycle$/, ({ type, data }) => [agent(data.agent_id), type === "AgentRetired" ? " retired" : " registered"]],
   [/^AgentStatusUpdates$/, ({ data }) => [agent(data.agent_id), ` is now ${line(data.new_status, 60)}`]],
@@ -82,7 +85,7 @@ const SYSTEM_TOPICS = [
   // Clients may publish on the following topics too, so these lines name the sender and do not rely on any field.
   [/^hypha\.tasks\.[^.]+\.input$/, ({ source, data }) => [agent(source), " sent input to a task", reason(data?.text ?? data)]],
   [/^hypha\.dead_letters\./, ({ topic, source, data }) =>
-    [`${line(source, 60)} reported a dead letter of group `, named("groups", topic.slice("hypha.dead_letters.".length)), reason(data?.reason)]],
+    [source === "hypha" ? "An event became a dead letter of group " : [agent(source), " published among the dead letters of group "], named("groups", topic.slice("hypha.dead_letters.".length)), reason(data?.reason)]],
   [/^hypha\.replies\./, ({ source, data }) => [agent(source), " replied", reason(data)]],
 ];
 

@@ -12,8 +12,8 @@ import { agentLink, badge, code, empty, executionLink, facts, filters, guarded, 
 /** The rows of one page, and the events of each kind that are searched for one page if there are words to match. */
 const [PAGE, SEARCHED] = [100, 1_000];
 const KINDS = [["", "All"], ["bus", "Bus events"], ["semp", "Signal events (SEMP)"]];
-/** The most nodes of a trace that are shown. */
-const MAX_TRACE_NODES = 1_000;
+/** The most nodes of a trace that are shown, and the most levels that are indented. */
+const [MAX_TRACE_NODES, MAX_INDENT] = [1_000, 8];
 
 /** Stamps have a fixed width, so their text has the order of time. */
 const newestFirst = (a, b) => (a.stamp < b.stamp ? 1 : -1);
@@ -50,7 +50,8 @@ class Tail {
     if (frame.type === "subscribed") [this.error, this.isLive] = [null, true];
     // The first event is shown at once. A busy tail is drawn with the page's other updates, at least once a second.
     if (frame.type === "subscribed" || !this.events.length) invalidate();
-    if (frame.type !== "event" || !this.subscriptions.length || !this.matches(frame.data)) return;
+    // Until its subscription begins, a connection receives all signal events.
+    if (frame.type !== "event" || !this.isLive || !this.matches(frame.data)) return;
     if (this.events.push(frame.data) > PAGE) this.events.shift();
   }
 
@@ -99,7 +100,10 @@ function eventView(id) {
 
 export function eventsView({ segments: [id], query: { kind, topic, q = "", before } }) {
   if (id) return eventView(id);
-  const subscriptions = [kind !== "semp" && { topic: topic || ">" }, kind !== "bus" && { scope: topic || ">" }].filter(Boolean);
+  // A token may be allowed to read a name only as a topic, or only as a scope.
+  const isDenied = (name) => topic && use(api`/api/access/check`.with({ grant: `read ${name} ${topic}` }), { everyMs: 30_000 }).data?.allowed === false;
+  const names = kind === "bus" ? ["topic"] : kind === "semp" ? ["scope"] : isDenied("scope") ? ["topic"] : isDenied("topic") ? ["scope"] : ["topic", "scope"];
+  const subscriptions = names.map((name) => ({ [name]: topic || ">" }));
   const wanted = q.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = (event) => !wanted.length || wanted.every(String.prototype.includes, JSON.stringify(event).toLowerCase());
   const key = JSON.stringify([subscriptions, wanted, before]);
@@ -114,7 +118,7 @@ export function eventsView({ segments: [id], query: { kind, topic, q = "", befor
     : empty("No event has been published.", "Publish one:", "hypha emit --topic greetings --type hello --agent ada --data 1");
   const pause = h("a.button", { href: hrefWith({ before: before ? null : new Date().toISOString() }), onclick: pauseNow }, before ? "Resume" : "Pause");
   return [
-    heading("Events", { status: tail ? badge(tail.isLive ? "live" : "connecting", tail.isLive ? "good" : "idle") : badge("paused"), actions: pause }),
+    heading("Events", { status: tail ? badge(tail.isLive ? "live" : tail.error ? "not live" : "connecting", tail.isLive ? "good" : "idle") : badge("paused"), actions: pause }),
     filters({ kind: ["Kind", KINDS], topic: ["Topic or scope", "jobs.*.done"], q: ["Words", "an agent, a type, a text"] }),
     h("div.card", {},
       show({ error: past.error ?? tail?.error, data: all?.slice(0, PAGE) }, eventList, none),
@@ -131,7 +135,7 @@ function traceTree({ id, root_node, execution_id }) {
   const endOf = (node) => Math.max(Date.parse(node.completed_at ?? node.started_at), ...node.children.map(endOf));
   const start = Date.parse(root_node.started_at);
   let [total, left] = [Math.max(1, endOf(root_node) - start), MAX_TRACE_NODES];
-  const branch = (node) => {
+  const branch = (node, depth) => {
     const from = Date.parse(node.started_at) - start;
     const isEvent = !execution_id && /^[\da-f-]{36}$/.test(node.id);
     return (left -= 1) >= 0 && h("li", { key: node.id },
@@ -141,13 +145,13 @@ function traceTree({ id, root_node, execution_id }) {
           agentLink(node.agent_id), " ", node.error ? h("span.error", {}, line(node.error)) : node.input != null && muted(line(node.input, 100))),
         h("span.track", {}, span(from, from + (node.duration_ms ?? 0), total, node.error ? "bad" : "info")),
         h("span.offset", {}, `+${duration(from)}`)),
-      node.children.length > 0 && h("ul", {}, node.children.map(branch)));
+      node.children.length > 0 && h("ul", { class: depth >= MAX_INDENT && "is-deep" }, node.children.map((child) => branch(child, depth + 1))));
   };
   // Unless one event began the trace, the root only groups the others.
   const hasOwnRoot = execution_id || root_node.name !== id || !root_node.children.length;
   return [
     execution_id && h("p", {}, executionLink(execution_id, "Open the execution")),
-    h("ul.tree", { "aria-label": "Trace" }, (hasOwnRoot ? [root_node] : root_node.children).map(branch)),
+    h("ul.tree", { "aria-label": "Trace" }, (hasOwnRoot ? [root_node] : root_node.children).map((node) => branch(node, 0))),
     left < 0 && h("p.muted", {}, `Only the first ${MAX_TRACE_NODES} events are shown.`),
   ];
 }

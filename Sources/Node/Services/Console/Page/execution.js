@@ -1,7 +1,7 @@
 // One execution: its steps and calls, the selected one in detail, and the actions on it.
 
-import { api, newId } from "./api.js";
-import { approvalForm, useApprovals } from "./approvals.js";
+import { api, newId, parseExactly } from "./api.js";
+import { approvalForm, useApprovals, useCards } from "./approvals.js";
 import { h } from "./dom.js";
 import { clock, count, elapsed, line, plural, shortId } from "./format.js";
 import { graph, timeline } from "./graph.js";
@@ -19,6 +19,9 @@ const [MAX_CHILDREN, MAX_RETRIED] = [200, 20];
 const isOver = ({ status }) => !["running", "paused"].includes(status);
 const name = (execution) => line(execution.description && execution.parent_id ? execution.description : execution.workflow, 80);
 
+/** The step that has failed the execution, with which its error begins. Other steps may have failed without ending it. */
+const failedStep = ({ steps, error }) => steps.find(({ id, status }) => status === "failed" && id === error?.message.match(/^\w+/)?.[0]);
+
 export const executionTable = (executions) =>
   table(executions, ({ id }) => id, {
     Status: ({ status }) => badge(status),
@@ -30,15 +33,26 @@ export const executionTable = (executions) =>
 
 // Actions
 
+/** The steps whose results a fork from `first` takes over. */
+function reusedSteps({ steps }, first) {
+  const again = new Set([first]);
+  for (const id of again) for (const step of steps) if (step.depends_on.includes(id)) again.add(step.id);
+  const isUndone = ({ undo_status }) => undo_status && undo_status !== "failed";
+  return steps.filter((step) => step.status === "completed" && step.kind !== "approval" && !isUndone(step) && !again.has(step.id));
+}
+
 function fork(execution, step, { title, action, canEdit }) {
   // A repeated click starts no second execution.
   const id = newId();
+  const reused = reusedSteps(execution, step);
+  const names = (steps) => steps.map((one) => one.id).join(", ") || "none";
   confirm({
     title,
     action,
     body: [
-      h("p", {}, `A new execution runs ${step} and the steps that depend on it. It reuses the other results, and asks for approvals again.`),
-      canEdit && jsonField("Input", "input", execution.input),
+      h("p", {}, "This starts a new execution. Approvals are requested again, also those of child workflows, and a workflow in code repeats all of its calls."),
+      facts({ "Steps that run": names(execution.steps.filter((one) => !reused.includes(one))), "Reused results": names(reused) }),
+      canEdit && jsonField("Input", "input", parseExactly(execution.text).input),
     ],
     async run(values) {
       const input = canEdit ? { input: parseField("The input", values.input) } : {};
@@ -52,7 +66,7 @@ function actions(execution) {
   if (!useGrant(`write task ${execution.workflow}`)) return null;
   const change = (verb) => write("POST", api`/api/executions/${execution.id}/${verb}`);
   if (isOver(execution)) {
-    const step = ["failed", "cancelled", "pending"].map((status) => execution.steps.find((one) => one.status === status)).find(Boolean);
+    const step = failedStep(execution) ?? ["cancelled", "pending", "failed"].map((status) => execution.steps.find((one) => one.status === status)).find(Boolean);
     const retry = () => fork(execution, step.id, { title: "Retry this execution", action: "Retry" });
     return execution.status !== "completed" && step && button("Retry", retry, "primary");
   }
@@ -65,15 +79,18 @@ function actions(execution) {
       run: () => change("cancel"),
     });
   const [text, verb] = execution.status === "paused" ? ["Resume", "resume"] : ["Pause", "pause"];
-  return [button(text, () => change(verb).catch((error) => notify(error.message, true))), button("Cancel", cancel, "danger")];
+  return [button(text, () => change(verb).catch((error) => notify(error.message, true)), null, "toggle"), button("Cancel", cancel, "danger")];
 }
 
 // Steps and calls as items of the graph
 
+/** The status of a completed step is misleading once its undo has begun. */
+const UNDO_STATES = { running: "undoing", waiting: "undoing", completed: "undone", failed: "undo failed" };
+
 function stepItem(step) {
   const note = step.elements === undefined ? (step.attempt > 1 ? plural(step.attempt, "attempt") : line(step.agent_id ?? "", 40)) : `×${count(step.elements)}`;
   return {
-    step, note, key: `step ${step.id}`, title: step.id, status: step.status, after: step.depends_on.map((id) => `step ${id}`),
+    step, note, key: `step ${step.id}`, title: step.id, status: (step.status === "completed" && UNDO_STATES[step.undo_status]) || step.status, after: step.depends_on.map((id) => `step ${id}`),
     start: Date.parse(step.started_at), end: Date.parse(step.completed_at), address: hrefWith({ step: step.id, call: null, element: null }),
   };
 }
@@ -93,10 +110,14 @@ function callItems(step, children) {
 }
 
 /** The item in the address, or else the one that most likely explains the execution's state. */
-function selection(items, query) {
+function selection(execution, items, query) {
   const named = items.find(({ step, call }) => (step ? step.id === query.step : call.id === query.call));
-  const telling = [["failed"], ["waiting", "running"], ["completed"]].map((statuses) => items.findLast(({ status }) => statuses.includes(status)));
-  return named ?? telling.find(Boolean) ?? items[0];
+  if (named) return named;
+  const cause = failedStep(execution);
+  // A workflow in code may have caught the failure of a call. If it has not, its own error quotes that call.
+  if (cause) return items.findLast(({ call, title }) => call?.error && cause.error?.includes(`${title}: `)) ?? items.find(({ step }) => step === cause);
+  const telling = [["waiting", "running"], ["cancelled"], ["completed"]].map((statuses) => items.findLast(({ status }) => statuses.includes(status)));
+  return telling.find(Boolean) ?? items[0];
 }
 
 function withAttempts(items, everyMs) {
@@ -122,7 +143,7 @@ function elementPicker(step, element) {
 function stepDetail(execution, step, children, query, everyMs) {
   const isOwn = (part) => part?.split(".")[0] === step.id;
   const element = step.elements && (/^\d+$/.test(query.element) ? query.element : String(step.failed_elements[0] ?? 0));
-  const asking = step.kind === "approval" && !isOver(execution) ? (useApprovals(execution).data ?? []) : [];
+  const asking = step.kind === "approval" && !isOver(execution) ? (useCards(useApprovals(execution), execution.id).data ?? []) : [];
   const task = step.task_id && step.elements !== 0 && (element ? `${step.task_id}.${element}` : step.task_id);
   const own = step.kind === "workflow" ? children.filter(({ parent_step }) => isOwn(parent_step)) : [];
   return h("div.stack", { key: step.id },
@@ -131,7 +152,8 @@ function stepDetail(execution, step, children, query, everyMs) {
       [step.kind === "approval" ? "Answered by" : "Agent"]: agentLink(step.agent_id),
       Started: !task && step.started_at && clock(step.started_at),
       Duration: !task && step.started_at && elapsed(step.started_at, step.completed_at ?? execution.completed_at),
-      Undo: step.undo_status && link(["tasks", `${execution.id}:undo.${step.id}${element ? `.${element}` : ""}`], badge(step.undo_status)),
+      Undo: step.undo_status && !element && link(["tasks", `${execution.id}:undo.${step.id}`], badge(step.undo_status)),
+      "Undo of the finished elements": step.undo_status && element && badge(step.undo_status),
     }),
     [!task && step.error, step.undo_error && `Its undo has failed: ${step.undo_error}`].map((text) => text && h("p.problem", {}, line(text, 2_000))),
     asking.filter((approval) => isOwn(approval.step)).map((approval) => approvalForm(approval)),
@@ -156,7 +178,7 @@ function steps(execution, query, everyMs) {
   const children = useList(api`/api/executions`.with({ parent_id: execution.id }), { limit: MAX_CHILDREN, everyMs });
   return show(children, (all) => {
     const items = execution.steps.flatMap((step) => [stepItem(step), ...(step.kind === "task" ? callItems(step, all) : [])]);
-    const selected = Object.assign(selection(items, query), { isSelected: true });
+    const selected = Object.assign(selection(execution, items, query), { isSelected: true });
     const picture = query.view === "timeline"
       ? timeline(withAttempts(items, everyMs), Date.parse(execution.started_at), Date.parse(execution.completed_at))
       : graph(items);
@@ -187,7 +209,7 @@ function summary(execution) {
 
 export function executionView(id, query) {
   const state = use(api`/api/executions/${id}`, { everyMs: 1_000 });
-  const execution = state.data;
+  const execution = state.data && { ...state.data, text: state.text };
   const section = [link(["executions"], "Executions"), execution && link(["executions"], line(execution.workflow, 60), { workflow: execution.workflow })];
   // The details of a finished execution can still change, for example when a partition heals.
   const everyMs = execution && isOver(execution) ? 10_000 : 1_000;

@@ -42,9 +42,35 @@ export function clock(time) {
   return (date.toDateString() === new Date().toDateString() ? "" : `${day(date)} `) + date.toTimeString().slice(0, 8);
 }
 
+/**
+ * A text as it is, and any other value as JSON. The result is cut after `length + 1` characters, and the work stops there, so
+ * that a huge value from an agent costs no more than a small one.
+ */
+export function excerpt(value, length, indent = "") {
+  if (typeof value === "string") return value.slice(0, length + 1);
+  let text = "";
+  const quoted = (string) => JSON.stringify(string.slice(0, length));
+  const add = (item, margin) => {
+    if (typeof item !== "object" || item === null || JSON.isRawJSON?.(item)) {
+      text += typeof item === "string" ? quoted(item) : JSON.stringify(item ?? null);
+      return;
+    }
+    const [isArray, start] = [Array.isArray(item), text.length];
+    text += isArray ? "[" : "{";
+    for (const key of isArray ? item.keys() : Object.keys(item)) {
+      if (text.length > length) return;
+      text += (text.length > start + 1 ? "," : "") + margin + indent + (isArray ? "" : `${quoted(key)}:${indent && " "}`);
+      add(item[key], margin + indent);
+    }
+    text += (text.length > start + 1 ? margin : "") + (isArray ? "]" : "}");
+  };
+  add(value, indent && "\n");
+  return text.slice(0, length + 1);
+}
+
 /** Any JSON value as one line of at most `length` characters. */
 export function line(value, length = 160) {
-  const text = typeof value === "string" ? value : JSON.stringify(value ?? null);
+  const text = excerpt(value, length);
   return (text.length > length ? `${text.slice(0, length)}…` : text).replace(/\s+/g, " ");
 }
 

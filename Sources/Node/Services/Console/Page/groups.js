@@ -1,6 +1,6 @@
 // Queue groups: their backlogs, consumers and dead letters.
 
-import { api, currentNode, request } from "./api.js";
+import { api, currentNode, newId, parseExactly, request } from "./api.js";
 import { topicOf } from "./describe.js";
 import { h } from "./dom.js";
 import { bytes, count, duration, line, plural } from "./format.js";
@@ -54,8 +54,8 @@ const copyId = ({ id }) => id.replace(/[\da-f]{8}$/, (digits) => (~parseInt(digi
  * Publishes the failed event again. Any agent can forge a dead letter, so the copy is made from the stored event, and only
  * if that belongs to the group.
  */
-async function redeliver(group, letter) {
-  const { data: stored } = await request("GET", api`/api/events/${letter.correlation_id}`);
+async function redeliver(group, letter, id) {
+  const stored = parseExactly((await request("GET", api`/api/events/${letter.correlation_id}`)).text);
   const kind = topicOf(stored) ? "topic" : "scope";
   if (kind !== (group.filter.topic ? "topic" : "scope") || !matchesPattern(group.filter[kind] ?? ">", stored[kind])) throw new Error("the event is not one of this group");
   const { timestamp, origin, replica, seq, stamp, signals, ...event } = stored;
@@ -63,15 +63,18 @@ async function redeliver(group, letter) {
     title: "Redeliver this event",
     body: [h("p", {}, "It is published again under a new id, so all subscribers of ", code(line(stored[kind])), " receive it, not only this group."), json(event, "Event")],
     action: "Redeliver",
-    run: () => write("POST", api`/api/events`, { ...event, id: copyId(letter) }),
+    run: () => write("POST", api`/api/events`, { ...event, id }),
   });
 }
 
 function redelivery(group, letter, mayPublish) {
+  if (letter.source !== "hypha") return badge(`sent by ${line(letter.source, 30)}`, "warn");
   const copy = use(api`/api/events/${copyId(letter)}`, { everyMs: 30_000 });
-  if (copy.data) return link(["events", copy.data.id], badge("redelivered", "good"));
-  const onclick = () => redeliver(group, letter).catch((error) => notify(`Not redelivered: ${error.message}`, true));
-  return mayPublish && copy.error && button("Redeliver", onclick);
+  const isCopy = copy.data && ["topic", "scope", "source", "agent_id"].every((name) => !letter.data.event || line(copy.data[name]) === line(letter.data.event[name]));
+  if (isCopy) return link(["events", copy.data.id], badge("redelivered", "good"));
+  // Another event may have taken the copy's id.
+  const onclick = () => redeliver(group, letter, copy.data ? newId() : copyId(letter)).catch((error) => notify(`Not redelivered: ${error.message}`, true));
+  return mayPublish && (copy.data || copy.error) && button("Redeliver", onclick);
 }
 
 function deadLetters(group, cursor) {

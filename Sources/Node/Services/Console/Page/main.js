@@ -1,7 +1,7 @@
 // The frame of the console: navigation, the health line and signing in. See docs/internals/console.md.
 
 import { agentsView } from "./agents.js";
-import { signIn, token } from "./api.js";
+import { token } from "./api.js";
 import { approvalsView, useApprovals } from "./approvals.js";
 import { chatsView } from "./chats.js";
 import { clusterView } from "./cluster.js";
@@ -16,7 +16,7 @@ import { useHealth, useTopology } from "./health.js";
 import { overviewView } from "./overview.js";
 import { currentRoute, href } from "./routes.js";
 import { signalsView } from "./signals.js";
-import { invalidate, start, useViewer } from "./store.js";
+import { invalidate, signIn, start, useViewer } from "./store.js";
 import { tasksView } from "./tasks.js";
 import { button, code, confirm, empty, field, guarded, heading, link, openDialog, overlays, problem } from "./ui.js";
 
@@ -97,16 +97,36 @@ function frame(viewer) {
   ];
 }
 
+/** A token can be passed as `/#hyt_…`. It is removed from the address at once. */
+function takeTokenFromAddress() {
+  if (!/^#(hyt_|hyo_|eyJ)[!-~]+$/.test(location.hash)) return;
+  signIn(location.hash.slice(1));
+  history.replaceState(null, "", location.pathname);
+}
+
+takeTokenFromAddress();
 addEventListener("hashchange", () => {
+  takeTokenFromAddress();
   const next = placeOf(currentRoute());
   if (next !== place) scrollTo(0, 0);
   [place, needsFocus] = [next, needsFocus || next !== place];
   invalidate();
 });
 
+/** Returns a function that keeps the focus near its place if the focused element has been removed since. */
+function noteFocus() {
+  const chain = [];
+  for (let element = document.activeElement; element && element !== document.body; element = element.parentElement) chain.push(element);
+  return () => {
+    const nearest = document.activeElement === document.body && !chain[0]?.isConnected && chain.find((element) => element.isConnected);
+    if (nearest) Object.assign(nearest, { tabIndex: -1 }).focus({ preventScroll: true });
+  };
+}
+
 start(() => {
-  const { data, error } = useViewer();
+  const [{ data, error }, restoreFocus] = [useViewer(), noteFocus()];
   patch(document.body, [error?.status === 401 ? signInView(error) : (data || error) && frame(data), overlays()]);
+  restoreFocus();
   openDialog();
   const title = document.querySelector("h1");
   document.title = title ? `${line(title.textContent, 60)} · Hypha` : "Hypha";

@@ -60,8 +60,10 @@ function attention(failedToday) {
   // A token that may not read one kind of object still sees the others.
   const error = sources.find((source) => source.error && source.error.status !== 403)?.error;
   const isLoaded = sources.every((source) => source.data || source.error);
-  if (!entries.length && !error) return show({ data: isLoaded || undefined }, () => h("p.calm", {}, "Nothing needs your attention."));
-  return [error && problem(error), h("ul.attention", {}, entries)];
+  const unchecked = ["the nodes", "executions", "approvals", "queue groups", "budgets"].filter((_, at) => sources[at].error?.status === 403);
+  const note = unchecked.length > 0 && h("p.note", {}, `Your token cannot read ${unchecked.join(", ")}.`);
+  if (!entries.length && !error && !note) return show({ data: isLoaded || undefined }, () => h("p.calm", {}, "Nothing needs your attention."));
+  return [error && problem(error), entries.length > 0 && h("ul.attention", {}, entries), note];
 }
 
 function activityChart(activity, range) {

@@ -2,7 +2,7 @@
 // `{data, error}`, where both are undefined at first. A resource is refreshed for as long as each render requests it, and
 // is forgotten by the first render that does not. So the page holds only the data that it shows.
 
-import { api, request } from "./api.js";
+import { api, request, setToken } from "./api.js";
 
 /** The most pages that one list follows. A filter can make the node return many short ones. */
 const MAX_PAGES = 20;
@@ -28,7 +28,7 @@ export function invalidate() {
 
 async function load(resource) {
   resource.dueAt = Infinity;
-  const version = (resource.version += 1);
+  const [version, began] = [(resource.version += 1), Date.now()];
   let state;
   try {
     state = await resource.fetch();
@@ -38,8 +38,10 @@ async function load(resource) {
   }
   if (version !== resource.version) return;
   const isTransient = state.isStale || [0, 429, 503].includes(state.error?.status);
+  // A slow or large response is requested less often.
+  const pauseMs = isTransient ? Math.min(resource.everyMs, 1_000) : Math.max(resource.everyMs, Math.min(3 * (Date.now() - began), 5 * resource.everyMs));
   // A repeated invalid token would get this host blocked.
-  resource.dueAt = state.error?.status === 401 ? Infinity : Date.now() + (isTransient ? Math.min(resource.everyMs, 1_000) : resource.everyMs);
+  resource.dueAt = state.error?.status === 401 ? Infinity : Date.now() + pauseMs;
   resource.state = state;
   invalidate();
 }
@@ -93,6 +95,14 @@ export async function write(method, path, body, headers) {
   } finally {
     for (const resource of resources.values()) if (resource.fetch) load(resource);
   }
+}
+
+/** Changes the token, and forgets all that was read with the old one. It does not reload the page, whose node may be gone. */
+export function signIn(token) {
+  setToken(token);
+  for (const resource of resources.values()) resource.close?.();
+  resources.clear();
+  invalidate();
 }
 
 /** Starts rendering with `render`. Nothing is refreshed while the tab is hidden. */

@@ -41,7 +41,8 @@ const modelCalls = (calls) =>
   });
 
 function attemptDetail(task, attempt, logs, isNewest) {
-  const status = attempt.error ? "failed" : attempt.ended_at ? "completed" : "running";
+  const ending = isNewest && ["cancelled", "expired"].includes(task.status) && !task.retry_at ? task.status : "failed";
+  const status = attempt.error ? ending : attempt.ended_at ? "completed" : "running";
   const own = logs.filter((one) => one.attempt === attempt.attempt && one.agent_id === attempt.agent_id);
   // The SDKs log the traceback of an exception as the attempt's last error.
   const traceback = attempt.error && own.find(({ level, message }) => level === "error" && message.includes("\n"));
@@ -50,7 +51,7 @@ function attemptDetail(task, attempt, logs, isNewest) {
     h("summary", {}, h("strong", {}, `Attempt ${attempt.attempt}`), " ", badge(status), " ",
       muted(separated([line(attempt.agent_id, 60), clock(attempt.started_at), elapsed(attempt.started_at, attempt.ended_at), attempt.cost && dollars(attempt.cost)]))),
     h("div.stack", {},
-      attempt.error && h("p.problem", {}, line(attempt.error, 2_000)),
+      attempt.error && h(status === "cancelled" ? "p.note" : "p.problem", {}, line(attempt.error, 2_000)),
       traceback && json(traceback.message, "Traceback"),
       status === "completed" && json(task.result, "Output"),
       status === "completed" && task.result_parts?.length > 0 && json(task.result_parts, "Parts of the output"),

@@ -1,13 +1,13 @@
 // The building blocks that all views share.
 
-import { parse } from "./api.js";
+import { parseExactly } from "./api.js";
 import { h } from "./dom.js";
-import { line, relative, shortId } from "./format.js";
+import { excerpt, line, relative, shortId } from "./format.js";
 import { currentRoute, go, href, hrefWith } from "./routes.js";
 import { invalidate } from "./store.js";
 
 /** The characters of one value that are shown in the page. */
-const MAX_SHOWN = 50_000;
+const MAX_SHOWN = 20_000;
 
 export const link = (segments, text, query) => h("a", { href: href(segments, query) }, text);
 export const agentLink = (id) => (id ? link(["agents", id], line(id, 60)) : null);
@@ -15,16 +15,16 @@ export const executionLink = (id, text = shortId(id), query = {}) => link(["exec
 export const code = (text) => h("code", {}, text);
 export const muted = (...content) => h("span.muted", {}, content);
 export const when = (time) => time && h("time", { datetime: time, title: new Date(time).toLocaleString() }, relative(time));
-export const button = (text, onclick, kind) => h("button", { type: "button", onclick, class: kind, key: text }, text);
+export const button = (text, onclick, kind, key = text) => h("button", { type: "button", onclick, class: kind, key }, text);
 /** Joins the parts that are set. */
 export const separated = (parts, separator = " · ") => parts.filter(Boolean).flatMap((part, at) => (at ? [separator, part] : [part]));
 
 const TONES = new Map(
   Object.entries({
     good: ["completed", "online", "alive", "approved"],
-    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent"],
+    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent", "undo failed"],
     warn: ["waiting", "paused", "suspect", "open", "nearly used up"],
-    info: ["running", "claimed"],
+    info: ["running", "claimed", "undoing"],
   }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
 );
 export const tone = (status) => TONES.get(status) ?? "idle";
@@ -92,13 +92,13 @@ export const facts = (values) =>
 export const tile = (name, value, address, note) =>
   h("a.tile", { href: address }, h("span", {}, name), h("strong", {}, value ?? "–"), h("small", {}, note));
 
-/** A JSON value, or a text, in full. */
-export function json(value, label) {
-  const text = typeof value === "string" ? value : JSON.stringify(value ?? null, null, 2);
+/** A JSON value or a text, up to `length` characters. */
+export function json(value, label, length = MAX_SHOWN) {
+  const text = excerpt(value, length, "  ");
   return h("div.value", { key: label },
     h("h3", {}, label),
-    h("pre", { tabindex: 0, role: "group", "aria-label": label }, text.slice(0, MAX_SHOWN)),
-    text.length > MAX_SHOWN && button("Download the whole value", () => download(text)));
+    h("pre", { tabindex: 0, role: "group", "aria-label": label }, text.length > length ? `${text}…` : text),
+    text.length > length && button("Download the whole value", () => download(excerpt(value, Infinity))));
 }
 
 function download(text) {
@@ -158,14 +158,17 @@ export function confirm({ title, body, action, kind = "primary", run }) {
 /** Parses the JSON in a field, and names the field if that fails. */
 export function parseField(label, text) {
   try {
-    return parse(text);
+    return parseExactly(text);
   } catch (error) {
     throw new Error(`${label} is not JSON: ${error.message}. Put a text in double quotes.`);
   }
 }
 
-export const jsonField = (label, name, value) =>
-  field(label, h("textarea.code", { name, rows: 10, spellcheck: "false", value: value === undefined ? "" : JSON.stringify(value, null, 2) }));
+/** A field to edit a JSON value. A large value is not indented, because that can multiply its size. */
+export function jsonField(label, name, value) {
+  const indent = excerpt(value, MAX_SHOWN, "  ").length > MAX_SHOWN ? 0 : 2;
+  return field(label, h("textarea.code", { name, rows: 10, spellcheck: "false", value: JSON.stringify(value, null, indent) ?? "" }));
+}
 
 function renderDialog(open) {
   const submit = async (event) => {
