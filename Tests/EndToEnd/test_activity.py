@@ -34,8 +34,8 @@ def test_every_node_counts_executions_attempts_and_costs(make_cluster):
     steps = [{"execution_id": "running", "workflow": "w", "step": "s"}]
     for node in cluster:
         poll(lambda: call(node, "GET", "/api/activity")["totals"] == counts, 30, f"{node.name} has counted them")
-        intervals = call(node, "GET", "/api/activity?interval_ms=3600000&count=3")["intervals"]
-        assert len(intervals) == 3 and {status: sum(one[status] for one in intervals) for status in counts} == counts
+        intervals = call(node, "GET", "/api/activity?range=day")["intervals"]
+        assert len(intervals) == 48 and {status: sum(one[status] for one in intervals) for status in counts} == counts
         poll(lambda: call(node, "GET", "/api/activity/agents") == [{"agent_id": "ada", "steps": steps, "completed": 1, "failed": 1}], 30, "and ada's work")
         assert [(line["attempt"], line["message"]) for line in call(node, "GET", "/api/logs?task_id=retried:s")] == [(2, "second"), (1, "first")]
         assert call(node, "GET", "/api/logs?task_id=running:s") == []

@@ -113,6 +113,14 @@ def test_input_that_is_longer_than_it_looks_is_reserved(one, gateways, providers
     assert post(one, body, path, f"hypha:{agent}").status_code == 429 and not provider.seen
 
 
+def test_the_fields_of_a_tool_are_not_taken_for_references_and_a_long_name_is_read_once(one, gateways, providers):
+    gateways([one], providers={"p": providers()})
+    put(one, "/api/budgets/agent/toolsmith", tokens=3_000)
+    schema = {"type": "object", "properties": {"conversation": {"type": "string"}, "prompt": {"id": "x"}}}
+    assert post(one, {"tools": [{"type": "function", "function": {"name": "f", "parameters": schema}}]}, key="hypha:toolsmith").ok
+    assert post(one, {"metadata": {"k" * 8_000_000: [0] * 200_000}}, key="hypha:toolsmith").status_code == 429
+
+
 @pytest.mark.parametrize("response", [
     504, [chunk({"content": "word"}), {"error": {"message": "x"}}],
     [chunk({"content": "x"}) | {"usage": {"prompt_tokens": 9, "completion_tokens": 1}}, chunk({"content": "word"})],

@@ -9,6 +9,11 @@ struct PromptSize {
     private static let referenceTokens = 20_000
     private static let referenceKeys: Set = ["file_id", "file_url", "previous_response_id", "conversation"]
 
+    /// Prefixes of the types of tools that the client runs. The provider runs all others.
+    private static let clientTools = [
+        "function", "custom", "bash", "text_editor", "computer", "memory", "local_shell", "apply_patch",
+    ]
+
     /// The count to reserve. It is above the real count for prose, code, numbers and other scripts.
     private(set) var upper = 16
     private var textBytes = 0, mediaTokens = 0
@@ -18,6 +23,7 @@ struct PromptSize {
 
     init(_ request: JSONValue) {
         add(request, key: "", in: .null)
+        addMedia(Self.referenceTokens * Self.countReferences(in: request))
         // Providers add their own instructions to a request with tools.
         if request["tools"]?.elements?.isEmpty == false { upper += 600 }
     }
@@ -31,12 +37,12 @@ struct PromptSize {
         switch value {
         case .object(let fields):
             if ["image", "image_url", "input_image"].contains(value["type"]?.string) { addMedia(Self.imageTokens) }
-            if Self.isReference(value, fields.map(\.key), key: key) { addMedia(Self.referenceTokens) }
+            if value["type"] == "document", value["source"]?["type"] == "url" { addMedia(Self.referenceTokens) }
             for (key, field) in fields where !(key == "model" && parent == .null) {
                 upper += 1 + key.utf8.count / 8
                 add(field, key: key, in: value)
             }
-        case .array(let elements): for element in elements { add(element, key: "\(key)[]", in: value) }
+        case .array(let elements): for element in elements { add(element, key: "", in: value) }
         case .string(let text):
             if Self.referenceKeys.contains(key) {
                 addMedia(Self.referenceTokens)
@@ -53,15 +59,19 @@ struct PromptSize {
         }
     }
 
-    /// Whether the provider replaces an object with input of its own: a stored item, or the results of a hosted tool.
-    private static func isReference(_ object: JSONValue, _ names: [String], key: String) -> Bool {
-        switch key {
-        case "tools[]": !["function", "custom", nil].contains(object["type"]?.string)
-        case "mcp_servers[]", "web_search_options", "conversation": true
-        case "prompt", "audio", "input[]":
-            names.contains("id") && names.allSatisfy(["id", "type", "version", "variables"].contains)
-        default: object["type"] == "document" && object["source"]?["type"] == "url"
+    /// The number of objects that the provider replaces with input of its own: stored items, and the results of hosted tools.
+    private static func countReferences(in request: JSONValue) -> Int {
+        func list(_ key: String) -> [JSONValue] { request[key]?.elements ?? [] }
+        let stored =
+            (list("input") + list("messages").compactMap { $0["audio"] }
+            + ["prompt", "conversation"].compactMap { request[$0] }).count {
+                guard case .object(let fields) = $0, $0["id"] != nil else { return false }
+                return fields.allSatisfy { ["id", "type", "version", "variables"].contains($0.key) }
+            }
+        let hosted = list("tools").count { tool in
+            tool["type"]?.string.map { !clientTools.contains(where: $0.hasPrefix) } ?? false
         }
+        return stored + hosted + list("mcp_servers").count + (request["web_search_options"] ?? .null == .null ? 0 : 1)
     }
 
     /// The media type of a string that holds a file; nil for text.

@@ -65,11 +65,6 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         return found.sorted { $0.created > $1.created }.prefix(most).map(\.key)
     }
 
-    /// Visits the entries until `visit` returns false.
-    package func visitNewestFirst(_ visit: (Entry) -> Bool) {
-        for (_, key) in order[start...].reversed() where entries[key].map(visit) == false { return }
-    }
-
     /// The oldest matching documents, up to and including the first for which `isEnough` is true.
     package func oldest(where isWanted: (Entry) -> Bool, until isEnough: (Entry) -> Bool) -> [Name] {
         var found: [Name] = []

@@ -96,7 +96,9 @@ package struct TaskView: JSONView {
             result?.output.value, state.question, terms.input.value, terms.input.metadata, state.record.checkpoint,
         ]
         let parts = terms.input.parts + (result?.output.parts ?? [])
-        let listed = terms.skills.count + terms.reservedFor.count + 4 * state.bids.count + 8 * attempts.count
+        let listed =
+            terms.skills.count + terms.reservedFor.count + 4 * state.bids.count
+            + attempts.reduce(0) { $0 + 8 + 8 * $1.attempt.usage.count }
         tx.meter.charge(
             steps: values.reduce(26 + listed) { $0 + ($1?.valueCount ?? 0) } + parts.reduce(0) { $0 + $1.valueCount },
             bytes: terms.description.utf8.count)

@@ -49,6 +49,7 @@ extension Tasks {
         if let owner = state.terms.reservedFor.first, !state.terms.reservedFor.contains(agent),
             Prompt(of: owner, tx) != nil
         {
+            guard state.offer == nil || state.offer?.modelDenials != nil else { return nil }
             (payer, denials) = (owner, state.offer?.modelDenials ?? [])
         }
         return TaskWorker(

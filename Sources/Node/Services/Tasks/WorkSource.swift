@@ -95,8 +95,8 @@ package struct Offer: Equatable, Sendable {
     package var refusal: String?
     /// Each of these must allow `write agent` for the worker.
     package var restrictions: [Grants] = []
-    /// The `not use model` grants that apply if a gateway does the work.
-    package var modelDenials: [Grant] = []
+    /// The `not use model` grants that apply if a gateway does the work; nil if the work is no longer wanted.
+    package var modelDenials: [Grant]?
     /// Whether the source itself sends the work to the agent, so that no worker is needed.
     package var isDispatched = false
     package var acceptsResult = true

@@ -82,6 +82,8 @@ struct ExecutionIndex: Sendable {
     /// For each child whose parent was read: whether the parent no longer needs it.
     var isUnneeded: [Name: Bool] = [:]
 
+    /// The executions, without calls, by the first millisecond of the period in which they started.
+    private(set) var started: [UInt64: StatusCounts] = [:]
     /// The executions that wait for an approval.
     private(set) var asking: Set<Name> = []
     /// The sums of `Entry.outcomes`, by agent.
@@ -134,14 +136,22 @@ struct ExecutionIndex: Sendable {
         if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.account) }
         idleSinceMs[key] = entry?.idleSinceMs
         if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
-        for (sign, changes) in [(-1, before?.outcomes), (1, entry?.outcomes)] {
-            for (agent, change) in changes ?? [] {
-                var sum = outcomes[agent] ?? Outcomes()
-                (sum.completed, sum.failed) = (
-                    sum.completed + sign * change.completed, sum.failed + sign * change.failed
-                )
-                outcomes[agent] = sum == Outcomes() ? nil : sum
-            }
+        if let before { count(before, -1) }
+        if let entry { count(entry, 1) }
+    }
+
+    /// Adds an entry to `started` and `outcomes`, or with -1 removes it.
+    private mutating func count(_ entry: Entry, _ sign: Int) {
+        if entry.parent?.call == nil {
+            let period = entry.createdMs - entry.createdMs % StatusCounts.periodMs
+            var counts = started[period] ?? StatusCounts()
+            counts[entry.status] += sign
+            started[period] = counts == StatusCounts() ? nil : counts
+        }
+        for (agent, change) in entry.outcomes {
+            var sum = outcomes[agent] ?? Outcomes()
+            (sum.completed, sum.failed) = (sum.completed + sign * change.completed, sum.failed + sign * change.failed)
+            outcomes[agent] = sum == Outcomes() ? nil : sum
         }
     }
 

@@ -16,7 +16,7 @@ extension Workflows {
             .get, "/api/activity/agents", "List the agents' running steps and outcomes",
             about: """
                 Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that \
-                are still kept. `steps` covers the newest 1,000 running executions.
+                are still kept. `steps` covers up to 1,000 running executions.
                 """, tag: tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
         ) { (service: inout Self, page: Page<Name>, tx) in try service.agentActivity(page, tx) },
     ]
@@ -24,19 +24,14 @@ extension Workflows {
     private static let searchedRunning = 1_000, maximumShownSteps = 20
 
     private func activity(_ query: ActivityQuery, _ tx: borrowing Transaction) -> Activity {
-        let (length, count) = (UInt64(query.intervalMs), UInt64(query.count))
+        let (length, count) = query.range.intervals
         let firstMs = (tx.nowMs / length + 1 - min(count, tx.nowMs / length)) * length
         var activity = Activity(intervals: (0..<count).map { Activity.Interval(startMs: firstMs + $0 * length) })
-        for status in Execution.Status.allCases { activity.totals.byStatus[status] = index.all.count(of: status) }
-        var visited = 0
-        index.all.visitNewestFirst { entry in
-            guard entry.createdMs >= firstMs else { return false }
-            visited += 1
-            let at = Int(min((entry.createdMs - firstMs) / length, count - 1))
-            if entry.parent?.call == nil { activity.intervals[at].counts.byStatus[entry.status, default: 0] += 1 }
-            return true
+        for status in Execution.Status.allCases { activity.totals[status] = index.all.count(of: status) }
+        tx.meter.charge(steps: index.started.count)
+        for (startMs, counts) in index.started where startMs >= firstMs {
+            activity.intervals[Int(min((startMs - firstMs) / length, count - 1))].counts += counts
         }
-        tx.meter.charge(steps: min(visited, Meter.stepsPerPage))
         return activity
     }
 
@@ -45,9 +40,7 @@ extension Workflows {
     > {
         var steps: [Name: [AgentActivity.RunningStep]] = [:]
         let slice = tx.meter.slice()
-        for id in index.all.newest(
-            min(index.runningCount, Self.searchedRunning), before: nil, where: { !$0.status.isFinal })
-        where !tx.meter.isOver(slice) {
+        for id in index.idleSinceMs.keys.prefix(Self.searchedRunning).sorted() where !tx.meter.isOver(slice) {
             guard let execution = try? execution(id, for: tx.caller, tx) else { continue }
             tx.meter.charge(steps: 20 + 4 * execution.openParts.count)
             for part in execution.openParts.keys.sorted() {
@@ -68,31 +61,66 @@ extension Workflows {
 }
 
 private struct ActivityQuery: JSONRecord {
-    var intervalMs = 60_000, count = 60
+    enum Range: String, CaseIterable {
+        case minutes, hour, day, week
 
-    static let fields: [JSONField<Self>] = [
-        .field("interval_ms", \.intervalMs, .integer(1_000...86_400_000), "The length of an interval."),
-        .field("count", \.count, .integer(1...200), "The number of intervals. The last one contains the present."),
-    ]
-}
-
-private struct Activity: JSONView {
-    struct Counts: JSONView {
-        var byStatus: [Execution.Status: Int] = [:]
-
-        static let fields: [JSONField<Self>] = Execution.Status.allCases.map { status in
-            .computed(status.rawValue, { $0.byStatus[status] ?? 0 }, .count)
+        /// Each length is a multiple of `StatusCounts.periodMs`.
+        var intervals: (lengthMs: UInt64, count: UInt64) {
+            switch self {
+            case .minutes: (15_000, 40)
+            case .hour: (60_000, 60)
+            case .day: (1_800_000, 48)
+            case .week: (10_800_000, 56)
+            }
         }
     }
 
+    var range = Range.hour
+
+    static let fields: [JSONField<Self>] = [
+        .field(
+            "range", \.range, .choice, "The time that the intervals cover, up to the present. `minutes` is 10 minutes.")
+    ]
+}
+
+/// Numbers of executions by status.
+struct StatusCounts: Equatable, JSONView {
+    /// The resolution at which `ExecutionIndex` counts executions by their start.
+    static let periodMs: UInt64 = 15_000
+
+    private var counts = SIMD8<Int32>.zero
+
+    static let fields: [JSONField<Self>] = Execution.Status.allCases.map { status in
+        .computed(status.rawValue, { $0[status] }, .count)
+    }
+
+    subscript(status: Execution.Status) -> Int {
+        get { Int(counts[Self.lane(of: status)]) }
+        set { counts[Self.lane(of: status)] = Int32(clamping: newValue) }
+    }
+
+    private static func lane(of status: Execution.Status) -> Int {
+        switch status {
+        case .running: 0
+        case .paused: 1
+        case .completed: 2
+        case .failed: 3
+        case .cancelled: 4
+        }
+    }
+
+    static func += (a: inout Self, b: Self) { a.counts &+= b.counts }
+}
+
+private struct Activity: JSONView {
     struct Interval: JSONView {
         let startMs: UInt64
-        var counts = Counts()
+        var counts = StatusCounts()
 
         static let fields: [JSONField<Self>] = [.computed("start_at", \.startMs, .time), .inline(computed: \.counts)]
     }
 
-    var totals = Counts()
+    var totals = StatusCounts()
     var intervals: [Interval]
 
     static let schemaName: String? = "Activity"

@@ -58,7 +58,7 @@ const agentTable = (agents) =>
 function agentDetail(agent) {
   const { id, manifest, spending } = agent;
   const tasks = useList(api`/api/tasks`.with({ agent_id: id }), { limit: 8, everyMs: 5_000 });
-  const logs = useList(api`/api/logs`.with({ agent_id: id }), { limit: 30, everyMs: 5_000 });
+  const logs = useList(api`/api/logs`.with({ agent_id: id }), { limit: 30, maxPages: 1, everyMs: 5_000 });
   return [
     h("div.card.stack", {},
       manifest?.description && h("p", {}, line(manifest.description, 1_000)),
@@ -72,7 +72,7 @@ function agentDetail(agent) {
         Cost: dollars(spending?.cost ?? 0),
       })),
     card("Current work", work(agent).length ? h("ul.plain", {}, work(agent).map((one) => h("li", {}, one))) : h("p.muted", {}, "It holds no task or step.")),
-    card("Logs", show(logs, logLines, h("p.muted", {}, "It has logged nothing."))),
+    card("Logs", show(logs, logLines, h("p.muted", {}, "It has logged nothing recently."))),
     tasks.data?.length > 0 && card("Posted tasks", taskTable(tasks.data), link(["tasks"], "Show all", { agent_id: id })),
     manifest && h("div.card", {}, json(manifest, "Manifest")),
   ];

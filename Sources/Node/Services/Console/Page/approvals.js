@@ -14,7 +14,8 @@ const MAX_CARDS = 200;
 /** The characters of each value that a card shows beside its question. */
 const MAX_CONTEXT = 4_000;
 
-const keyOf = ({ execution_id, step }) => `${execution_id} ${step}`;
+/** A step can ask again after a partition, and then gets a new card. */
+const keyOf = ({ execution_id, step, asked_at }) => `${execution_id} ${step} ${asked_at}`;
 
 /**
  * The cards of the inbox. While the view is open, a card never moves: new ones are added at the end, and an answered one
@@ -29,7 +30,11 @@ export function useCards(state, place) {
     // If there are further pages, the question may only have moved to the next one.
     card.isGone = !pending.has(key) && !state.next;
   }
-  for (const [key, approval] of pending) if (!cards.has(key) && cards.size < MAX_CARDS) cards.set(key, { ...approval });
+  for (const [key, approval] of pending) {
+    // The list omits questions when it is too long.
+    if (cards.has(key)) cards.get(key).question ??= approval.question;
+    else if (cards.size < MAX_CARDS) cards.set(key, { ...approval });
+  }
   return { data: [...cards.values()] };
 }
 

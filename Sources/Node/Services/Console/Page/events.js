@@ -24,6 +24,7 @@ class Tail {
   #cursor = "";
   #connection;
   #timer;
+  #pauseMs = 500;
 
   constructor(subscriptions, matches) {
     Object.assign(this, { subscriptions, matches });
@@ -35,7 +36,8 @@ class Tail {
     const socket = new WebSocket(`${currentNode().replace(/^http/, "ws")}/ws${token && `?apiKey=${encodeURIComponent(token)}`}`);
     const reconnect = () => {
       this.close();
-      this.#timer = setTimeout(() => this.#connect(), 500);
+      this.#timer = setTimeout(() => this.#connect(), this.#pauseMs);
+      this.#pauseMs = Math.min(2 * this.#pauseMs, 30_000);
     };
     signal.addEventListener("abort", () => socket.close());
     onLeave(reconnect, signal);
@@ -48,11 +50,13 @@ class Tail {
     this.#cursor = frame.cursor ?? this.#cursor;
     if (frame.type === "error") this.error = frame;
     if (frame.type === "subscribed") [this.error, this.isLive] = [null, true];
-    // The first event is shown at once. A busy tail is drawn with the page's other updates, at least once a second.
-    if (frame.type === "subscribed" || !this.events.length) invalidate();
+    if (frame.type === "subscribed") this.#pauseMs = 500;
+    if (["subscribed", "error"].includes(frame.type)) invalidate();
     // Until its subscription begins, a connection receives all signal events.
     if (frame.type !== "event" || !this.isLive || !this.matches(frame.data)) return;
     if (this.events.push(frame.data) > PAGE) this.events.shift();
+    // A busy tail is drawn with the page's other updates, about once a second.
+    if (this.events.length < 5) invalidate();
   }
 
   close() {

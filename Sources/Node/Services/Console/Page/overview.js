@@ -17,14 +17,9 @@ import { badge, card, heading, link, problem, show, tabs, tile, when } from "./u
 const DAY_MS = 86_400_000;
 /** The most entries of one kind in the list of problems. */
 const SHOWN = 4;
-const RANGES = [
-  { value: "minutes", text: "10 minutes", interval_ms: 15_000, count: 40 },
-  { value: "hour", text: "Hour", interval_ms: 60_000, count: 60 },
-  { value: "day", text: "Day", interval_ms: 1_800_000, count: 48 },
-  { value: "week", text: "Week", interval_ms: 10_800_000, count: 56 },
-];
+const RANGES = [{ value: "minutes", text: "10 minutes" }, { value: "hour", text: "Hour" }, { value: "day", text: "Day" }, { value: "week", text: "Week" }];
 
-const useActivity = ({ interval_ms, count }) => use(api`/api/activity`.with({ interval_ms, count }), { everyMs: 5_000 });
+const useActivity = ({ value }) => use(api`/api/activity`.with({ range: value }), { everyMs: 5_000 });
 const sum = (activity, status) => activity?.intervals.reduce((total, interval) => total + interval[status], 0);
 
 const started = (intervals) => intervals.reduce((total, one) => total + one.completed + one.failed + one.running + one.paused + one.cancelled, 0);

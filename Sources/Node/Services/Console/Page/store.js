@@ -66,9 +66,9 @@ export const use = (path, { everyMs, ...options } = {}) =>
   useResource(`${options.at ?? ""}${path.text}`, () => request("GET", path, options), everyMs);
 
 /** Up to `limit` items of a list, and the cursor of the `next` ones. */
-export async function list(path, { limit = 50, cursor } = {}) {
+export async function list(path, { limit = 50, cursor, maxPages = MAX_PAGES } = {}) {
   let [items, next] = [[], cursor];
-  for (let pages = 0; pages === 0 || (next && items.length < limit && pages < MAX_PAGES); pages += 1) {
+  for (let pages = 0; pages === 0 || (next && items.length < limit && pages < maxPages); pages += 1) {
     const page = await request("GET", path.with({ limit: limit - items.length, cursor: next }));
     [items, next] = [items.concat(page.data), page.next];
   }

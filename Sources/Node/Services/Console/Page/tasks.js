@@ -74,7 +74,9 @@ function question(task) {
 /** The input of a task and its attempts, the newest first. */
 export function taskDetail(id, everyMs) {
   return show(useTask(id, everyMs), (task) => {
-    const logs = useList(api`/api/logs`.with({ execution_id: task.execution_id, task_id: id }), { limit: MAX_LINES, everyMs: Math.max(everyMs, 2_000) });
+    // The lines of a posted task have no index. New ones are on the first page, and a full search is rarely repeated.
+    const search = task.execution_id ? { everyMs: Math.max(everyMs, 2_000) } : isOpen(task) ? { maxPages: 1 } : { everyMs: 300_000 };
+    const logs = useList(api`/api/logs`.with({ execution_id: task.execution_id, task_id: id }), { limit: MAX_LINES, ...search });
     const hasOwnReason = task.reason && task.reason !== task.attempts.at(-1)?.error && task.status !== "completed";
     return [
       isOpen(task) && task.question != null && question(task),
