@@ -279,9 +279,9 @@ extension Cluster {
         }
         finalState.graph = graph
         repeat {
-            finalState.sessions = node.sessions.count(where: \.isOpen)
+            finalState.sessions = openSessions(at: node)
             finalState.metrics = FinalStateInvariants.metrics(try ask(node, .get("/metrics")).body)
-        } while finalState.sessions != node.sessions.count(where: \.isOpen)
+        } while finalState.sessions != openSessions(at: node)
         return finalState
     }
 

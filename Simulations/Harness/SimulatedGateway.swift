@@ -55,10 +55,17 @@ struct SimulatedGateway {
 
     fileprivate mutating func add(_ bill: Bill) { bills.append(bill) }
 
+    func isConnected(to node: Node) -> Bool { links[node.index]?.life == node.life }
+
     func billed(_ agent: String) -> Int { bills.reduce(0) { $0 + ($1.agent == agent ? $1.tokens : 0) } }
 }
 
 extension Cluster {
+    /// The sessions of a node's clients and of its gateway.
+    func openSessions(at node: Node) -> Int {
+        node.sessions.count(where: \.isOpen) + (gateway.isConnected(to: node) ? 1 : 0)
+    }
+
     /// Calls the model as the call's agent, without waiting.
     func send(
         _ call: SimulatedGateway.Call, to node: Node,
