@@ -22,7 +22,7 @@ from test_cli import hypha, succeeded
 SECRET = "rhododendron"
 # Public paths: health checks, and pages without cluster data.
 OPEN = {"/health", "/api/health", "/", "/docs", "/openapi.json", "/authority.pem", "/clients/hypha.mjs", "/clients/hypha.d.mts",
-        "/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp"}
+        "/console/{file}", "/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp"}
 
 
 class Guarded(Cluster):

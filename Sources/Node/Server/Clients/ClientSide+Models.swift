@@ -9,7 +9,7 @@ import Transport
 extension ClientSide {
     /// Reads the caller and the task from a model call's API key. `named` is the agent in `Hypha-Agent`.
     func modelCaller(
-        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, named: Name?, _ dialect: Dialect
+        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, named: Name?
     ) throws(Refusal) -> (Claim, ModelKey.TaskReference?) {
         let key: ModelKey
         do throws(NodeError) {
@@ -20,13 +20,9 @@ extension ClientSide {
                 throw .invalid(field: "Hypha-Agent", "names another agent than the API key; leave one of them out")
             }
         } catch {
-            throw Refusal(error: error, dialect: dialect)
+            throw Refusal(error: error)
         }
-        do throws(Refusal) {
-            return (Claim(key.agent ?? named, try authenticatedCredential(connection, key, head, bytes)), key.task)
-        } catch {
-            throw Refusal(error: error.error, header: error.header, dialect: dialect)
-        }
+        return (Claim(key.agent ?? named, try authenticatedCredential(connection, key, head, bytes)), key.task)
     }
 
     func relay(_ relayed: Relayed) {

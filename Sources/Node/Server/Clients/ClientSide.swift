@@ -228,7 +228,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             switch endpoint.target {
             case .service where endpoint.operation.tag.dialect.readsModelKey:
                 let (claim, task) = try modelCaller(
-                    connection, head, bytes, named: agent, endpoint.operation.tag.dialect)
+                    connection, head, bytes, named: agent)
                 let request = task.map(request.attaching) ?? request
                 feed(
                     .request(RequestID(connection.rawValue), request, by: claim, after: try head.causalToken(bytes)),
@@ -270,7 +270,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
                     ack: try head.ackLevel(bytes))
             case .server(let route): try serve(route, request, connection, head, bytes)
             }
-        } catch {
+        } catch var error {
+            error.dialect = router.modelDialect(head, bytes) ?? error.dialect
             var lines = HTTPHeaderLines()
             if let (name, value) = error.header { lines.add(name, value) }
             if error.status == 401 { lines.add("WWW-Authenticate", "Bearer") }

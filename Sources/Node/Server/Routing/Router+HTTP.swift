@@ -33,13 +33,8 @@ extension Router {
 
     /// Routes a request, and checks the parts of HTTP that the core does not see.
     func route(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
-        do throws(Refusal) {
-            try head.checkOwnHeaders(bytes)
-            try head.checkEncoding(bytes)
-        } catch {
-            let dialect = (try? request(head, bytes).route.get())?.operation.tag.dialect
-            throw Refusal(error: error.error, header: error.header, dialect: dialect ?? .standard)
-        }
+        try head.checkOwnHeaders(bytes)
+        try head.checkEncoding(bytes)
         let type = bytes.extracting(head.contentType.range)
         if head.method == .post, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
             head.header("if-match", in: bytes) == nil, head.header("if-none-match", in: bytes) == nil,
@@ -73,6 +68,13 @@ extension Router {
                 dialect: operation.tag.dialect)
         }
         return (request, endpoint, operation.tag.readsAgent ? try head.agent(bytes, request.parameters) : nil)
+    }
+
+    /// The dialect of a request if it is a model call. The vendors' SDKs show only errors in their own shape.
+    func modelDialect(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Dialect? {
+        (try? request(head, bytes).route.get()).flatMap {
+            $0.operation.tag.dialect.readsModelKey ? $0.operation.tag.dialect : nil
+        }
     }
 
     private func request(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Request {

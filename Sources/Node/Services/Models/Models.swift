@@ -76,7 +76,10 @@ package struct Models: Service {
             pool.gateways[session]?.heardAt = tx.now
             scheduleTick(tx)
         } catch {
-            guard pool.gateways[session] != nil else { return tx.clients.end(session, code: 1_003, Self.notText) }
+            // Binary JSON is the mistake of an ordinary client, not of a gateway.
+            guard message.byteCount == 0 || message.unsafeLoad(as: UInt8.self) != UInt8(ascii: "{") else {
+                return tx.clients.end(session, code: 1_003, Self.notText)
+            }
             tx.log(.warning, "closing the connection of a gateway: \(error.message)")
             tx.clients.end(session, code: 1_002, String(error.problem.prefix(100)))
         }

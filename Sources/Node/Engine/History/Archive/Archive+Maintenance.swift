@@ -203,6 +203,10 @@ extension Archive {
             let isSmall = segments[at].size < target / 2 || segments[at].eventCount == 0
             (run, bytes) = isSmall ? (run + [at], bytes + segments[at].size) : ([], 0)
             guard run.count >= Self.mergedAtOnce || run.count > 1 && bytes >= target * 3 / 4 else { continue }
+            // The merge builds a new index, so damage in the old ones would go unreported.
+            for old in run {
+                for chunk in segments[old].indexChunks { try read(chunk, of: old, &files) { _ in } }
+            }
             try rewrite(run, &files)
             return true
         }
