@@ -59,8 +59,8 @@ def test_the_traceback_of_a_failed_run_is_one_click_from_the_overview(page, make
         expect(page.get_by_role("group", name="Traceback")).to_contain_text(re.compile(r"steps\.py.*in order_amount.*no order C99", re.S))
         expect(page.get_by_role("group", name="Input", exact=True)).to_have_text("C99")
 
-        page.get_by_role("group", name="Graph of the steps").get_by_role("link", name="call(triage)").click()
-        triage = region(page, "call(triage)")
+        page.get_by_role("group", name="Graph of the steps").get_by_role("link", name="triage").click()
+        triage = region(page, "Call triage")
         expect(triage.get_by_role("list", name="Log lines")).to_contain_text("the model says: A refund.")
         expect(triage.get_by_role("row", name="stub")).to_contain_text("$0.02")
         click(page, "Timeline", "link")
@@ -91,7 +91,7 @@ def test_a_failure_that_the_workflow_has_caught_is_not_taken_for_the_cause(page,
         client.start(forgiving, None, id="forgiving")
         poll(lambda: call(three[1], "GET", "/api/approvals?workflow=forgiving"), 30, "it asks")
         page.goto(f"{three.url(1)}/#/executions/forgiving")
-        click(region(page, "approve()"), "Approve")
+        click(region(page, "Call approve()"), "Approve")
         expect(page.get_by_role("group", name="Traceback")).to_contain_text("the real cause")
 
 

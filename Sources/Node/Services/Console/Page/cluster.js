@@ -4,7 +4,7 @@ import { api } from "./api.js";
 import { meter } from "./charts.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, duration, elapsed, line, plural } from "./format.js";
-import { agree, opinion, usePartitions, useTopology } from "./health.js";
+import { agree, opinion, sidesOf, usePartitions, useTopology } from "./health.js";
 import { use } from "./store.js";
 import { badge, card, code, empty, facts, heading, json, link, muted, separated, show, table, tone } from "./ui.js";
 
@@ -69,7 +69,7 @@ function roster({ nodes, name: current }) {
 }
 
 function partition({ id, timestamp, data }, index) {
-  const sides = data.sides.map((side) => side.map(({ name }) => name).sort().join(", ")).join(" | ");
+  const sides = sidesOf({ data });
   const conflicts = h("ul.conflicts", { "aria-label": "Conflicts" }, data.conflicts.map(({ kind, subject, detail, kept, lost }) =>
     h("li", {},
       h("p", {}, h("strong", {}, line(subject)), " ", line(detail), " ", muted(kind.replaceAll("_", " "))),

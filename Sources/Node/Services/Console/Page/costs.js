@@ -100,17 +100,17 @@ function spending(costs) {
 
 export function costsView() {
   const [costs, budgets, mayWrite] = [useCosts(), useBudgets(), useGrant("write cluster budgets")];
+  const hasCalls = Object.keys(costs.data?.by_day ?? {}).length > 0;
   const noCalls = empty("No model has been called.", "Start a gateway, and use any node's address with /v1 as the base URL of your SDK:", "hypha llm");
   const noBudgets = empty("No budget is set.", "A budget limits the dollars or tokens of an agent, a workflow, an execution or the cluster.");
   return [
     heading("Costs"),
-    show(costs, (all) => (Object.keys(all.by_day).length === 0 ? h("div.card", {}, noCalls) : [
-      spending(all),
+    show(costs, (all) => (hasCalls ? spending(all) : h("div.card", {}, noCalls))),
+    card("Budgets", show(budgets, (all) => budgetList(all, mayWrite), noBudgets), mayWrite && button("Set a budget", () => editBudget(null, budgets.data))),
+    hasCalls && show(costs, (all) =>
       h("div.columns.three", {},
         breakdown("Agent", all.by_agent, agentLink),
         breakdown("Model", all.by_model, (model) => line(model)),
-        breakdown("Workflow", all.by_workflow, (workflow) => link(["executions"], line(workflow), { workflow }))),
-    ])),
-    card("Budgets", show(budgets, (all) => budgetList(all, mayWrite), noBudgets), mayWrite && button("Set a budget", () => editBudget(null, budgets.data))),
+        breakdown("Workflow", all.by_workflow, (workflow) => link(["executions"], line(workflow), { workflow })))),
   ];
 }

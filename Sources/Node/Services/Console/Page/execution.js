@@ -102,7 +102,8 @@ function callItems(step, children) {
     const start = Date.parse(call.started_at);
     if (row.some(({ end }) => end <= start)) [previous, row] = [row.map(({ key }) => key), []];
     row.push({
-      call, start, key: `call ${call.id}`, title: name(call), status: call.status, note: elapsed(call.started_at, call.completed_at), after: previous,
+      call, start, key: `call ${call.id}`, title: name(call).replace(/^call\((.+)\)$/, "$1"), status: call.status,
+      note: elapsed(call.started_at, call.completed_at), after: previous,
       end: Date.parse(call.completed_at), address: hrefWith({ call: call.id, step: null, element: null }),
     });
     return row.at(-1);
@@ -115,7 +116,7 @@ function selection(execution, items, query) {
   if (named) return named;
   const cause = failedStep(execution);
   // A workflow in code may have caught the failure of a call. If it has not, its own error quotes that call.
-  if (cause) return items.findLast(({ call, title }) => call?.error && cause.error?.includes(`${title}: `)) ?? items.find(({ step }) => step === cause);
+  if (cause) return items.findLast(({ call }) => call?.error && cause.error?.includes(`${call.description}: `)) ?? items.find(({ step }) => step === cause);
   const telling = [["waiting", "running"], ["cancelled"], ["completed"]].map((statuses) => items.findLast(({ status }) => statuses.includes(status)));
   return telling.find(Boolean) ?? items[0];
 }
@@ -168,7 +169,7 @@ function stepDetail(execution, step, children, query, everyMs) {
 function itemDetail(execution, { step, call, title }, children, query, everyMs) {
   if (call) {
     const child = use(api`/api/executions/${call.id}`, { everyMs });
-    return card(title, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs))), executionLink(call.id, "Open as an execution"));
+    return card(`Call ${title}`, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs))), executionLink(call.id, "Open as an execution"));
   }
   const onclick = () => fork(execution, step.id, { title: `Fork from ${step.id}`, action: "Start the fork", canEdit: true });
   return card(`Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button("Fork from here", onclick));

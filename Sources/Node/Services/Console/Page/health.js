@@ -30,8 +30,14 @@ export const useTopology = () => useResource("topology", fetchTopology, 1_000);
 /** The reports of healed partitions, the newest first. */
 export function usePartitions() {
   const { data, error } = useList(api`/api/events/topic/hypha.cluster`, { limit: 50, everyMs: 3_000 });
-  return { error, data: data?.filter(({ type }) => type === "cluster.healed") };
+  const reports = data?.filter(({ type }) => type === "cluster.healed");
+  // Both sides may report the same partition. The report with more conflicts is kept.
+  const isBetter = (a, b) => (a.data.conflict_count - b.data.conflict_count || a.stamp.localeCompare(b.stamp)) > 0;
+  const isSame = (a, b) => sidesOf(a) === sidesOf(b) && a.data.partitioned_at <= b.timestamp && b.data.partitioned_at <= a.timestamp;
+  return { error, data: reports?.filter((report) => !reports.some((other) => isBetter(other, report) && isSame(other, report))) };
 }
+
+export const sidesOf = ({ data }) => data.sides.map((side) => side.map(({ name }) => name).sort().join(", ")).sort().join(" | ");
 
 export const opinion = (a, b) => (!a.sees ? "silent" : a === b ? "alive" : (a.sees[b.replica] ?? "unknown"));
 export const agree = (a, b) => opinion(a, b) === "alive" && opinion(b, a) === "alive";
