@@ -193,8 +193,9 @@ def llama(tmp_path_factory):
     directory, port = tmp_path_factory.mktemp("llama"), free_ports(1)
     subprocess.run([environments.require("large/gguf"), str(Path(__file__).parent / "small_gguf.py"), str(directory / "m.gguf")], check=True)
     with open(directory / "log", "w") as log:
-        server = subprocess.Popen(["llama-server", "-m", str(directory / "m.gguf"), "--alias", "smol", "--port", str(port), "--temp", "0"],
-                                  stdout=log, stderr=log)
+        # The bias toward the end token keeps so small a model from repeating itself until its context is full.
+        server = subprocess.Popen(["llama-server", "-m", str(directory / "m.gguf"), "--alias", "smol", "--port", str(port), "--temp", "0",
+                                   "--logit-bias", "2+3", "--repeat-penalty", "1.3"], stdout=log, stderr=log)
     try:
         poll(lambda: requests.get(f"http://127.0.0.1:{port}/health", timeout=5).ok, 120, "llama.cpp has loaded the model")
         yield f"http://127.0.0.1:{port}/v1"
