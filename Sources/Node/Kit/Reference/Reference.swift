@@ -183,7 +183,9 @@ extension Operation {
         return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }.map { status in
             guard status.code >= 400, let schema = tag.dialect.errorSchema else { return status }
             // The HTTP server refuses a request that is too large before it knows the route.
-            let forms = status.code == 413 ? Schema.anyOf([schema, NodeError.jsonType.schema(.response)]) : schema
+            let forms =
+                [413, 431].contains(status.code)
+                ? Schema.anyOf([schema, NodeError.jsonType.schema(.response)]) : schema
             return Status(code: status.code, about: status.about, schema: forms)
         }
     }
