@@ -206,8 +206,7 @@ def llama(tmp_path_factory):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize("dialects", [["chat"], ["messages"], ["chat", "responses", "messages"]], ids="+".join)
-def test_a_client_works_with_llama_cpp(three, gateways, llama, client, dialects):
-    """llama.cpp serves all three dialects, so it judges both translations and the calls that pass through."""
-    gateways(three, providers={"local": {"kind": "llama.cpp", "url": llama, "dialects": dialects}}, models={})
+def test_a_client_works_with_llama_cpp(three, gateways, llama, client):
+    """It uses Chat Completions, because llama.cpp's own Responses and Messages endpoints ignore a schema for the output."""
+    gateways(three, providers={"local": {"kind": "llama.cpp", "url": llama}}, models={})
     run_client(three[2], client, "smol", SMALL_MODEL="1")
