@@ -29,7 +29,7 @@ final class GatewayWorker: Sendable {
     func run() async throws {
         var (backoff, name) = (Backoff(), gateway.name)
         while true {
-            // A tenant's token may stand for another agent than the cluster's.
+            // A tenant's token may name a different agent than the cluster's token.
             if let known = try? await credentials.client([node]).request(.get, "/api/access/me") {
                 if credentials.tenant != nil, let agent = known["agent_id"]?.string { name = agent }
                 // `NodeLink` reports why the node cannot be reached.

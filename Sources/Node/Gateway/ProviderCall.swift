@@ -45,7 +45,7 @@ struct ProviderCall {
         var ending = GatewayFrame.Ending()
         do { try await relay(cap: cap) } catch {
             var failure = Self.failure(for: error)
-            // An error before the first token is not billed. After a timeout or a lost connection, nobody knows.
+            // An error before the first token is not billed. A timeout or a lost connection may be.
             if error is AttemptFailure, failure.status != 0, !Self.timeoutStatuses.contains(failure.status), !hasBegun,
                 !meter.hasOutput, !meter.hasUsage
             {

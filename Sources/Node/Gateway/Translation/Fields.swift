@@ -68,7 +68,7 @@ struct Fields {
         return try elements.enumerated().map { try Self.read($1, at: "\(location(key))[\($0)]", body) }
     }
 
-    /// Accepts a field only with one of these values, which describe what the provider does anyway.
+    /// Accepts a field only with one of these values, which match the provider's default behaviour.
     mutating func expect(_ key: String, _ values: JSONValue...) throws {
         if let value = take(key), !values.contains(where: value.means) { throw unsupported(key, value) }
     }

@@ -30,7 +30,7 @@ package enum ModelEndpoint: String, CaseIterable, Sendable {
 
     // MARK: - Errors
 
-    /// What the error responses of both vendors have in common. A provider's own error is passed on as it is.
+    /// The fields that both vendors' error responses share. A provider's own error is passed on unchanged.
     package static let errorSchema = Schema.named("ModelError") {
         let message = Schema.Property(name: "message", schema: .text(), isRequired: true, about: "What went wrong.")
         let error = Schema.Property(

@@ -51,7 +51,7 @@ extension Router {
                 dialect: error.dialect)
         }
         let operation = endpoint.operation
-        // A web page cannot send an API key without a preflight request, so the type is then not needed against forgery.
+        // Requiring JSON prevents cross-site forgery. So does an API key, which a page cannot send without a preflight.
         let hasModelKey =
             operation.tag.dialect.readsModelKey
             && (head.header("authorization", in: bytes) ?? head.header("x-api-key", in: bytes)) != nil

@@ -171,7 +171,7 @@ package struct Models: Service {
             if calls[id]?.isStreaming == true { tx.clients.endRelay(id, isComplete: false) }
             remove(id, &tx)
         case .closing(let id):
-            // Clients that time out close their connections like this, and the provider would go on billing.
+            // A client that times out closes its side of the connection. End the call, to stop the billing.
             fail(id, CallError(.unavailable("the client has closed its connection")), &tx)
         case .closed(let session, _): lose(session, &tx)
         case .emptied(let session):

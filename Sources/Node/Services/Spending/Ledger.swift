@@ -83,7 +83,7 @@ struct Ledger: Sendable {
     private var stakes: [Unit: [ReplicaID: Shares.Stake]] = [:]
     private var own: Entry
 
-    /// Reads a ledger. With `opening`, slots that nobody has claimed count for their owners, and `write` claims those of
+    /// Reads a ledger. With `opening`, unclaimed slots count for their owners, and `write` claims those of
     /// this node.
     init(_ key: Name, opening: (slots: Slots, beganMs: UInt64)? = nil, _ tx: borrowing Transaction) throws(NodeError) {
         let (me, myLog) = (tx.cluster.me, Name("\(tx.cluster.myLog)"))

@@ -23,7 +23,7 @@ package struct LogLine: JSONRecord {
 
     package var scrubbedMessage: String { LogScrubber.clean(message) }
 
-    /// Returns a test for whether the JSON of a line's event names a task, which parses nothing.
+    /// Returns a predicate that matches the events of one task's lines, without parsing their JSON.
     package static func matcher(forTask id: Name) -> (RawSpan) -> Bool {
         // Quotes in the strings before `data` are escaped, so the first match is that field.
         let (key, start) = (Array(#","data":"#.utf8), Array(#"{"task_id":""#.utf8) + id.canonical + #"","#.utf8)

@@ -7,7 +7,7 @@ import { h } from "./dom.js";
 import { clock, duration, line, shortId } from "./format.js";
 import { href, hrefWith } from "./routes.js";
 import { invalidate, list, use, useHandle, useResource } from "./store.js";
-import { agentLink, badge, code, empty, executionLink, facts, filters, guarded, heading, json, link, muted, pager, show } from "./ui.js";
+import { agentLink, badge, code, empty, executionLink, facts, filters, guarded, heading, invalid, json, link, muted, pager, show } from "./ui.js";
 
 /** The rows of one page, and the events of each kind that are searched for one page if there are words to match. */
 const [PAGE, SEARCHED] = [100, 1_000];
@@ -124,6 +124,7 @@ export function eventsView({ segments: [id], query: { kind, topic, q = "", befor
   return [
     heading("Events", { status: tail ? badge(tail.isLive ? "live" : tail.error ? "not live" : "connecting", tail.isLive ? "good" : "idle") : badge("paused"), actions: pause }),
     filters({ kind: ["Kind", KINDS], topic: ["Topic or scope", "jobs.*.done"], q: ["Words", "an agent, a type, a text"] }),
+    invalid("kind", kind, KINDS.some(([value]) => value === kind)),
     h("div.card", {},
       show({ error: past.error ?? tail?.error, data: all?.slice(0, PAGE) }, eventList, none),
       pager({ next: all?.length > PAGE ? all[PAGE - 1].stamp : past.next }, "before")),

@@ -9,7 +9,7 @@ import { go, href, hrefWith } from "./routes.js";
 import { use, useGrant, useList, write } from "./store.js";
 import { logLines, taskDetail, useTask } from "./tasks.js";
 import {
-  agentLink, badge, button, card, confirm, empty, executionLink, facts, filters, heading, json, jsonField, link, muted, notify, pager, parseField,
+  agentLink, badge, button, card, confirm, empty, executionLink, facts, filters, heading, invalid, json, jsonField, link, muted, notify, pager, parseField,
   separated, show, table, tabs, when,
 } from "./ui.js";
 
@@ -158,7 +158,7 @@ function stepDetail(execution, step, children, query, everyMs) {
     }),
     [!task && step.error, step.undo_error && `Its undo has failed: ${step.undo_error}`].map((text) => text && h("p.problem", {}, line(text, 2_000))),
     asking.filter((approval) => isOwn(approval.step)).map((approval) => approvalForm(approval)),
-    task && element && elementPicker(step, element),
+    task && element && [elementPicker(step, element), invalid("element", query.element, query.element === element)],
     task && taskDetail(task, everyMs),
     own.length > 0 && executionTable(own),
     !task && Object.hasOwn(execution.step_results, step.id) && json(execution.step_results[step.id], "Output"),
@@ -185,7 +185,8 @@ function steps(execution, query, everyMs) {
       : graph(items);
     const others = children.next && h("p", {}, `Only the newest ${MAX_CHILDREN} children are shown. `, link(["executions"], "Show all", { parent_id: execution.id }));
     return h("div.split", {},
-      card("Steps", [picture, others], tabs("Picture", "view", [["", "Graph"], ["timeline", "Timeline"]])),
+      card("Steps", [invalid("step", query.step, selected.step?.id === query.step), invalid("call", query.call, selected.call?.id === query.call), picture, others],
+        tabs("Picture", "view", [["", "Graph"], ["timeline", "Timeline"]])),
       itemDetail(execution, selected, all, query, everyMs));
   });
 }

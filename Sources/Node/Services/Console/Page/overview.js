@@ -12,7 +12,7 @@ import { backlog, groupProblem, useGroups } from "./groups.js";
 import { clusterProblems, useTopology } from "./health.js";
 import { href } from "./routes.js";
 import { use, useList } from "./store.js";
-import { badge, card, heading, link, problem, show, tabs, tile, when } from "./ui.js";
+import { badge, card, heading, invalid, link, problem, show, tabs, tile, when } from "./ui.js";
 
 const DAY_MS = 86_400_000;
 /** The most entries of one kind in the list of problems. */
@@ -85,6 +85,7 @@ export function overviewView({ query }) {
   const online = useList(api`/api/presence`, { limit: 1_000, everyMs: 5_000 });
   return [
     heading("Overview"),
+    invalid("range", query.range, range.value === query.range),
     card("Needs attention", attention(sum(lastDay, "failed"))),
     h("div.tiles", {},
       tile("Running", lastDay && count(lastDay.totals.running), href(["executions"], { status: "running" }), "executions now"),

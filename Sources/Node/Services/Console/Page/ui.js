@@ -47,6 +47,9 @@ export const empty = (title, hint, command) =>
 
 export const problem = (error) => h("p.problem", { role: "alert" }, line(error.message, 2_000));
 
+/** An error if a parameter of the address is set to an invalid value. The view then shows its default. */
+export const invalid = (name, value, isValid) => (value && !isValid ? problem({ message: `There is no ${name} "${line(value, 60)}" here, so the default is shown.` }) : null);
+
 /** Renders one part of the page. If unexpected data makes that throw, the rest of the page still works. */
 export function guarded(render) {
   try {

@@ -9,7 +9,7 @@ import Search
 /// words of searches.
 ///
 /// A search waits for the vector of its words, and for those of knowledge that was stored just before it. If they do
-/// not arrive in time, it runs with what there is, and its response says so.
+/// not arrive in time, it uses the available vectors, and reports that in `Hypha-Searched-By`.
 struct Embeddings: Sendable {
     /// How a search has compared its query with the knowledge.
     enum Method: String {
