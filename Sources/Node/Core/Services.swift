@@ -30,6 +30,7 @@ enum Services {
         Models.self,
         Aethermind.self,
         Contexts.self,
+        Buckets.self,
         Graph.self,
         Batch.self,
         Retention.self,
@@ -39,6 +40,7 @@ enum Services {
         SoormaTracker.self,
         MCP.self,
         A2A.self,
+        CloudEvents.self,
     ]
 
     /// The routes that no service handles.

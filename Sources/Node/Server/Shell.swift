@@ -194,7 +194,7 @@ final class Shell {
             feed(.tick)
             for tenant in tenants.instances.values where tenant.wake <= now { feed(.tick, to: tenant) }
             announceMembers()
-            if certificates.isDue { renewCertificate() }
+            if certificates.isDue(now: now) { renewCertificate() }
             setDeadline()
         }
         try loop.onSignals([SIGTERM, SIGINT, SIGHUP]) { [unowned self] number in
@@ -367,6 +367,10 @@ final class Shell {
         for side in sides {
             side.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
             side.nats.settings.name = options.name
+            side.nats.settings.address = HostPort(pubSubAddress)
+            side.nats.settings.requiresToken =
+                options.anonymous == .some(.none) || options.isInsecure && options.networkRole == .none
+            side.publicURL = options.publicURL
             side.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
         }
         for side in sides.dropFirst() { try side.server.listen(sharingWith: sides[0].server) }
@@ -547,7 +551,8 @@ final class Shell {
         let metrics = ServerMetrics(
             clients: clients.metrics, links: links.counters, traffic: links.traffic, datagrams: datagrams.counters,
             turns: turns, longestTurnMicroseconds: loop.longestTurn(), processorMicroseconds: ProcessorClock.now(),
-            disk: instance.store?.health, traces: traces?.counts ?? TraceExporter.Counts())
+            disk: instance.store?.health, traces: traces?.counts ?? TraceExporter.Counts(),
+            certificateExpiryMs: certificates.expiryMs)
         let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
         return metrics.status(tenantProblem: [.diskFull, .diskStuck].first(where: problems.contains))
     }
@@ -612,7 +617,7 @@ final class Shell {
 
     func setDeadline() {
         let wakes = tenants.instances.values.reduce(own.wake) { min($0, $1.wake) }
-        loop.deadline = min(wakes, leavingUntil ?? .max)
+        loop.deadline = min(wakes, leavingUntil ?? .max, certificates.deadline)
     }
 
     func perform(_ list: [Effect], _ bytes: RawSpan) {

@@ -13,6 +13,9 @@ package final class TLSIdentity: Sendable {
     /// Fingerprints of the authorities that were given to `accept(clientsOf:)`.
     package var clientAuthorities: [String] { authorities.withLock { $0 } }
 
+    /// When the certificate expires, in milliseconds since the Unix epoch.
+    package var expiryMs: UInt64? { library.SSL_CTX_get0_certificate(context).flatMap(library.expiryMs) }
+
     var context: OpaquePointer? { OpaquePointer(bitPattern: address) }
 
     init(_ library: OpenSSL, byHost: [String: TLSIdentity] = [:]) {
@@ -98,4 +101,13 @@ package final class TLSIdentity: Sendable {
 /// A failed handshake, or an unusable certificate or key file.
 package struct TLSError: Error, CustomStringConvertible {
     package let description: String
+}
+
+extension OpenSSL {
+    /// The end of a certificate's validity, in milliseconds since the Unix epoch; nil if it is malformed.
+    func expiryMs(of certificate: OpaquePointer?) -> UInt64? {
+        var (days, seconds): (Int32, Int32) = (0, 0)
+        guard ASN1_TIME_diff(&days, &seconds, nil, X509_getm_notAfter(certificate)) == 1 else { return nil }
+        return UInt64(clamping: Int(WallClock.milliseconds()) + (Int(days) * 86_400 + Int(seconds)) * 1_000)
+    }
 }

@@ -70,12 +70,9 @@ final class TLSStream {
         // NID_commonName
         let count = library.X509_NAME_get_text_by_NID(
             library.X509_get_subject_name(certificate), 13, &name, Int32(name.count))
-        var (days, seconds): (Int32, Int32) = (0, 0)
-        guard count > 0, library.ASN1_TIME_diff(&days, &seconds, nil, library.X509_getm_notAfter(certificate)) == 1
-        else { return nil }
+        guard count > 0, let untilMs = library.expiryMs(of: certificate) else { return nil }
         let subject = String(decoding: name[..<Int(count)].map { UInt8(bitPattern: $0) }, as: UTF8.self)
-        let leftMs = UInt64(max(0, Int(days) * 86_400 + Int(seconds))) * 1_000
-        return TLSPeer(subject: subject, untilMs: WallClock.milliseconds() + leftMs, authorities: authorities)
+        return TLSPeer(subject: subject, untilMs: untilMs, authorities: authorities)
     }
 
     /// Decrypts received data into `buffer`.

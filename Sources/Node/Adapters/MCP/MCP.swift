@@ -196,7 +196,7 @@ extension MCP {
                 "instructions": .string(MCP.instructions),
             ])
             let session = issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil
-            return .end(ExchangeStep.Ending(body: body, session: session))
+            return .end(ExchangeStep.Ending(body: body, headers: session.map { [("Mcp-Session-Id", $0)] } ?? []))
         }
 
         /// Tells the client how far a long call has come. Clients wait longer then.

@@ -80,10 +80,9 @@ enum AgentPrompts {
     }
 
     private static func fail(_ status: Int, _ message: String) -> ExchangeStep {
-        let text = String(decoding: message.utf8.prefix(400).map { $0 < 0x20 ? 0x20 : $0 }, as: UTF8.self)
+        let text = String(decoding: message.utf8.prefix(400), as: UTF8.self)
         return .end(
-            ExchangeStep.Ending(
-                headers: "NATS/1.0\r\nNats-Service-Error-Code: \(status)\r\nNats-Service-Error: \(text)\r\n\r\n"))
+            ExchangeStep.Ending(headers: [("Nats-Service-Error-Code", "\(status)"), ("Nats-Service-Error", text)]))
     }
 
     private static func follow(_ id: String, _ cursor: String?, said: String) -> ExchangeStep {

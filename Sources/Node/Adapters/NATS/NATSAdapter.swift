@@ -2,19 +2,23 @@ import CRDT
 import JSON
 import Kit
 
-/// What clients of NATS ask of the node itself (docs/guides/nats.md): its whole API, SEMP events, messages to agents, and shared context
-/// as key-value buckets. Besides that it lets those who speak Synadia's agent protocol and all other agents ask each other.
+/// The subjects that a node handles itself (docs/guides/nats.md): its HTTP API, SEMP events, direct messages, key-value
+/// buckets, and Synadia's agent protocol.
 package enum NATSAdapter {
     package static let routes = [
-        SubjectRoute("$HYPHA.api") { $1.isEmpty ? call($0) : Exchange($0.agent, KeyValue.answer($0)) },
+        SubjectRoute("$HYPHA.api") {
+            $1.isEmpty
+                ? call($0)
+                : Exchange($0.agent, .end(answer(404, NodeError.notFound("the subject of the API is $HYPHA.api").json)))
+        },
         SubjectRoute("$HYPHA.scope.") {
             Exchange($0.agent, isInOrder: true, emit($0, in: $1, by: $0.agent ?? $0.name))
         },
         SubjectRoute("$HYPHA.mail.") { Exchange($0.agent, isInOrder: true, send($0, to: $1, by: $0.agent ?? $0.name)) },
         SubjectRoute("$HYPHA.task.") { NATSWorker.take($0, for: $1) },
         SubjectRoute("$HYPHA.answer.") { Exchange($0.agent, AgentPrompts.answer($0, to: $1)) },
-        SubjectRoute("$KV.") { request, _ in Exchange(request.agent, isInOrder: true, KeyValue.answer(request)) },
-        SubjectRoute("$JS.API.") { request, _ in Exchange(request.agent, KeyValue.answer(request)) },
+        SubjectRoute("$KV.") { Exchange($0.agent, isInOrder: true, JetStream.put($0, $1)) },
+        SubjectRoute("$JS.API.") { Exchange($0.agent, JetStream.handle($0, $1)) },
         SubjectRoute(AgentPrompts.subject) { Exchange($0.agent, AgentPrompts.ask($0, $1, by: $0.agent ?? $0.name)) },
         SubjectRoute(AgentPrompts.status) { request, _ in
             Exchange(request.agent, .end(["type": "status", "data": "ready"]))

@@ -57,10 +57,11 @@ package indirect enum ExchangeStep: Sendable {
     case send(JSONValue, then: @Sendable () -> ExchangeStep)
     /// Send a publish-subscribe client a message on one of its subscriptions. No other client gets it.
     case publish(Publication, then: @Sendable () -> ExchangeStep)
-    /// Wait for a message or an event on a subject; nil on timeout. After the first such step, all messages are
-    /// buffered until the exchange takes them.
-    case listen(String, milliseconds: Int, then: @Sendable ([UInt8]?) -> ExchangeStep)
-    /// Check whether the client is still subscribed to a subject.
+    /// Read or change the value that all exchanges of a publish-subscribe client share. It lasts until the client
+    /// disconnects. `nowMs` is on the clock of `APIResponse.atMs`.
+    case update(@Sendable (_ shared: inout (any Sendable)?, _ nowMs: UInt64) -> ExchangeStep)
+    /// Wait until a publish-subscribe client has read most of its pending output, then check whether it is still
+    /// subscribed to a subject.
     case hasSubscribers(String, then: @Sendable (Bool) -> ExchangeStep)
     /// Start a concurrent exchange for the same client, and continue.
     case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
@@ -75,11 +76,11 @@ package indirect enum ExchangeStep: Sendable {
         /// The subject that the client sees in place of `subject`; empty to show `subject` itself.
         package var shown = ""
         /// The header block of the protocol; empty for none.
-        package var headers = ""
+        package var headers: [UInt8] = []
         package var payload: [UInt8]
 
         package init(
-            subject: String, reply: String = "", shown: String = "", headers: String = "",
+            subject: String, reply: String = "", shown: String = "", headers: [UInt8] = [],
             payload: [UInt8]
         ) {
             (self.subject, self.reply, self.shown) = (subject, reply, shown)
@@ -91,18 +92,19 @@ package indirect enum ExchangeStep: Sendable {
         package var status = 200
         /// Nil for a response without a body.
         package var body: JSONValue?
-        /// The session id that the client must send with later requests.
-        package var session: String?
-        /// For publish-subscribe clients: the header block of the final message, and whether to send no final message
-        /// at all.
-        package var headers = ""
+        /// Replaces `body` if the response is not JSON. `headers` must then name its `Content-Type`.
+        package var bytes: [UInt8]?
+        /// Headers of the HTTP response, or of the final message to a publish-subscribe client.
+        package var headers: [(name: String, value: String)] = []
+        /// Whether a publish-subscribe client gets no final message.
         package var isSilent = false
 
         package init(
-            status: Int = 200, body: JSONValue? = nil, session: String? = nil, headers: String = "",
+            status: Int = 200, body: JSONValue? = nil, bytes: [UInt8]? = nil,
+            headers: [(name: String, value: String)] = [],
             isSilent: Bool = false
         ) {
-            (self.status, self.body, self.session) = (status, body, session)
+            (self.status, self.body, self.bytes) = (status, body, bytes)
             (self.headers, self.isSilent) = (headers, isSilent)
         }
     }
@@ -124,6 +126,11 @@ package indirect enum ExchangeStep: Sendable {
         guard let first = messages.first else { return then() }
         return .send(first) { .send(each: messages.dropFirst(), then: then) }
     }
+    /// Publishes several messages, one after the other.
+    package static func publish(each messages: ArraySlice<Publication>, then: @escaping @Sendable () -> Self) -> Self {
+        guard let first = messages.first else { return then() }
+        return .publish(first) { .publish(each: messages.dropFirst(), then: then) }
+    }
     package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep {
         .end(Ending(status: status, body: body))
     }
@@ -138,7 +145,7 @@ package struct AdapterCall: Sendable {
     package var agent: String?
     /// Whether the request carries a credential.
     package var isAuthenticated = false
-    /// How the client reaches this node, such as `http://127.0.0.1:5000`.
+    /// The node's `--public-url`, or else the URL that the client used, such as `http://127.0.0.1:5000`.
     package var base = ""
     /// Whether the client accepts event streams.
     package var acceptsStream = false
@@ -196,7 +203,8 @@ extension JSONValue {
 /// A route of an adapter that is handled by an exchange of requests with the node's own API.
 package struct ExchangeRoute: Sendable {
     package let operation: Operation
-    /// The headers of its protocol, in lower case. They are passed in `AdapterCall.headers`.
+    /// The headers of its protocol, in lower case. A name that ends with `-` selects all headers with that prefix. They
+    /// are passed in `AdapterCall.headers`.
     package let headers: [StaticString]
     package let begin: @Sendable (AdapterCall, RequestParameters) -> Exchange
 

@@ -47,6 +47,8 @@ package enum SubjectCommand: Sendable {
     case unsubscribe(number: UInt32, after: Int)
     /// With `isStored`, the message becomes an event in the replicated log. Otherwise it is transient.
     case publish(subject: Range<Int>, reply: Range<Int>, headers: Range<Int>, payload: Range<Int>, isStored: Bool)
+    /// An adapter handles the command. The core only acknowledges it to a verbose client, in order.
+    case acknowledge
     /// The reply is sent once all earlier commands have been processed.
     case ping
 }
@@ -54,24 +56,25 @@ package enum SubjectCommand: Sendable {
 /// A message that a publish-subscribe client sends to the node itself.
 package struct SubjectCall: Sendable {
     package let subject: String
-    private let headers: [(name: String, value: String)]
+    /// The subject on which the client expects a response; empty for none.
+    package let reply: String
+    /// The header block as it arrived; empty for none.
+    package let headerBlock: [UInt8]
+    private let headers: MessageHeaders
     package let payload: [UInt8]
     /// The name that the client gave when it connected.
     package let name: String
     private let isAuthenticated: Bool
 
-    /// `headers` is the header block as it arrived. Its first line names the protocol.
-    package init(subject: String, headers: String, payload: [UInt8], name: String, isAuthenticated: Bool) {
+    package init(
+        subject: String, reply: String = "", headers: [UInt8], payload: [UInt8], name: String, isAuthenticated: Bool
+    ) {
         (self.subject, self.payload, self.name, self.isAuthenticated) = (subject, payload, name, isAuthenticated)
-        self.headers = headers.split(separator: "\r\n").dropFirst().compactMap { line in
-            line.firstIndex(of: ":").map { colon in
-                (line[..<colon].lowercased(), String(line[line.index(after: colon)...].drop { $0 == " " }))
-            }
-        }
+        (self.reply, headerBlock, self.headers) = (reply, headers, MessageHeaders(block: headers))
     }
 
     /// The value of a header, by its lower-case name.
-    package func header(_ name: String) -> String? { headers.first { $0.name == name }?.value }
+    package func header(_ name: String) -> String? { headers.values(name).first }
 
     /// The payload as JSON, or else as text.
     package var value: JSONValue { (try? JSONValue(payload)) ?? .string(String(decoding: payload, as: UTF8.self)) }

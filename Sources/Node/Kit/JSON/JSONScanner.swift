@@ -82,6 +82,12 @@ public struct JSONScanner {
         if !isStored { depth = 0 }
     }
 
+    /// A scanner for bytes that will be embedded in a client's JSON, inside of `levels` arrays or objects.
+    package init(_ bytes: RawSpan, embeddedAt levels: Int) {
+        self.init(bytes)
+        depth = levels
+    }
+
     // MARK: - Values
 
     /// Scans the one value that the bytes must hold.

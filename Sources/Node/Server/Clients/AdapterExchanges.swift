@@ -23,9 +23,7 @@ final class AdapterExchanges: LoopObserver {
         var open: Set<RequestID> = []
         var answers: [APIResponse?] = []
         var next: ExchangeStep?
-        /// Whether the exchange has subscribed to a subject (`ExchangeStep.listen`), and the messages buffered for it.
-        var isListening = false
-        var heard: [[UInt8]] = []
+
         var isStream = false
 
         init(_ connection: ConnectionID, _ claim: Claim, _ client: Client) {
@@ -41,6 +39,8 @@ final class AdapterExchanges: LoopObserver {
         /// The queue of the client's in-order exchanges. The first one is running.
         var line: [Running] = []
         var exchanges = 0
+        /// See `ExchangeStep.update`.
+        var shared: (any Sendable)?
 
         init(_ clock: CompactVector? = nil) { self.clock = clock }
     }
@@ -53,9 +53,9 @@ final class AdapterExchanges: LoopObserver {
     /// The limit on queued in-order exchanges. At the limit, reading from the client pauses until half of them are
     /// done.
     private static let maximumQueued = 1_024
-    /// The limit on buffered messages for a listening exchange. The exchange ends if it is exceeded.
-    private static let maximumBuffered = 4_096
-    private var listeners = 0
+    /// `ExchangeStep.hasSubscribers` waits while a client has more unread bytes than this, and checks at this interval.
+    private static let maximumUnsentBytes = 1 << 20
+    private static let unsentCheckMicroseconds: UInt64 = 5_000
     /// How long a client that has closed its sending side may wait for its response.
     private static let graceMicroseconds: UInt64 = 1_000_000
     private var closings: [(due: UInt64, connection: ConnectionID)] = []
@@ -153,10 +153,7 @@ final class AdapterExchanges: LoopObserver {
     private func forget(_ exchange: Running) {
         running[exchange.connection] = nil
         exchange.next = nil
-        if exchange.isListening {
-            listeners -= 1
-            side.feed(.subjects(.closed(SessionID(exchange.connection.rawValue))), RawSpan())
-        }
+
         guard exchange.inbox != nil else { return }
         exchange.client.exchanges -= 1
         startNextExchange(exchange)
@@ -267,31 +264,6 @@ final class AdapterExchanges: LoopObserver {
         go(on: exchange, then(exchange.answers.compactMap(\.self)))
     }
 
-    // MARK: - Listening
-
-    /// Consumes a NATS message if it is for an exchange.
-    func receiveMessage(_ connection: ConnectionID, _ message: RawSpan) -> Bool {
-        guard listeners > 0, let exchange = running[connection], exchange.isListening else { return false }
-        guard exchange.heard.count < Self.maximumBuffered else {
-            go(on: exchange, .end(ExchangeStep.Ending(isSilent: true)))
-            return true
-        }
-        // The payload follows the first line.
-        let text = message.extracting(2..<message.byteCount).array
-        exchange.heard.append(Array(text[((text.firstIndex(of: 10) ?? -1) + 1)...].dropLast(2)))
-        if case .listen? = exchange.next { ready.append(exchange) }
-        return true
-    }
-
-    private func listen(_ exchange: Running, to subject: String) {
-        exchange.isListening = true
-        listeners += 1
-        let (session, bytes) = (SessionID(exchange.connection.rawValue), Array(subject.utf8))
-        side.feed(.subjects(.opened(session, SubjectClient(), credential: exchange.claim.credential)), RawSpan())
-        let command = SubjectCommand.subscribe(number: 1, subject: 0..<bytes.count, queue: 0..<0)
-        side.feed(.subjects(.commands(session, [command])), bytes.span.bytes)
-    }
-
     // MARK: - Steps
 
     var deadline: UInt64 {
@@ -314,7 +286,7 @@ final class AdapterExchanges: LoopObserver {
             for (_, exchange) in due {
                 switch exchange.next {
                 case .pause(_, let then)?: go(on: exchange, then())
-                case .listen(_, _, let then)? where exchange.heard.isEmpty: go(on: exchange, then(nil))
+                case .hasSubscribers?: ready.append(exchange)
                 default: break
                 }
             }
@@ -340,14 +312,7 @@ final class AdapterExchanges: LoopObserver {
             case .pause(let milliseconds, _):
                 pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
                 return startNextExchange(exchange)
-            case .listen(let subject, let milliseconds, let then):
-                if !exchange.isListening { listen(exchange, to: subject) }
-                pauses.removeAll { $0.exchange === exchange }
-                guard exchange.heard.isEmpty else {
-                    exchange.next = then(exchange.heard.removeFirst())
-                    continue
-                }
-                return pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
+            case .update(let change): exchange.next = change(&exchange.client.shared, loop.now / 1_000)
             case .beside(let other, let then):
                 let new = Running(side.server.makeConnectionID(), exchange.claim, exchange.client)
                 new.inbox = exchange.inbox.map { ($0.client, "") }
@@ -356,6 +321,9 @@ final class AdapterExchanges: LoopObserver {
                 go(on: new, other)
                 exchange.next = then()
             case .hasSubscribers(let subject, let then):
+                if let inbox = exchange.inbox, side.server.unsentBytes(inbox.client) > Self.maximumUnsentBytes {
+                    return pauses.append((loop.now + Self.unsentCheckMicroseconds, exchange))
+                }
                 exchange.next = then(exchange.inbox.map { side.nats.hasSubscribers(subject, by: $0.client) } ?? false)
             case .send(let message, let then):
                 guard begin(exchange) else { return end(exchange.connection) }
@@ -389,7 +357,9 @@ final class AdapterExchanges: LoopObserver {
             guard !ending.isSilent else { return }
             return side.nats.respond(
                 ExchangeStep.Publication(
-                    subject: inbox.subject, headers: ending.headers, payload: ending.body?.encoded() ?? []),
+                    subject: inbox.subject,
+                    headers: ending.headers.isEmpty ? [] : MessageHeaders(ending.headers).encoded(),
+                    payload: ending.bytes ?? ending.body?.encoded() ?? []),
                 to: inbox.client)
         }
         guard !exchange.isStream else {

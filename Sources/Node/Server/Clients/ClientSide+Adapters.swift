@@ -18,31 +18,35 @@ extension ClientSide {
         call.atMs = loop.now / 1_000
         call.acceptsStream =
             head.header("accept", in: bytes).map { bytes.text($0).contains("text/event-stream") } ?? false
-        for name in route.headers {
-            if let value = head.header(name, in: bytes) { call.headers["\(name)"] = bytes.text(value) }
+        for wanted in route.headers {
+            for name in "\(wanted)".hasSuffix("-") ? head.names(startingWith: wanted, in: bytes) : ["\(wanted)"] {
+                call.headers[name] = head.values(of: name, in: bytes)
+            }
         }
         call.version = Engine.version
         return call
     }
 
-    /// The base URL that the client used to reach this node.
+    /// The base URL for links to this node: `--public-url`, or else the URL that the client used. Behind a proxy, the
+    /// scheme and host of a request are not those that the client sees.
     func base(of connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> String {
-        "\(server.isSecured(connection) ? "https" : "http")://\(bytes.text(head.host.range))"
+        guard publicURL.isEmpty else { return publicURL.hasSuffix("/") ? String(publicURL.dropLast()) : publicURL }
+        return "\(server.isSecured(connection) ? "https" : "http")://\(bytes.text(head.host.range))"
     }
 
     /// Sends an adapter's non-streaming response.
     func respond(_ connection: ConnectionID, _ ending: ExchangeStep.Ending, clock: CompactVector?) {
-        var lines = HTTPHeaderLines()
+        var lines = HTTPHeaderLines(ending.headers)
         if let clock {
             var text: [UInt8] = []
             clock.encode(into: &text)
             if !text.isEmpty { lines.add("Hypha-Clock", text.span.bytes) }
         }
-        if let session = ending.session { lines.add("Mcp-Session-Id", session) }
+
         if ending.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
         recordResponse(connection, status: UInt16(ending.status))
         respond(
             connection, UInt16(ending.status), ending.body == nil ? nil : "application/json", lines,
-            ending.body?.encoded() ?? [])
+            ending.bytes ?? ending.body?.encoded() ?? [])
     }
 }

@@ -33,6 +33,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes. Web pages that they serve may send requests to this node.
     var members: [String] = []
+    /// The value of `--public-url`.
+    var publicURL = ""
     /// Reads the credentials of requests.
     private(set) var credentials = Credentials()
     /// The connections that carry the chunked response of a model call.
@@ -456,8 +458,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         case .send(let session, let range):
             server.send(ConnectionID(session.rawValue), .text, bytes.extracting(range))
         case .message(let session, let number, let range):
-            let (connection, message) = (ConnectionID(session.rawValue), bytes.extracting(range))
-            if !exchanges.receiveMessage(connection, message) { nats.give(connection, number, message) }
+            nats.give(ConnectionID(session.rawValue), number, bytes.extracting(range))
         case .stream(let request):
             // If the stream cannot be opened, because the client has gone or sent `HEAD`, report its session as closed.
             let connection = ConnectionID(request.rawValue)

@@ -1,3 +1,4 @@
+import CLISupport
 import CRDT
 import Engine
 import JSON
@@ -23,16 +24,21 @@ final class NATSClients {
         var subjects: [UInt32: [UInt8]] = [:]
         /// Whether it has authenticated.
         var isOpen = false
+        /// Whether it accepts `INFO` messages after the first one (`protocol: 1`).
+        var wantsUpdates = false
+        var isVerbose = false
     }
 
     struct Settings: Sendable {
         /// The subjects whose messages are delivered but not stored (`--nats-pass`).
         var passed: [AddressPattern] = []
         var name = ""
+        /// The address that is advertised to clients.
+        var address: HostPort?
+        /// Whether local clients need a token too. Some clients send theirs only if `INFO` asks for it.
+        var requiresToken = false
     }
 
-    /// The largest payload that clients may send, in bytes. Any payload of this size fits into an event.
-    private static let maximumEvent = 700 << 10
     /// The size limit of an adapter's response. It is below the frame limit of links between nodes.
     private static let maximumResponseBytes = 8 << 20
     /// The maximum number of commands in one input to the core. The event loop can yield only between inputs.
@@ -44,6 +50,7 @@ final class NATSClients {
     /// The NATS client addresses of all nodes.
     var addresses: [String] = [] { didSet { if addresses != oldValue { announceAddresses() } } }
     private var clients: [ConnectionID: Client] = [:]
+    private var greetings = 0
 
     init(_ side: ClientSide) { self.side = side }
 
@@ -53,19 +60,24 @@ final class NATSClients {
     /// authenticate.
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] {
         let isRequired: JSONValue? = isSecured ? .bool(true) : nil
+        if remote != nil { greetings += 1 }
+        // Clients enable features by `version`. Time to live for single keys needs 2.11. `go` is a required field.
         let info = JSONValue.members([
-            "server_id": .string(settings.name), "server_name": .string(settings.name), "version": "2.10.0",
-            "hypha": .string(Engine.version), "proto": .number(1), "headers": .bool(true),
-            "max_payload": .number(Self.maximumEvent), "jetstream": .bool(false),
-            "client_ip": remote.map { .string("\(SocketAddress(high: $0.high, low: $0.low, port: 0))") },
-            "connect_urls": addresses.isEmpty ? nil : .texts(addresses), "auth_required": isRequired,
+            "server_id": .string(settings.name), "server_name": .string(settings.name), "version": "2.11.0",
+            "go": "swift", "hypha": .string(Engine.version), "host": .string(settings.address?.host ?? ""),
+            "port": .number(Int(settings.address?.port ?? 0)), "proto": .number(1), "headers": .bool(true),
+            "max_payload": .number(NATSParser.maximumPayload), "jetstream": .bool(true),
+            "client_id": remote == nil ? nil : .number(greetings),
+            "client_ip": remote.flatMap { HostPort("\($0)") }.map { .string($0.host) },
+            "connect_urls": addresses.count < 2 ? nil : .texts(addresses),
+            "auth_required": settings.requiresToken ? .bool(true) : isRequired,
             "tls_required": isRequired,
         ])
         return Array("INFO ".utf8) + info.encoded() + [13, 10]
     }
 
     private func announceAddresses() {
-        for (connection, client) in clients where client.isOpen {
+        for (connection, client) in clients where client.wantsUpdates {
             let text = greeting(nil, isSecured: side.server.isSecured(connection))
             side.server.send(connection, .text, text.span.bytes)
         }
@@ -149,24 +161,25 @@ final class NATSClients {
                 used = end
                 if case .connect(let options) = operation {
                     flush()
-                    guard open(connection, (try? JSONValue(bytes.extracting(options))) ?? .null) else {
+                    guard let options = try? JSONValue(bytes.extracting(options)), case .object = options else {
+                        refuse(connection, NATSParser.Failure.parser.rawValue)
                         return bytes.byteCount
                     }
+                    guard open(connection, options) else { return bytes.byteCount }
                     isOpen = true
                     continue
                 }
                 // Clients that need no authentication may omit `CONNECT`.
                 if !isOpen {
-                    guard open(connection, .null) else { return bytes.byteCount }
+                    guard open(connection, ["verbose": .bool(false)]) else { return bytes.byteCount }
                     isOpen = true
                 }
-                if case .publish(let subject, let reply, let headers, _) = operation,
+                if case .publish(let subject, let reply, _, _) = operation,
                     !CombiningMarks.areFew(in: bytes.extracting(subject))
                         || !CombiningMarks.areFew(in: bytes.extracting(reply))
-                        || !CombiningMarks.areFew(in: bytes.extracting(headers))
                 {
                     flush()
-                    report("More Than 64 Combining Marks in a Subject or Header", to: connection)
+                    report("Invalid Publish Subject", to: connection)
                     continue
                 }
                 // Refuse a reply subject that the node itself handles. A responder that replied to it would call the
@@ -179,20 +192,15 @@ final class NATSClients {
                 if case .publish(let subject, let reply, let headers, let payload) = operation,
                     let at = route(subject, bytes)
                 {
+                    if clients[connection]?.isVerbose == true { commands.append(.acknowledge) }
                     flush()
                     ask(Router.subjectRoutes[at], connection, bytes, subject, reply, headers, payload)
                 } else if let command = command(operation, of: connection, bytes) {
-                    if case .publish(_, _, let headers, let payload, let isStored) = command {
-                        if isStored, headers.count + payload.count > Self.maximumEvent {
-                            flush()
-                            refuse(connection, NATSParser.Failure.payloadTooLong.rawValue)
-                            return bytes.byteCount
-                        }
-                        // Pass the batch to the core before a publish that is not stored. Stored events are delivered
-                        // only after their input has been handled, so it would otherwise overtake them.
-                        if hasStored, !isStored { flush() }
-                        hasStored = hasStored || isStored
-                    }
+                    // Stored events are delivered only after their input has been handled. End the input before any other
+                    // command, which would otherwise overtake them.
+                    let isStored = if case .publish(_, _, _, _, true) = command { true } else { false }
+                    if hasStored, !isStored { flush() }
+                    hasStored = isStored
                     commands.append(command)
                     guard commands.count == Self.commandsPerInput else { continue }
                     flush()
@@ -208,7 +216,7 @@ final class NATSClients {
         var settings = SubjectClient()
         if let name = options["name"]?.string, !name.isEmpty { settings.name = String(name.prefix(256)) }
         settings.hasEcho = options["echo"] != .bool(false)
-        settings.isVerbose = options["verbose"] == .bool(true)
+        settings.isVerbose = options["verbose"] != .bool(false)
         settings.wantsHeaders = options["headers"] == .bool(true)
         settings.wantsNoResponders = settings.wantsHeaders && options["no_responders"] == .bool(true)
         let token = ["auth_token", "pass", "jwt"].lazy.compactMap { options[$0]?.string }.first { !$0.isEmpty }
@@ -222,6 +230,8 @@ final class NATSClients {
             clients[connection]?.credential = credential
             if let name = settings.name { clients[connection]?.name = name }
             clients[connection]?.isOpen = true
+            clients[connection]?.isVerbose = settings.isVerbose
+            clients[connection]?.wantsUpdates = options["protocol"]?.wholeNumber == 1
             side.feed(.subjects(.opened(SessionID(connection.rawValue), settings, credential: credential)), RawSpan())
             return true
         }
@@ -252,7 +262,7 @@ final class NATSClients {
             return .subscribe(number: number, subject: subject, queue: queue)
         case .unsubscribe(let id, let after):
             guard let number = number(of: bytes.extracting(id), connection) else { return nil }
-            clients[connection]?.subjects[number] = nil
+            if after == 0 { clients[connection]?.subjects[number] = nil }
             // Forget the id only if the subscription ends now. With `after`, it still receives messages up to that
             // count.
             if after == 0, let name = clients[connection]?.names.removeValue(forKey: number) {
@@ -291,7 +301,8 @@ final class NATSClients {
             return
         }
         let call = SubjectCall(
-            subject: name, headers: bytes.text(headers), payload: bytes.extracting(payload).array, name: client.name,
+            subject: name, reply: bytes.text(reply), headers: bytes.extracting(headers).array,
+            payload: bytes.extracting(payload).array, name: client.name,
             isAuthenticated: !client.credential.isAnonymous)
         side.exchanges.begin(route.begin(call), for: connection, client.credential, answeringTo: bytes.text(reply))
     }
@@ -299,10 +310,9 @@ final class NATSClients {
     /// Whether a client is subscribed to a subject.
     func hasSubscribers(_ subject: String, by connection: ConnectionID) -> Bool {
         let subject = Array(subject.utf8)
-        return clients[connection]?.subjects.values.contains {
-            $0 == subject || AddressPattern($0)?.matches(subject.span.bytes) ?? false
-        }
-            ?? false
+        guard let patterns = clients[connection]?.subjects.values else { return false }
+        return patterns.contains(subject)
+            || patterns.contains { AddressPattern($0)?.matches(subject.span.bytes) ?? false }
     }
 
     /// Sends an adapter's message to the client that the adapter works for.
@@ -321,9 +331,9 @@ final class NATSClients {
                 .encoded()
         }
         var (bytes, ranges) = ([UInt8](), [Range<Int>]())
-        for part in [message.subject, message.reply, message.shown, message.headers] {
-            ranges.append(bytes.count..<bytes.count + part.utf8.count)
-            bytes += part.utf8
+        for part in [message.subject, message.reply, message.shown].map({ Array($0.utf8) }) + [message.headers] {
+            ranges.append(bytes.count..<bytes.count + part.count)
+            bytes += part
         }
         let payload = bytes.count..<bytes.count + message.payload.count
         bytes += message.payload

@@ -23,13 +23,41 @@ final class Certificates {
     /// Fingerprints of the authorities that may sign the certificates of clients.
     private(set) var clientAuthorities: Set<String> = []
 
+    /// When the current certificate expires, in milliseconds since the Unix epoch; nil if no listener uses TLS.
+    private(set) var expiryMs: UInt64?
+    /// The contents of the certificate, key and client CA files when they were last loaded, even if that failed.
+    private var loadedFiles: [String?] = []
+    /// When to check for a renewed certificate, in microseconds of the event loop's clock.
+    private var nextCheck: UInt64 = 0
+    private var hasReportedExpiry = false
+
     private static let lifetimeMs: UInt64 = 60 * 86_400_000
+    private static let checkIntervalMicroseconds: UInt64 = 2_000_000
 
     init(_ options: ServeCommand, _ secrets: Cluster.Secrets?, log: Log) {
         (self.options, self.secrets, self.log) = (options, secrets, log)
     }
 
-    var isDue: Bool { renewAt.map { $0 <= WallClock.milliseconds() } ?? false }
+    private var paths: [String] {
+        [options.tlsCertificate, options.tlsKey, options.clientAuthorities].filter { !$0.isEmpty }
+    }
+    private var files: [String?] { paths.map { try? ProcessEnvironment.current.readFile($0) } }
+
+    /// When to call `isDue` again, in microseconds of the event loop's clock.
+    var deadline: UInt64 { renewAt == nil || paths.isEmpty ? .max : nextCheck }
+
+    /// Whether the certificate is near its end, or one of its files has changed. Tools such as certbot and cert-manager
+    /// replace the files without a signal, often through symbolic links, so the contents are compared.
+    func isDue(now: UInt64) -> Bool {
+        guard let renewAt, now >= nextCheck else { return false }
+        nextCheck = now + Self.checkIntervalMicroseconds
+        let nowMs = WallClock.milliseconds()
+        if let expiryMs, expiryMs <= nowMs, !hasReportedExpiry {
+            hasReportedExpiry = true
+            log(.error, "the TLS certificate has expired, and clients will refuse it; replace the file of --tls-cert")
+        }
+        return renewAt <= nowMs || files != loadedFiles
+    }
 
     /// Issues or reloads the certificate; nil if no listener uses TLS.
     func renewed() throws -> TLSIdentity? { renewAt == nil ? nil : try identity() }
@@ -71,6 +99,7 @@ final class Certificates {
 
     /// The TLS identity presented to clients. They may authenticate with certificates of their own.
     func identity() throws -> TLSIdentity {
+        loadedFiles = files
         let identity = try newIdentity()
         var trusted = authorities.joined()
         if !options.clientAuthorities.isEmpty {
@@ -80,6 +109,7 @@ final class Certificates {
         }
         identity.accept(clientsOf: Array(trusted.utf8))
         clientAuthorities = Set(identity.clientAuthorities)
+        (expiryMs, hasReportedExpiry) = (identity.expiryMs, false)
         return identity
     }
 

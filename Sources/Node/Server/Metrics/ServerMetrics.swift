@@ -21,6 +21,8 @@ struct ServerMetrics: Sendable {
     /// Nil for an in-memory node.
     var disk: DiskHealth?
     var traces = TraceExporter.Counts()
+    /// When the TLS certificate expires, in milliseconds since the Unix epoch; nil if no listener uses TLS.
+    var certificateExpiryMs: UInt64?
 
     /// The status that the server attaches to requests for `/health` and `/metrics`.
     func status(tenantProblem: HealthProblem? = nil) -> ServerStatus {
@@ -63,6 +65,11 @@ struct ServerMetrics: Sendable {
         out.gauge(
             "loop_longest_turn_seconds", "The longest event loop iteration of the last ten seconds.",
             microseconds: Int64(clamping: longestTurnMicroseconds))
+        if let certificateExpiryMs {
+            out.gauge(
+                "tls_certificate_expiry_seconds", "When the TLS certificate expires, in seconds since the Unix epoch.",
+                Int(certificateExpiryMs / 1_000))
+        }
         disk?.writeMetrics(into: &out)
     }
 

@@ -18,7 +18,7 @@ package struct Contexts: Service {
     /// Small enough for a change event to hold both the old and the new value.
     static let maximumValueBytes = 512 << 10
     /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
-    static let maximumDepth = 100
+    package static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
 
     var maximumNamespaces = 10_000
@@ -62,6 +62,15 @@ package struct Contexts: Service {
         }
     }
 
+    /// The keys of a namespace in order, including expired ones that have not been removed yet.
+    package static func keys(in namespace: Name, _ tx: borrowing Transaction) -> [Name] {
+        var keys: [Name] = []
+        tx.documents.readFields(of: Array(DocumentKind.context.name(namespace).utf8).span.bytes) { field, _, _ in
+            field.withUnsafeBytes { keys.append(Name(bytes: $0.dropFirst(entries.prefix.utf8.count))) }
+        }
+        return keys
+    }
+
     mutating func list(_ query: ListQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[EntryView]> {
         readNames(tx)
         let (document, prefix, page) = (DocumentKind.context.name(query.namespace), Self.entries.prefix, query.page)
@@ -75,10 +84,7 @@ package struct Contexts: Service {
                 keys.removeFirst(rank + 1)
             }
         } else {
-            tx.documents.readFields(of: Array(document.utf8).span.bytes) { field, _, _ in
-                field.withUnsafeBytes { keys.append(Name(bytes: $0.dropFirst(prefix.utf8.count))) }
-            }
-            keys = Array(keys.drop { $0 <= page.cursor ?? "" })
+            keys = Array(Self.keys(in: query.namespace, tx).drop { $0 <= page.cursor ?? "" })
         }
         return try page.response(of: keys, tx.meter, position: \.self) { name in
             try Key(query.namespace, name).entry(tx).map { EntryView(key: name, entry: $0, hasValue: query.hasValues) }

@@ -1,24 +1,29 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
-/// An event as clients of NATS get it, and a message of theirs as an event.
+/// Converts between events and NATS messages.
 ///
-/// What an event says of itself stands in headers, as CloudEvents does it over NATS ("NATS Protocol Binding for CloudEvents" 1.0.2,
-/// section 3.1). A payload that is no JSON becomes a text with `datacontenttype`, or `data_base64`, as in the JSON format of CloudEvents
-/// (1.0.2, section 3.1.1).
+/// A published message becomes an event that HTTP clients can read: its payload is in `data` or `data_base64`, as in the
+/// JSON format of CloudEvents (1.0.2, section 3.1.1), and its headers are in `headers`. The field `nats` marks such an
+/// event, and holds the details that JSON does not preserve. Subscribers therefore get the published bytes.
+///
+/// Any other event gets headers that describe it ("NATS Protocol Binding for CloudEvents" 1.0.2, section 3.1).
 struct EventMessage {
     private(set) var bytes: [UInt8] = []
     private(set) var parts = SubjectMessage(subject: 0..<0, reply: 0..<0, headers: 0..<0, payload: 0..<0)
-    /// The subjects of those that are no bus events begin with `$HYPHA.`, which no wildcard covers.
+    /// The subjects of all kinds except bus events start with `$HYPHA.`, which no wildcard matches.
     let kind: EventKind
 
     private static let scopes: StaticString = "$HYPHA.scope."
     private static let mail: StaticString = "$HYPHA.mail."
     /// NATS clients get an event's headers until their names, one for each value, add up to this many bytes.
     private static let maximumHeaderBytes = 512 << 10
+    /// A larger header block is stored only in Base64, so that the largest message still fits into a log entry.
+    private static let maximumReadableHeaderBytes = 2 << 10
 
-    /// Nil for an event that is for no client of NATS.
+    /// Nil for an event that NATS clients do not receive.
     init?(_ json: RawSpan) {
         guard let view = EventView(json) else { return nil }
         kind = view.kind
@@ -28,62 +33,38 @@ struct EventMessage {
         case .message: bytes.append(constant: Self.mail)
         case .chat: return nil
         }
-        bytes += Array((JSONText.text(canonical: json.extracting(view.address)) ?? "").utf8)
+        bytes += (JSONText.text(canonical: json.extracting(view.address)) ?? "").utf8
         let subject = 0..<bytes.count
         // A client chooses the topic of its event, and must not reach these subjects with it.
         if view.kind == .bus, bytes.starts(with: "$HYPHA.".utf8) || bytes.starts(with: "_INBOX.".utf8) { return nil }
-        // Blanks would end the subject.
+        // White space would end the subject.
         guard !bytes.contains(where: { $0 <= 0x20 }) else { return nil }
-        bytes.append(constant: "NATS/1.0\r\nce-specversion: 1.0")
-        func header(_ name: String, _ value: String) {
-            // Names are tokens (RFC 9110, section 5.6.2); nothing else must look like another header.
-            guard !value.isEmpty, name.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && $0 != 0x3a }) else { return }
-            bytes += "\r\n\(name): ".utf8
-            bytes += value.utf8.map { $0 < 0x20 ? 0x20 : $0 }
-        }
-        header("ce-id", view.id.text)
-        header("ce-type", JSONText.text(canonical: json.extracting(view.typeText)) ?? "")
-        header("ce-source", JSONText.text(canonical: json.extracting(view.agent)) ?? "")
-        header("ce-correlationid", JSONText.text(canonical: json.extracting(view.correlation)) ?? "")
         guard view.kind == .bus, let fields = try? BusFields(json, isStored: true) else {
+            bytes += Self.description(of: view, json).encoded()
             finish(subject) { $0.append(copying: json) }
             return
         }
-        if let time = fields[.timestamp] { header("ce-time", JSONText.text(time, json)) }
-        var (isText, encoded) = (false, nil as JSONScanner.Value?)
-        for (key, value) in fields.extras {
-            if value.kind == .string {
-                if JSONText.matches(key, "data_base64", json) { encoded = value }
-                if JSONText.matches(key, "datacontenttype", json) {
-                    isText = JSONText.text(value, json).hasPrefix("text/")
-                }
-            }
-            guard JSONText.matches(key, "headers", json) else { continue }
-            guard case .object(let members)? = try? JSONValue(json.extracting(value.range)) else { continue }
-            // A name is repeated for each of its values, so the headers could be far larger than the event.
-            var headerBytes = 0
-            for (name, value) in members {
-                for one in value.elements ?? [value] {
-                    headerBytes += name.utf8.count + 4
-                    if headerBytes <= Self.maximumHeaderBytes { header(name, one.plain) }
-                }
-            }
-        }
+        let extras = Extras(fields, json)
+        bytes += extras.originalHeaders(of: view, json) ?? extras.headers(describing: view, fields, json).encoded()
         finish(subject) { out in
-            if let encoded {
-                out += (try? Base64URL.decode(any: JSONText.text(encoded, json))) ?? []
-            } else if let data = fields[.data] {
-                if isText, data.kind == .string {
-                    out += JSONText.text(data, json).utf8
-                } else {
-                    out.append(copying: json.extracting(data.range))
+            guard let data = fields[.data] else {
+                if let encoded = extras.base64 {
+                    out += (try? Base64URL.decode(any: JSONText.text(encoded, json))) ?? []
                 }
+                return
+            }
+            if extras.isText, data.kind == .string {
+                out += JSONText.text(data, json).utf8
+            } else if let layout = extras.nats?["whitespace"]?.string {
+                out += Whitespace.restore(layout, in: json.extracting(data.range).array)
+            } else {
+                out.append(copying: json.extracting(data.range))
             }
         }
         parts.isDeadLetter = view.isDeadLetter(json)
     }
 
-    /// What a signal is worth now, as the API shows it.
+    /// The current reading of a signal, as the API shows it.
     init?(_ signal: (scope: [UInt8], json: [UInt8])) {
         let scope = signal.scope
         kind = .semp
@@ -91,82 +72,166 @@ struct EventMessage {
         bytes += Array((JSONText.text(canonical: scope.span.bytes) ?? "").utf8)
         let subject = 0..<bytes.count
         guard !bytes.contains(where: { $0 <= 0x20 }) else { return nil }
-        bytes.append(constant: "NATS/1.0")
         finish(subject) { $0 += signal.json }
     }
 
     private mutating func finish(_ subject: Range<Int>, _ payload: (inout [UInt8]) -> Void) {
-        bytes += "\r\n\r\n".utf8
         let end = bytes.count
         payload(&bytes)
         parts = SubjectMessage(
             subject: subject, reply: 0..<0, headers: subject.upperBound..<end, payload: end..<bytes.count)
     }
 
+    private static func description(of view: EventView, _ json: RawSpan) -> MessageHeaders {
+        var headers = MessageHeaders([("ce-specversion", "1.0"), ("ce-id", view.id.text)])
+        for (name, range) in [
+            ("ce-type", view.typeText), ("ce-source", view.agent), ("ce-correlationid", view.correlation),
+        ] where !range.isEmpty {
+            headers.fields.append((name, JSONText.text(canonical: json.extracting(range)) ?? ""))
+        }
+        return headers
+    }
+
+    /// The fields of a bus event that affect its message. Any client can set them, so they are not trusted.
+    private struct Extras {
+        var isText = false
+        var base64: JSONScanner.Value?
+        var nats: JSONValue?
+        var headers = MessageHeaders()
+
+        init(_ fields: BusFields, _ json: RawSpan) {
+            for (key, value) in fields.extras {
+                if value.kind == .object, JSONText.matches(key, "nats", json) {
+                    nats = value.range.count == 2 ? .object([]) : try? JSONValue(json.extracting(value.range))
+                } else if value.kind == .object, JSONText.matches(key, "headers", json) {
+                    headers = EventMessage.headers(of: (try? JSONValue(json.extracting(value.range))) ?? .null)
+                } else if value.kind == .string, JSONText.matches(key, "data_base64", json) {
+                    base64 = value
+                } else if value.kind == .string, JSONText.matches(key, "datacontenttype", json) {
+                    isText = JSONText.text(value, json).hasPrefix("text/")
+                }
+            }
+        }
+
+        /// The header block of a message that a NATS client published. Nil for other events, and for those that would
+        /// claim a source other than the one that was authorized.
+        func originalHeaders(of view: EventView, _ json: RawSpan) -> [UInt8]? {
+            guard let nats else { return nil }
+            let exact = nats["headers_base64"]?.string.flatMap { try? Base64URL.decode(any: $0) }
+            guard exact != nil || !headers.fields.isEmpty else { return [] }
+            let (block, source) = (
+                exact ?? headers.encoded(), JSONText.text(canonical: json.extracting(view.agent)) ?? ""
+            )
+            return MessageHeaders(block: block).values("ce-source").allSatisfy { $0.isSame(as: source) } ? block : nil
+        }
+
+        func headers(describing view: EventView, _ fields: BusFields, _ json: RawSpan) -> MessageHeaders {
+            var all = EventMessage.description(of: view, json)
+            if let time = fields[.timestamp] { all.fields.append(("ce-time", JSONText.text(time, json))) }
+            let taken = Set(all.fields.map(\.name))
+            all.fields += headers.fields.filter { !taken.contains($0.name.lowercased()) }
+            return all
+        }
+    }
+
+    /// Reads the field `headers`: an object whose values are strings or arrays of strings.
+    private static func headers(of object: JSONValue) -> MessageHeaders {
+        guard case .object(let members) = object else { return MessageHeaders() }
+        // A name is repeated for each of its values, so the headers could be far larger than the event.
+        var (headers, nameBytes) = (MessageHeaders(), 0)
+        for (name, values) in members {
+            for value in values.elements ?? [values] {
+                nameBytes += name.utf8.count + 4
+                if nameBytes <= maximumHeaderBytes { headers.fields.append((name, value.plain)) }
+            }
+        }
+        return headers
+    }
+
     // MARK: - From a client
 
-    /// The bus event that a message becomes, as JSON.
-    static func event(of message: SubjectMessage, _ bytes: RawSpan, source: String) -> [UInt8] {
-        func text(_ range: Range<Int>) -> String { bytes.extracting(range).string }
-        var (type, source, id) = ("message", source, nil as String?)
-        var names: [String] = []
-        var values: [String: [String]] = [:]
-        for line in text(message.headers).split(separator: "\r\n").dropFirst() {
-            guard let colon = line.firstIndex(of: ":") else { continue }
-            let (name, value) = (String(line[..<colon]), String(line[line.index(after: colon)...].drop { $0 == " " }))
-            switch name.lowercased() {
-            case "ce-type" where !value.isEmpty: type = value
-            case "ce-source" where !value.isEmpty: source = value
-            case "ce-id" where UUID(value) != nil, "nats-msg-id" where UUID(value) != nil: id = value
-            case "ce-specversion", "ce-time": break
-            default:
-                if values[name] == nil { names.append(name) }
-                values[name, default: []].append(value)
+    /// The bus event that a message becomes, as JSON. The headers `ce-type` and `ce-source` set its type and source.
+    static func event(of message: SubjectMessage, _ bytes: RawSpan, source: String) throws(NodeError) -> [UInt8] {
+        guard message.subject.count <= Name.maximumBytes, AddressPattern.isAddress(bytes.extracting(message.subject)),
+            let topic = bytes.extracting(message.subject).withUnsafeBytes({ String(validating: $0, as: UTF8.self) })
+        else { throw Subjects.invalidPublishSubject }
+        var (type, source) = ("message", source)
+        var (readable, nats) = (nil as JSONValue?, [(key: String, value: JSONValue)]())
+        if !message.headers.isEmpty {
+            let block = bytes.extracting(message.headers).array
+            let parsed = MessageHeaders(block: block)
+            let sources = parsed.values("ce-source")
+            guard sources.allSatisfy({ $0.isSame(as: sources[0]) }) else {
+                throw .invalid("the header ce-source has different values; send one")
+            }
+            source = sources.first ?? source
+            type = parsed.values("ce-type").first { (1...Name.maximumBytes).contains($0.utf8.count) } ?? type
+            if block.count <= maximumReadableHeaderBytes, !parsed.fields.isEmpty { readable = object(of: parsed) }
+            if readable.map({ headers(of: $0).encoded() }) != block {
+                nats.append(("headers_base64", .string(Base64URL.padded(block))))
             }
         }
         var out: [UInt8] = []
+        out.reserveCapacity(128 + message.subject.count + message.payload.count)
         out.append(constant: "{\"topic\":")
-        out.append(json: text(message.subject))
+        out.append(json: topic)
         out.append(constant: ",\"type\":")
         out.append(json: type)
         out.append(constant: ",\"source\":")
         out.append(json: source)
-        if let id {
-            out.append(constant: ",\"id\":")
-            out.append(json: id)
-        }
-        if !names.isEmpty {
-            let others = names.map { name -> (key: String, value: JSONValue) in
-                let texts = values[name] ?? []
-                return (name, texts.count == 1 ? .string(texts[0]) : .texts(texts))
-            }
+        if let readable {
             out.append(constant: ",\"headers\":")
-            out += JSONValue.object(others).encoded()
+            readable.write(into: &out)
         }
-        append(bytes.extracting(message.payload), to: &out)
+        if let layout = append(bytes.extracting(message.payload), to: &out) {
+            nats.append(("whitespace", .string(layout)))
+        }
+        out.append(constant: ",\"nats\":")
+        JSONValue.object(nats).write(into: &out)
         out.append(UInt8(ascii: "}"))
         return out
     }
 
-    private static func append(_ payload: RawSpan, to out: inout [UInt8]) {
-        guard payload.byteCount > 0 else { return }
-        var scanner = JSONScanner(payload)
-        if let value = try? scanner.value(payload), (try? scanner.finish(payload)) != nil {
-            out.append(constant: ",\"data\":")
-            return out.append(copying: payload.extracting(value.range))
+    private static func object(of headers: MessageHeaders) -> JSONValue {
+        var (names, values) = ([Name](), [Name: [String]]())
+        for (name, value) in headers.fields {
+            if values[Name(name)] == nil { names.append(Name(name)) }
+            values[Name(name), default: []].append(value)
+        }
+        return .object(
+            names.map { name in
+                let texts = values[name] ?? []
+                return (name.text, texts.count == 1 ? .string(texts[0]) : .texts(texts))
+            })
+    }
+
+    /// Appends a payload in its most readable form that is not much longer than Base64. Returns the white space that the
+    /// log will remove from a JSON payload, if there is any.
+    private static func append(_ payload: RawSpan, to out: inout [UInt8]) -> String? {
+        guard payload.byteCount > 0 else { return nil }
+        let maximumBytes = max(payload.byteCount * 4 / 3, 16 << 10)
+        var scanner = JSONScanner(payload, embeddedAt: 1)
+        if let value = try? scanner.document(payload) {
+            let layout = scanner.skipped == 0 ? nil : Whitespace.layout(of: payload.array)
+            // The white space is counted twice, because its escape sequences are up to twice as long.
+            if payload.byteCount + (layout?.utf8.count ?? 0) + scanner.skipped <= maximumBytes {
+                out.append(constant: ",\"data\":")
+                out.append(copying: payload.extracting(value.range))
+                return layout
+            }
         }
         let bytes = payload.array
         var json: [UInt8] = []
         if let text = String(validating: bytes, as: UTF8.self), CombiningMarks.areFew(in: text) {
             json.append(json: text)
         }
-        // Escapes can make a text six times as long, and Base64 adds a third.
-        if !json.isEmpty, json.count <= max(bytes.count * 4 / 3, 64 << 10) {
+        if !json.isEmpty, json.count <= maximumBytes {
             out.append(constant: ",\"datacontenttype\":\"text/plain\",\"data\":")
             out += json
         } else {
             out.append(constant: ",\"data_base64\":")
             out.append(json: Base64URL.padded(bytes))
         }
+        return nil
     }
 }

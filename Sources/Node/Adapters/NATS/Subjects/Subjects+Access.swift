@@ -32,11 +32,8 @@ extension Subjects {
         }
         guard !tx.caller.isOperator, !message.headers.isEmpty else { return }
         if tx.may(.relay, .topic, Name(subject.string)) { return }
-        for line in bytes.extracting(message.headers).string.split(whereSeparator: { $0.isNewline }) {
-            guard let colon = line.firstIndex(of: ":"),
-                line[..<colon].lowercased().filter({ !$0.isWhitespace }) == "ce-source"
-            else { continue }
-            try tx.check(.act, .agent, Name(String(line[line.index(after: colon)...].drop { $0 == " " })))
+        for source in MessageHeaders(block: bytes.extracting(message.headers).array).values("ce-source") {
+            try tx.check(.act, .agent, Name(source))
         }
     }
 
@@ -84,14 +81,7 @@ extension Subjects {
             default: break
             }
         }
-        let topic = String(decoding: text, as: UTF8.self)
-        // Watching a key-value bucket needs only the grant for its namespace.
-        if pattern.address != nil, topic.hasPrefix(SystemTopic.contextPrefix),
-            tx.may(.read, .context, Name(String(topic.dropFirst(SystemTopic.contextPrefix.count))))
-        {
-            return
-        }
-        try tx.events.checkMayRead(all: try Filter(scope: nil, topic: topic))
+        try tx.events.checkMayRead(all: try Filter(scope: nil, topic: String(decoding: text, as: UTF8.self)))
     }
 }
 

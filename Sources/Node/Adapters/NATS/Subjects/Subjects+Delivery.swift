@@ -22,8 +22,8 @@ struct SubjectMessage {
     }
 }
 
-/// Who gets what is published on a subject.
-struct Route: Sendable {
+/// The subscriptions and peers that match a subject.
+struct SubjectReceivers: Sendable {
     /// Subscriptions here without a queue, and those of each queue.
     var everybody: [Int32] = []
     var queues: [(name: [UInt8], members: [Int32])] = []
@@ -40,11 +40,13 @@ extension Subjects {
     private static let maximumRoutes = 1_024
     /// How much may wait for a slow link. What comes then is lost, as it is for a slow client.
     private static let maximumUnsent = 8 << 20
+    /// Only for this long are stamps compared with the node's start, so that a wrong clock cannot hide events for good.
+    private static let startupMs: UInt64 = 30_000
     private static let inbox = Array("_INBOX.".utf8)
 
     /// Finds out who wants what is said on a subject. No wildcard covers the names of inboxes, and what nodes say of themselves: that is
     /// only for those who know the name, or may know it.
-    private mutating func route(_ subject: RawSpan, _ meter: Meter) -> Route {
+    private mutating func route(_ subject: RawSpan, _ meter: Meter) -> SubjectReceivers {
         if let known = routes.index(of: subject) {
             meter.charge(steps: routes.values[known].receiverCount)
             return routes.values[known]
@@ -58,7 +60,7 @@ extension Subjects {
         local.match(subject, named: named, into: &found)
         remote.match(subject, named: named, into: &foundPeers)
         meter.charge(steps: 4 * (found.count + foundPeers.count))
-        var route = Route()
+        var route = SubjectReceivers()
         // For each queue name: its index in `route.queues`, and in `route.peerQueues`.
         var places: [[UInt8]: Int] = [:]
         var peerPlaces: [[UInt8]: Int] = [:]
@@ -122,15 +124,16 @@ extension Subjects {
         _ = deliver(&written, bytes, to: found, except: nil, &tx)
     }
 
-    private func removeClients(from route: inout Route, where isExcluded: (SessionID) -> Bool) {
+    private func removeClients(from route: inout SubjectReceivers, where isExcluded: (SessionID) -> Bool) {
         route.everybody.removeAll { isExcluded(receivers[Int($0)].session) }
         for at in route.queues.indices { route.queues[at].members.removeAll { isExcluded(receivers[Int($0)].session) } }
         route.queues.removeAll { $0.members.isEmpty }
     }
 
     /// Removes the clients of this node that may not read the event in a dead letter.
-    private func hide(_ letter: SubjectMessage, _ bytes: RawSpan, from route: inout Route, _ tx: borrowing Transaction)
-    {
+    private func hide(
+        _ letter: SubjectMessage, _ bytes: RawSpan, from route: inout SubjectReceivers, _ tx: borrowing Transaction
+    ) {
         let data = bytes.extracting(letter.payload)
         guard let event = EnclosedEvent(in: data) else { return }
         removeClients(from: &route) { session in
@@ -140,7 +143,7 @@ extension Subjects {
 
     /// Gives a message to those here, and to one member of each queue. Returns whether somebody got it.
     private mutating func deliver(
-        _ message: inout WrittenMessage, _ bytes: RawSpan, to route: Route, except silent: SessionID?,
+        _ message: inout WrittenMessage, _ bytes: RawSpan, to route: SubjectReceivers, except silent: SessionID?,
         _ tx: inout Transaction
     ) -> Bool {
         var hasSubscribers = !route.queues.isEmpty
@@ -184,7 +187,9 @@ extension Subjects {
     ) {
         counters.unheard += 1
         let subject = bytes.extracting(message.reply).array
-        let all = subject + Array("NATS/1.0 503\r\n\r\n".utf8)
+        let all =
+            subject
+            + MessageHeaders(status: "503", [("Nats-Subject", bytes.extracting(message.subject).string)]).encoded()
         let answer = SubjectMessage(
             subject: 0..<subject.count, reply: 0..<0, headers: subject.count..<all.count, payload: all.count..<all.count
         )
@@ -248,18 +253,29 @@ extension Subjects {
     }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        if case .event(let event) = change, event.isLive { news.append(event.position) }
+        guard case .event(let event) = change, event.isLive else { return }
+        // A node that has just started receives the cluster's history. Its clients must not get those messages again.
+        let uptimeMs = (tx.now.microseconds - tx.cluster.nodeStartedAt.microseconds) / 1_000
+        if uptimeMs < Self.startupMs, tx.events.stamp(at: event.position).milliseconds + uptimeMs < tx.cluster.stampMs {
+            return
+        }
+        news.append(event.position)
     }
 
     package mutating func advance(_ tx: inout Transaction) {
+        showNews(within: tx.meter.slice(steps: Meter.stepsPerUnit / 4), &tx)
+        tellPeers(&tx)
+    }
+
+    /// Delivers the events that wait in `news`, as far as the work budget allows.
+    mutating func showNews(within slice: Meter.Slice, _ tx: inout Transaction) {
+        guard !news.isEmpty || !silent.isEmpty else { return }
         let positions = news
         news = []
-        let slice = tx.meter.slice(steps: Meter.stepsPerUnit / 4)
         for position in positions where tx.events.holds(position) {
             if tx.meter.isOver(slice) { news.append(position) } else { show(position, &tx) }
         }
         if let next = news.first { silent = silent.filter { $0.key >= next } } else { silent = [:] }
-        tellPeers(&tx)
     }
 
     package var wake: Instant? { news.isEmpty ? nil : Instant(microseconds: 0) }
@@ -295,7 +311,7 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
         _ tx: inout Transaction
     ) throws(NodeError) {
-        let event = EventMessage.event(of: message, bytes, source: settings.name ?? tx.caller.agent?.text ?? "nats")
+        let event = try EventMessage.event(of: message, bytes, source: settings.name ?? tx.caller.agent?.text ?? "nats")
         let before = tx.events.positions.upperBound
         _ = try tx.posting.post(event.span.bytes)
         counters.stored += 1

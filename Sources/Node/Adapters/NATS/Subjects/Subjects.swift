@@ -4,10 +4,14 @@ import Gossip
 import JSON
 import Kit
 
-/// Messages on subjects, as clients of NATS know them (docs/guides/nats.md): who wants one now gets it, at whatever node, and nobody
-/// keeps it. Besides these, its clients get the events of the cluster.
+/// Core NATS: subscriptions, queue groups and at-most-once delivery across the cluster (docs/guides/nats.md).
 ///
-/// Each node tells its peers what its clients want to hear. A message goes only to those that have somebody for it.
+/// A plain publish becomes a bus event, and each node delivers it from its own log. Requests and replies are not stored.
+/// For them, every node announces the subscriptions of its clients, and a message is forwarded only to the nodes that
+/// have a matching one.
+///
+/// NATS clients close their connection for good after an `-ERR` that they do not know, so every error here starts with a
+/// text that nats-server sends too.
 package struct Subjects: Service {
     static let maximumSubscriptions = 10_000
     static let maximumPeerInterests = 65_536
@@ -56,7 +60,7 @@ package struct Subjects: Service {
     private var subscriptions: [Int32: Subscription] = [:]
     private var freeNumbers: [Int32] = []
     /// Who gets what was published lately, by subject, until somebody subscribes or ends that.
-    var routes = ByteMap<Route>()
+    var routes = ByteMap<SubjectReceivers>()
     /// Patterns of clients here, and of peers.
     var local = SubjectTree<Int32>()
     var remote = SubjectTree<PeerInterest>()
@@ -94,6 +98,7 @@ package struct Subjects: Service {
         case .opened(let session, let settings, _):
             if clients[session] != nil { close(session) }
             clients[session] = Client(settings: settings, caller: tx.caller, owner: InboxOwners.owner(tx.caller))
+            if settings.isVerbose { say("+OK", to: session, &tx) }
         case .closed(let session): close(session)
         case .pass(let session, let command):
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
@@ -113,6 +118,8 @@ package struct Subjects: Service {
             clients[session]?.caller = tx.caller
             guard let settings = clients[session]?.settings else { break }
             slice = tx.meter.slice(steps: Self.maximumDeliveriesPerInput)
+            // A flush or a drain must come after the client's earlier messages, even if their delivery was postponed.
+            if case .publish(_, _, _, _, true)? = commands.first {} else { showNews(within: slice, &tx) }
             for command in commands { perform(command, of: session, settings, bytes, &tx) }
         }
         tellPeers(&tx)
@@ -121,7 +128,8 @@ package struct Subjects: Service {
     /// Closes the connection of a client that is not authorised or has exceeded its limits.
     package mutating func refuse(_ session: SessionID, _ error: NodeError, _ tx: inout Transaction) {
         counters.refused += 1
-        let reason = error.status == 429 ? "Rate Limit Exceeded" : "Authorization Violation"
+        let reason =
+            error.status == 429 ? "Connection throttling is active. Please try again later." : "Authorization Violation"
         tx.clients.disconnect(session, code: 1_008, "-ERR '\(reason)'\r\n")
         close(session)
     }
@@ -157,6 +165,21 @@ package struct Subjects: Service {
         tx.clients.send(tx.clients.frame { out, _ in out += "\(line)\r\n".utf8 }, to: session)
     }
 
+    private static let invalidSubject = NodeError(.invalidRequest, "Invalid Subject")
+    private static let tooManySubscriptions = NodeError(.invalidRequest, "maximum subscriptions exceeded")
+    static let invalidPublishSubject = NodeError(.invalidRequest, "Invalid Publish Subject")
+
+    /// The `-ERR` line for a refused command. A permissions violation is the only refusal after which all clients keep
+    /// their connection, so errors that NATS has no text for are reported as one, followed by their reason.
+    private static func line(for error: NodeError, _ action: String, _ subject: String) -> String {
+        var text = error.message
+        if ![invalidSubject, tooManySubscriptions, invalidPublishSubject].contains(where: { $0.message == text }) {
+            let reason = error.status == 401 || error.status == 403 ? "" : " (\(text))"
+            text = "Permissions Violation for \(action) to \"\(subject)\"\(reason)"
+        }
+        return "-ERR '\(String(decoding: text.utf8.map { max($0, 0x20) }, as: UTF8.self))'"
+    }
+
     private mutating func perform(
         _ command: SubjectCommand, of session: SessionID, _ settings: SubjectClient, _ bytes: RawSpan,
         _ tx: inout Transaction
@@ -164,11 +187,11 @@ package struct Subjects: Service {
         func refuse(_ error: NodeError, _ action: String, _ subject: Range<Int>) {
             counters.refused += 1
             refusals.append(error)
-            let violation = "Permissions Violation for \(action) to \"\(bytes.extracting(subject).string)\""
-            say("-ERR '\(error.status == 401 || error.status == 403 ? violation : error.message)'", to: session, &tx)
+            say(Self.line(for: error, action, bytes.extracting(subject).string), to: session, &tx)
         }
         switch command {
         case .ping: return say("PONG", to: session, &tx)
+        case .acknowledge: break
         case .subscribe(let number, let subject, let queue):
             do throws(NodeError) {
                 var interest = Interest(pattern: bytes.extracting(subject).array, queue: bytes.extracting(queue).array)
@@ -189,7 +212,7 @@ package struct Subjects: Service {
                 } else {
                     try checkMayPublish(message, bytes, from: session, tx)
                     guard !tx.meter.isOver(slice) else {
-                        throw NodeError(.tooMuchWork, "Too Many Deliveries: publish fewer messages at once")
+                        throw NodeError(.tooMuchWork, "too many deliveries; publish fewer messages at once")
                     }
                     counters.published += 1
                     let hasSubscribers = pass(message, bytes, from: session, &tx)
@@ -210,15 +233,15 @@ package struct Subjects: Service {
         _ session: SessionID, _ number: UInt32, _ interest: Interest, _ tx: borrowing Transaction
     ) throws(NodeError) {
         guard let pattern = AddressPattern(interest.pattern), pattern.segments.count <= Self.maximumSegments else {
-            throw NodeError(.invalidRequest, "Invalid Subject")
+            throw Self.invalidSubject
         }
         guard interest.queue.count <= Self.maximumQueueNameBytes else {
-            throw NodeError(.invalidRequest, "Invalid Queue Name: longer than \(Self.maximumQueueNameBytes) bytes")
+            throw NodeError(.invalidRequest, "the name of the queue is longer than \(Self.maximumQueueNameBytes) bytes")
         }
         guard interest.queue.isEmpty || interests[interest] != nil || queueInterests < Self.maximumQueueInterests,
             clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions
         else {
-            throw NodeError(.invalidRequest, "maximum subscriptions exceeded")
+            throw Self.tooManySubscriptions
         }
         try checkMaySubscribe(interest, pattern, tx)
         if let old = clients[session]?.subscriptions[number] { end(old) }

@@ -1,0 +1,5 @@
+import Kit
+
+package struct CloudEvents: Service {
+    package init() {}
+}
