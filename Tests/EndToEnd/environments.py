@@ -3,6 +3,7 @@
 They are kept in HYPHA_VENVS, else below .build. `python environments.py` makes them beforehand.
 """
 
+import contextlib
 import fcntl
 import os
 import shutil
@@ -20,9 +21,19 @@ WANTED = Path(__file__).parent / "requirements"
 UV = [sys.executable, "-m", "uv", "--quiet", "--no-python-downloads"]
 
 
-def wanted_python(text: str) -> str:
-    """The Python version for a requirements file. A first line `# python 3.12` requests at least that version."""
-    return f">={text.split()[2]}" if text.startswith("# python ") else sys.executable
+def interpreter(requirements: str, base: Path) -> str:
+    """The Python for a requirements file. A first line `# python 3.12` requests that version, which is installed if necessary."""
+    if not requirements.startswith("# python "):
+        return sys.executable
+    version = requirements.split()[2]
+    own = base / f"python{version}"
+    for command in (f"python{version}", own / "bin" / "python"):
+        with contextlib.suppress(OSError, subprocess.CalledProcessError):
+            # pyenv hides the versions that are not selected.
+            return subprocess.run([command, "-c", "import sys; print(sys.executable)"], env=os.environ | {"PYENV_VERSION": version},
+                                  capture_output=True, text=True, check=True).stdout.strip()
+    subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", own, "--channel", "conda-forge", f"python={version}"], check=True, timeout=900)
+    return str(own / "bin" / "python")
 
 
 def make(name: str) -> str:
@@ -38,7 +49,7 @@ def make(name: str) -> str:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not made_of.exists() or made_of.read_text() != wanted.read_text():
             shutil.rmtree(home, ignore_errors=True)
-            subprocess.run([*UV, "venv", "--python", wanted_python(wanted.read_text()), str(home)], check=True, timeout=600)
+            subprocess.run([*UV, "venv", "--python", interpreter(wanted.read_text(), base), str(home)], check=True, timeout=600)
             subprocess.run([*UV, "pip", "install", "--compile-bytecode", "--python", python, "-r", str(wanted)], check=True, timeout=900)
             shutil.copyfile(wanted, made_of)
     return str(python)

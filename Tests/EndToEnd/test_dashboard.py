@@ -46,6 +46,7 @@ class Dashboard:
         costs = self.get("/api/costs" + query)
         for cost in costs:
             assert cost["totalTokens"] == cost["promptTokens"] + cost["completionTokens"]
+            assert cost["tokens"]["totalTokens"] == cost["totalTokens"] and cost["currency"] == "USD"
             f"{cost['cost']:.4f}"
         return costs
 
@@ -112,8 +113,9 @@ def test_logs_are_kept_without_the_secrets_in_them(cluster):
     assert log["level"] == "warn" and log["metadata"] == {"api_key": "[removed]", "page": 7}
     stream.close()
     logs = two.get(f"{BASE}/api/logs?level=warn&agentId=ann&limit=10").json()
-    assert logs == {"logs": [log], "total": 1}
-    assert two.get(f"{BASE}/api/logs?level=debug").json() == {"logs": [], "total": 0}
+    assert logs == {"logs": [log], "data": [log], "total": 1, "offset": 0, "limit": 10, "hasMore": False}
+    assert two.get(f"{BASE}/api/logs?level=debug").json()["logs"] == []
+    assert two.request("DELETE", f"{BASE}/api/logs").status_code == 204 and two.get(f"{BASE}/api/logs").json()["total"] == 0
     assert one.post("/api/logs", {"level": "loud", "message": "x"}).status_code == 400
 
 
@@ -125,9 +127,24 @@ def test_only_declared_fields_get_other_names(cluster):
     assert Dashboard(node).get("/api/workflows/echo")["steps"][1] == steps[1]
     run = node.post(f"{BASE}/api/workflows/echo/execute", {"input": data}).json()
     assert run["input"] == run["output"] == data
-    assert run["stepResults"] == {"first_step": {"initial": data, "previousSteps": {}}, "next_step": data}
+    assert {step: result["output"] for step, result in run["stepResults"].items()} == {"first_step": {"initial": data, "previousSteps": {}}, "next_step": data}
+    result = run["stepResults"]["next_step"]
+    assert (result["status"], result["agentId"]) == ("completed", Dashboard(node).agents()["echo"]["id"]) and result["duration"] >= 0
     assert [(step["id"], step["agent"]) for step in run["steps"]] == [("first_step", "echo"), ("next_step", "echo")]
     echo.close()
+
+
+def test_a_list_has_an_envelope_if_it_is_paged(cluster):
+    node, dashboard = cluster[0], Dashboard(cluster[0])
+    for name in "abc":
+        assert node.post(f"{BASE}/api/agents", {"name": name, "model": "m", "systemPrompt": ""}).ok
+        assert node.post(f"{BASE}/api/agents/{name}/execute?wait_ms=0", {"input": 1}).ok
+    for path in ("/api/agents", "/api/executions", "/api/traces"):
+        everything, page = dashboard.get(path), dashboard.get(f"{path}?offset=1&limit=1")
+        assert page == {"data": everything[1:2], "total": len(everything), "offset": 1, "limit": 1, "hasMore": True}
+        assert not dashboard.get(f"{path}?offset={len(everything) - 1}")["hasMore"]
+    error = node.post(f"{BASE}/api/agents", {"name": 5}).json()
+    assert error["error"] and error["details"][0]["path"] == "name"
 
 
 def test_the_settings_of_an_agent_have_an_effect_or_are_refused(cluster):
@@ -144,7 +161,7 @@ def test_the_settings_of_an_agent_have_an_effect_or_are_refused(cluster):
 def test_the_websocket_of_dashboards_pushes_without_a_subscription(make_cluster):
     node = make_cluster(1).start()[0]
     with connect(node.url.replace("http", "ws") + f"{BASE}/ws", proxy=None) as page:
-        poll(lambda: node.metric("hypha_execution_watchers") == 1, 5, "the node has registered the watcher")
+        assert json.loads(page.recv(timeout=5))["type"] == "connected"
         ada = Agent(node, "ada", lambda task: task["input"])
         run = node.post("/api/executions", {"name": "one", "steps": [{"id": "only", "agent_id": "ada", "input": "{{input}}"}],
                                             "input": 5}).json()
@@ -155,6 +172,11 @@ def test_the_websocket_of_dashboards_pushes_without_a_subscription(make_cluster)
         assert frames[0]["data"]["input"] == 5 and frames[1]["data"]["type"] == "agent:completed"
         assert frames[2]["data"]["output"] == 5 and len(frames[2]["data"]["trace"]["rootNode"]["children"]) == 1
         assert frames[3]["data"]["executionId"] == run["id"] and all(frame["timestamp"] for frame in frames)
+        page.send(json.dumps({"type": "unsubscribe", "channels": ["*"]}))
+        page.send(json.dumps({"type": "subscribe", "channels": ["workflow:completed"], "ref": 1}))
+        assert json.loads(page.recv(timeout=5))["type"] == "subscribed"
+        node.post("/api/executions", {"steps": [{"id": "only", "agent_id": "ada", "input": 6}]})
+        assert json.loads(page.recv(timeout=5))["data"]["stepResults"]["only"]["output"] == 6
         ada.close()
 
 

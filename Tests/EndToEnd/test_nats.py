@@ -1,6 +1,7 @@
 """The NATS adapter: the wire protocol byte by byte, and access control."""
 
 import json
+import signal
 import socket
 import ssl
 import time
@@ -22,7 +23,7 @@ class Wire:
         if context:
             self.socket = context.wrap_socket(self.socket, server_hostname=host)
         if options is not None:
-            self.send(f"CONNECT {json.dumps({'headers': True, 'no_responders': True} | options)}\r\n")
+            self.send(f"CONNECT {json.dumps({'headers': True, 'no_responders': True, 'verbose': False} | options)}\r\n")
 
     def send(self, data: str | bytes):
         self.socket.sendall(data if isinstance(data, bytes) else data.encode())
@@ -42,6 +43,31 @@ class Wire:
         self.send(data)
         self.send("PING\r\n")
         return self.until(b"PONG\r\n")
+
+    @staticmethod
+    def publication(subject: str, payload: bytes, reply: str = "", headers: bytes = b"") -> bytes:
+        sizes = f"{len(headers)} {len(headers + payload)}" if headers else len(payload)
+        return f"{'HPUB' if headers else 'PUB'} {subject} {reply} {sizes}\r\n".encode() + headers + payload + b"\r\n"
+
+    def message(self) -> tuple[bytes, bytes]:
+        """The header block and the payload of the next message."""
+        line = self.until(b"\r\n").split()
+        assert line[0] in (b"MSG", b"HMSG"), line
+        head, size = int(line[-2]) if line[0] == b"HMSG" else 0, int(line[-1])
+        while len(self.text) < size + 2:
+            assert (more := self.socket.recv(1 << 20))
+            self.text += more
+        body, self.text = self.text[:size], self.text[size + 2:]
+        return body[:head], body[head:]
+
+    def request(self, subject: str, payload: bytes, inbox: str, headers: bytes = b"") -> tuple[bytes, bytes]:
+        self.send(self.publication(subject, payload, inbox, headers))
+        return self.message()
+
+    def create_bucket(self, name: str, **config):
+        self.exchange("SUB _INBOX.bucket bucket\r\n")
+        assert b'"error"' not in self.request(f"$JS.API.STREAM.CREATE.KV_{name}", json.dumps(config).encode(), "_INBOX.bucket")[1]
+        self.exchange("UNSUB bucket\r\n")
 
     def rest(self, seconds: float = 10) -> bytes:
         """Everything until the node closes the connection."""
@@ -94,17 +120,69 @@ def test_operations_are_parsed_in_any_letter_case_and_any_fragmentation(node):
     for byte in b"sub  jobs.*   7\r\nPub jobs.a  2 \r\nhi\r\n":
         client.send(bytes([byte]))
         time.sleep(0.001)
-    assert client.until(b"hi\r\n").startswith(b"HMSG jobs.a 7 ")
+    assert client.until(b"hi\r\n").startswith(b"MSG jobs.a 7 2")
     assert client.exchange("UNSUB 7\r\nPUB jobs.a 0\r\n\r\n") == b"PONG\r\n"
     # The third of these is one too many.
     assert client.exchange("SUB _INBOX.x 9\r\nUNSUB 9 2\r\n" + "PUB _INBOX.x 1\r\na\r\n" * 3).count(b"MSG") == 2
     assert b"-ERR 'Invalid Subject'" in client.exchange("SUB a..b 1\r\n")
 
 
+def test_info_has_the_fields_that_clients_require(node):
+    info = Wire(node.nats).info
+    assert f"nats://{info['host']}:{info['port']}" == node.nats and info["go"] and info["client_id"] and info["max_payload"] == 1 << 20
+    assert "connect_urls" not in info, "clients would add the address of a single node to their pool again"
+
+
+def test_a_verbose_client_gets_one_acknowledgement_for_each_command(node):
+    sent = "CONNECT {}\r\nSUB a 1\r\nUNSUB 1\r\nPUB a 0\r\n\r\nPUB $HYPHA.api 2\r\n{}\r\n"
+    assert Wire(node.nats, None).exchange(sent) == b"+OK\r\n" * 5 + b"PONG\r\n"
+
+
+def test_a_drain_does_not_overtake_the_clients_own_message(node):
+    assert Wire(node.nats).exchange("SUB d 1\r\nPUB d 1\r\na\r\nUNSUB 1\r\n") == b"MSG d 1 1\r\na\r\nPONG\r\n"
+
+
+@pytest.mark.parametrize("sent, expected", [
+    (b"PUB a.* 0\r\n\r\n", b"-ERR 'Invalid Publish Subject'"),
+    (b"PUB \xff 0\r\n\r\n", b"-ERR 'Invalid Publish Subject'"),
+    (b"PUB hypha.audit 0\r\n\r\n", b"-ERR 'Permissions Violation for Publish to \"hypha.audit\" ("),
+    (b"SUB a " + b"q" * 300 + b" 1\r\n", b"-ERR 'Permissions Violation for Subscription to \"a\" ("),
+])
+def test_refusals_start_with_a_text_of_nats_server(node, sent, expected):
+    assert Wire(node.nats).exchange(sent).startswith(expected)
+
+
+def test_an_event_cannot_pose_as_a_message_from_another_source(node):
+    client = Wire(node.nats)
+    client.exchange("SUB posed 1\r\n")
+    node.emit({"topic": "posed", "type": "t", "source": "eve", "nats": {}, "headers": {"ce-source": "boss"}, "cloudevent": {"SOURCE": "boss"},
+               "data": "ab", "data_whitespace": "2 "})
+    headers, payload = client.message()
+    assert b"ce-source: eve" in headers and b"boss" not in headers and payload == b'"ab"'
+
+
+def test_a_restarted_node_does_not_deliver_old_messages_again(make_cluster):
+    cluster = with_nats(make_cluster(2)).start()
+    Wire(cluster[0].nats).exchange("PUB old 1\r\n1\r\n")
+    cluster[1].kill()
+    cluster[0].child.send_signal(signal.SIGSTOP)
+    try:
+        cluster[1].start()
+        cluster[1].wait_for_output("serves")
+        poll(cluster[1].alive, 10, "the node is up")
+        client = Wire(cluster[1].nats)
+        client.exchange("SUB * 1\r\n")
+    finally:
+        cluster[0].child.send_signal(signal.SIGCONT)
+    cluster.wait_ready()
+    Wire(cluster[0].nats).exchange("PUB new 1\r\n2\r\n")
+    assert client.message() == (b"", b"2")
+
+
 def test_a_request_without_responders_fails_immediately(node):
     client = Wire(node.nats)
     assert client.exchange("SUB _INBOX.r 1\r\nPUB nobody _INBOX.r 0\r\n\r\n") == (
-        b"HMSG _INBOX.r 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\nPONG\r\n")
+        b"HMSG _INBOX.r 1 38 38\r\nNATS/1.0 503\r\nNats-Subject: nobody\r\n\r\n\r\nPONG\r\n")
 
 
 def test_events_signals_and_messages_come_over_nats(node):
@@ -142,6 +220,7 @@ def test_a_slow_client_is_disconnected_and_delays_no_others(node):
 def test_client_chosen_subjects_cannot_forge_or_break_anything(node):
     bystander, client = Wire(node.nats), Wire(node.nats)
     assert bystander.exchange("SUB > 1\r\n") == b"PONG\r\n"
+    client.create_bucket("b")
     for inbox in ("_INBOX." + "a" * 70_000, "_INBOX.a 1 0\r\nMSG bank.transfer 1 2\r\nhi"):
         config = json.dumps({"config": {"deliver_subject": inbox, "idle_heartbeat": 100_000_000}})
         client.exchange(f"SUB _INBOX.> 1\r\nPUB $JS.API.CONSUMER.CREATE.KV_b r {len(config)}\r\n{config}\r\n")
@@ -167,6 +246,7 @@ def test_many_pending_requests_delay_no_client(node):
 def test_bursts_are_processed_completely_and_in_order(node):
     client, other = Wire(node.nats), Wire(node.nats)
     other.exchange("SUB burst.> 1\r\n")
+    client.create_bucket("burst")
     client.send("".join(f"PUB $KV.burst.k {len(str(n))}\r\n{n}\r\n" for n in range(3_000)))
     poll(lambda: node.get("/api/context/burst/k").json().get("value") == "2999", 30, "all are written")
     # Stored and transient messages reach a subscriber in the order of their publication.
@@ -177,6 +257,7 @@ def test_bursts_are_processed_completely_and_in_order(node):
 
 def test_an_invalid_revision_condition_changes_nothing(node):
     client = Wire(node.nats)
+    client.create_bucket("locks")
     client.exchange("SUB _INBOX.k 1\r\n")
     client.send("PUB $KV.locks.door _INBOX.k 3\r\nada\r\n")
     client.until(b"}\r\n")

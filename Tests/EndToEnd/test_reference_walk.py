@@ -29,7 +29,7 @@ class Walker:
         self.schema = schemathesis.openapi.from_dict(self.document)
         self.walked = set()
 
-    def __call__(self, method: str, path: str, *values: str, body=None, query=None, by=None, at=None, files=None):
+    def __call__(self, method: str, path: str, *values: str, body=None, query=None, by=None, at=None, files=None, media_type=None):
         node = self.nodes[next(self.turns) % len(self.nodes)] if at is None else at
         target, rest = path, list(values)
         while "{" in target:
@@ -37,6 +37,8 @@ class Walker:
             target = before + quote(rest.pop(0), safe="") + after.partition("}")[2]
         assert not rest, (path, values)
         headers = {"Hypha-Clock": ",".join(self.clocks.values())} if self.clocks else {}
+        if media_type:
+            headers["Accept" if body is None else "Content-Type"] = media_type
         if by:
             headers["Hypha-Agent"] = quote(by, safe="")
         reply = node.request(method, target, json=body, params=query, headers=headers, files=files)
@@ -428,12 +430,32 @@ def votes(walk, ada, bob):
     assert vote in {one["id"] for one in walk("GET", "/api/votes")}
 
 
+def buckets(walk):
+    name, path = uuid.uuid4().hex, "/compat/nats/buckets/{bucket}"
+    walk("PUT", path, name, body={"config": {"max_msgs_per_subject": 2}})
+    assert walk("POST", path + "/revisions", name, body={"key": "a", "data_base64": "MQ=="}) == {"sequence": 1}
+    assert walk("GET", path + "/revisions", name)["revisions"][0]["data_base64"] == "MQ=="
+    assert walk("GET", path, name) in walk("GET", "/compat/nats/buckets")
+    assert walk("DELETE", path + "/revisions", name)["purged"] == 1
+    walk("DELETE", path, name)
+
+
+def cloud_events(walk):
+    topic, path = uuid.uuid4().hex, "/compat/cloudevents/topics/{topic}"
+    event, structured = {"specversion": "1.0", "source": "/walk", "type": topic}, "application/cloudevents+json"
+    walk("POST", "/compat/cloudevents", body=event | {"id": "1"}, media_type=structured)
+    walk("POST", path, topic, body=event | {"id": "2"}, media_type=structured)
+    assert len(walk("GET", path, topic)) == 2
+    walk("GET", "/compat/cloudevents/events/{id}", walk("GET", "/api/events/topic/{topic}", topic)[0]["id"], media_type=structured)
+
+
 def adapters(walk, bob):
     def call(method, **params):
         return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
 
-    assert len(walk("POST", "/mcp", body=call("tools/list"))["result"]["tools"]) == 9
+    assert len(walk("POST", "/mcp", body=call("tools/list"))["result"]["tools"]) == 10
     walk("DELETE", "/mcp")
+    walk("DELETE", "/compat/aethermind/api/logs")
     for name in ("hypha.mjs", "hypha.d.mts"):
         walk("GET", f"/clients/{name}")
     walk("GET", "/console/{file}", "main.js")
@@ -441,6 +463,9 @@ def adapters(walk, bob):
                  "/.well-known/agent-card.json", "/a2a/.well-known/agent-card.json"):
         walk("GET", path)
     walk("GET", "/a2a/{agent_id}/.well-known/agent-card.json", bob)
+    walk("GET", "/a2a/1.0/{agent_id}/.well-known/agent-card.json", bob)
+    buckets(walk)
+    cloud_events(walk)
     message = {"messageId": "1", "role": "ROLE_USER", "parts": [{"text": "hi"}]}
     for path, *names in (("/a2a",), ("/a2a/{agent_id}", bob)):
         walk("POST", path, *names, body=call("SendMessage", message=message, configuration={"returnImmediately": True}))

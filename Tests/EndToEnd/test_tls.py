@@ -146,7 +146,7 @@ def certificate(directory, name: str) -> tuple[str, str]:
     return key, made
 
 
-def test_a_new_certificate_ends_no_connection(machines, tmp_path):
+def test_a_renewed_certificate_is_picked_up_and_ends_no_connection(machines, tmp_path):
     old, new = certificate(tmp_path, "old"), certificate(tmp_path, "new")
     key, made = tmp_path / "now.key", tmp_path / "now.pem"
     shutil.copy(old[0], key)
@@ -160,11 +160,13 @@ def test_a_new_certificate_ends_no_connection(machines, tmp_path):
         assert json.loads(client.recv(timeout=5))["type"] == "pong"
         shutil.copy(new[0], key)
         shutil.copy(new[1], made)
-        node.child.send_signal(signal.SIGHUP)
         node.wait_for_output("installed a new TLS certificate")
         client.send(json.dumps({"type": "ping"}))
         assert json.loads(client.recv(timeout=5))["type"] == "pong"
-    assert requests.get(f"https://198.18.0.1:{PORT}/health", verify=str(new[1]), proxies={"https": None}).status_code == 200
+    metrics = requests.get(f"https://198.18.0.1:{PORT}/metrics", verify=str(new[1]), proxies={"https": None}).text
+    end = subprocess.run(["openssl", "x509", "-enddate", "-noout", "-in", new[1]], capture_output=True, text=True).stdout.strip().split("=")[1]
+    shown = next(line for line in metrics.splitlines() if line.startswith("hypha_tls_certificate_expiry_seconds"))
+    assert int(shown.split()[1]) == pytest.approx(ssl.cert_time_to_seconds(end), abs=2)
 
 
 def test_an_invalid_certificate_changes_nothing(machines, tmp_path):

@@ -11,7 +11,7 @@ import os
 import sys
 from uuid import uuid4
 
-TOOLS = {"overview", "delegate", "take_task", "finish_task", "send_message", "check_inbox", "remember", "recall", "emit_signal"}
+TOOLS = {"overview", "delegate", "take_task", "finish_task", "send_message", "check_inbox", "remember", "recall", "emit_signal", "read_more"}
 
 
 async def request_node_failure():
@@ -273,7 +273,7 @@ async def until(condition, what):
 async def nats(urls):
     """`nats-py` 2.17.0: publications, requests, a queue and a bucket. Its clients find other nodes by themselves."""
     import nats as client
-    from nats.js.errors import KeyWrongLastSequenceError, ServiceUnavailableError
+    from nats.js.errors import BadRequestError, KeyWrongLastSequenceError
 
     ada, bob = await client.connect(urls[0], name="ada", reconnect_time_wait=0.1), await client.connect(urls[1], name="bob")
     check(len(ada.servers) == 3, ada.servers)
@@ -312,8 +312,8 @@ async def nats(urls):
     try:
         await bob.jetstream().add_stream(name="orders", subjects=["orders.>"])
         raise SystemExit("a stream was made")
-    except ServiceUnavailableError as error:
-        check("JetStream not enabled" in str(error), error)
+    except BadRequestError as error:
+        check("JetStream streams are not supported" in str(error), error)
 
     await request_node_failure()
     await until(lambda: ada.is_connected and str(ada.connected_url.netloc) not in urls[0], lambda: ada.connected_url)

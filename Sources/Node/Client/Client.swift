@@ -97,7 +97,7 @@ public struct Client: Sendable {
     package func start(
         _ request: Request, at node: NodeURL, until deadline: ContinuousClock.Instant
     ) async throws -> ResponseReader {
-        let body = request.body?.encoded() ?? []
+        let body = request.bytes ?? request.body?.encoded() ?? []
         var headers = [("Host", "\(node.target)")] + identityHeaders + request.headers.map { ($0.name, $0.value) }
         if request.body != nil { headers.append(("Content-Type", "application/json")) }
         if request.method != .get { headers.append(("Content-Length", "\(body.count)")) }

@@ -26,6 +26,8 @@ extension Client {
         public var path: Path
         /// The JSON body; nil sends none.
         public var body: JSONValue?
+        /// A body that is not JSON. `headers` must then name its `Content-Type`.
+        package var bytes: [UInt8]?
         /// When the client may send the request again.
         public var retry: Retry
         /// Additional headers.

@@ -23,7 +23,7 @@ package enum Commands {
         WorkflowCommand.self, ExecutionCommand.self,
     ]
     package static let daemons: [any Command.Type] = [
-        RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self,
+        RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self, ForwardCommand.self,
     ]
     package static let access: [any Command.Type] = [
         TokenCreateCommand.self, TokenListCommand.self, TokenRevokeCommand.self, RoleSetCommand.self,

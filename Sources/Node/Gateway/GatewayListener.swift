@@ -73,9 +73,20 @@ final class GatewayListener: ClientHandler {
                 "--http \(options.address) would send tokens and prompts in clear text; give --tls-cert and --tls-key, or "
                     + "--insecure. Clients on other machines can also call any node, which needs neither")
         }
-        let identity =
-            options.tlsKey.isEmpty
-            ? nil : try TLSIdentity(OpenSSL.shared.get(), certificate: options.tlsCertificate, key: options.tlsKey)
+        let files = { [options.tlsCertificate, options.tlsKey].map { try? ProcessEnvironment.current.readFile($0) } }
+        let load = { try TLSIdentity(OpenSSL.shared.get(), certificate: options.tlsCertificate, key: options.tlsKey) }
+        let identity = options.tlsKey.isEmpty ? nil : try load()
+        if identity != nil {
+            // Pick up a renewed certificate. While only one of its two files is new, loading fails and the old one stays.
+            var loaded = files()
+            loop.deadline = 0
+            loop.onDeadline = { [unowned self] now in
+                loop.deadline = now + 2_000_000
+                guard case let current = files(), current != loaded else { return }
+                loaded = current
+                do { server.use(try load()) } catch { printError("still using the old TLS certificate: \(error)") }
+            }
+        }
         port = try server.listen(on: address, as: identity).port
         url = "http\(identity == nil ? "" : "s")://\(HostPort(host: options.address.host, port: port))"
     }

@@ -69,12 +69,30 @@ final class GatewayWorker: Sendable {
         return try await client.withFailover(isIdempotent: false) { [client] in try await client.send(request, to: $0) }
     }
 
+    /// The content of a chat message. Of files, providers agree only on images.
+    private static func content(_ parts: [TaskPart]) throws -> JSONValue {
+        guard parts.contains(where: \.isFile) else { return .string(parts.input.plain) }
+        return .array(
+            try parts.map { part in
+                guard part.isFile else { return ["type": "text", "text": .string([part].input.plain)] }
+                guard let type = part.mediaType, type.hasPrefix("image/") else {
+                    throw TaskFailure(
+                        "a prompt agent takes texts, data and images, but not \([part].input.plain.shown); send its content as text",
+                        isRetryable: false)
+                }
+                return [
+                    "type": "image_url",
+                    "image_url": ["url": .string(part.url ?? "data:\(type);base64,\(part.base64 ?? "")")],
+                ]
+            })
+    }
+
     private func perform(_ task: AssignedTask, as name: String, _ client: Client) async throws -> JSONValue {
         guard let prompt = task.json["prompt"] else {
             throw TaskFailure(
                 "\(name) is a model gateway; give the task to an agent that has a model", isRetryable: false)
         }
-        var messages: [JSONValue] = [["role": "user", "content": .string((task.json["input"] ?? .null).plain)]]
+        var messages: [JSONValue] = [["role": "user", "content": try Self.content([TaskPart](inputOf: task.json))]]
         if let system = prompt["system_prompt"], system != "" {
             messages.insert(["role": "system", "content": system], at: 0)
         }

@@ -10,8 +10,7 @@ struct AgentProgram: Equatable, Sendable {
         case serve
         case python
         case mcp(MCPServer)
-        /// An A2A agent, by the URL of its endpoint.
-        case remote(String)
+        case remote(RemoteAgent.Endpoint)
         case workflow(JSONValue)
         /// A model gateway, by the address that it listens on.
         case gateway(String)
@@ -49,11 +48,16 @@ struct AgentProgram: Equatable, Sendable {
             return [.success(AgentProgram(name: name, path: path, kind: .workflow(try json())))]
         }
         if path.hasSuffix(".a2a.json") {
-            let card = try AgentCardFile(file: text)
+            let given = try json()
+            // Only `headers` may name variables. The rest of the card comes from another party, and must not read them.
+            let headers = try given["headers"].map { (headers) throws(Problem) in
+                try MCPServer.expand(headers, variables)
+            }
+            let card = try AgentCardFile(file: given.overwritten(by: .members(["headers": headers])).encoded())
             return [
                 .success(
                     AgentProgram(
-                        name: name, path: path, kind: .remote(card.url), capabilities: card.skills.map(\.id),
+                        name: name, path: path, kind: .remote(card.endpoint), capabilities: card.skills.map(\.id),
                         description: card.description, maximum: card.maximum))
             ]
         }

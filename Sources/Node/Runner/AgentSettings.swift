@@ -1,5 +1,6 @@
 import CLISupport
 import JSON
+import PartFormats
 
 /// The settings in the first lines of a program: `# hypha: capabilities=writing,summaries max=2 timeout=60s`.
 struct SettingsComment: JSONRecord {
@@ -82,11 +83,16 @@ extension JSONType {
     }
 }
 
-/// `NAME.a2a.json`: the card that a remote agent publishes, to which `max` may be added.
+/// `NAME.a2a.json`: the card that a remote agent publishes, to which `max` and `headers` may be added.
 struct AgentCardFile: JSONRecord {
     struct Interface: JSONRecord {
-        var url = ""
-        static let fields: [JSONField<Self>] = [.required("url", \.url, .text)]
+        var url = "", binding = "JSONRPC", version = "", tenant = ""
+
+        static let fields: [JSONField<Self>] = [
+            .field("url", \.url, .text), .field("protocolBinding", \.binding, .text),
+            .field("transport", \.binding, .text),
+            .field("protocolVersion", \.version, .text), .field("tenant", \.tenant, .text),
+        ]
     }
 
     struct Skill: JSONRecord {
@@ -94,14 +100,18 @@ struct AgentCardFile: JSONRecord {
         static let fields: [JSONField<Self>] = [.required("id", \.id, .text)]
     }
 
-    var url = ""
-    var interfaces: [Interface] = []
+    /// The main and the additional interfaces of version 0.3, and the interfaces of version 1.0.
+    private var main = Interface(), additional: [Interface] = [], interfaces: [Interface] = []
+    private(set) var endpoint = RemoteAgent.Endpoint(url: "")
     var skills: [Skill] = []
     var description = ""
     var maximum = 4
 
     static let fields: [JSONField<Self>] = [
-        .field("url", \.url, .text),
+        .field("url", \.main.url, .text), .field("preferredTransport", \.main.binding, .text),
+        .field("protocolVersion", \.main.version, .text),
+        .field("additionalInterfaces", \.additional, .list(of: partOfCard())),
+        .field("headers", \.endpoint.headers, MCPServer.texts),
         .field("supportedInterfaces", \.interfaces, .list(of: partOfCard())),
         .field("skills", \.skills, .list(of: partOfCard())),
         .field("description", \.description, .text),
@@ -111,8 +121,8 @@ struct AgentCardFile: JSONRecord {
     /// The other fields of an `AgentCard` (A2A 0.3 and 1.0). They describe the agent and are not settings, so a card can
     /// be saved unchanged.
     private static let descriptiveFields: Set = [
-        "name", "version", "provider", "iconUrl", "documentationUrl", "protocolVersion", "preferredTransport",
-        "additionalInterfaces", "capabilities", "defaultInputModes", "defaultOutputModes", "security",
+        "name", "version", "provider", "iconUrl", "documentationUrl", "capabilities", "defaultInputModes",
+        "defaultOutputModes", "security",
         "securitySchemes", "securityRequirements", "signatures", "supportsAuthenticatedExtendedCard",
     ]
 
@@ -126,9 +136,15 @@ struct AgentCardFile: JSONRecord {
     }
 
     mutating func validate() throws(NodeError) {
-        url = interfaces.first?.url ?? url
-        if url.isEmpty {
-            throw .invalid(field: "url", "required, the agent's endpoint as in its published card")
+        let all = (interfaces + [main] + additional).filter { !$0.url.isEmpty }
+        guard let chosen = all.first(where: { $0.binding.uppercased() == "JSONRPC" }) else {
+            throw .invalid(
+                field: "url",
+                "required, the agent's JSON-RPC endpoint as in its published card\(all.isEmpty ? "" : "; \(all[0].binding) is not supported")"
+            )
         }
+        let version = chosen.version.isEmpty ? main.version : chosen.version
+        (endpoint.url, endpoint.tenant) = (chosen.url, chosen.tenant.isEmpty ? nil : chosen.tenant)
+        endpoint.version = version.isEmpty ? nil : version.hasPrefix("0") ? .legacy : .current
     }
 }

@@ -64,7 +64,11 @@ final class Deployment: Sendable {
         case .once: await keepServing { try await self.work(handler: TaskProcess(self).perform) }
         case .serve: await keepServing { try await ServingProgram(self).run() }
         case .mcp(let server): await keepServing { try await MCPAgent(self, server).run() }
-        case .remote(let url): await keepServing { try await self.work(handler: RemoteAgent(url: url).perform) }
+        // A remote task may take hours, and holds no process here. Only the task's own timeout applies.
+        case .remote(let endpoint):
+            await keepServing {
+                try await self.work(timeoutMs: 366 * 86_400_000, handler: RemoteAgent(endpoint).perform)
+            }
         case .python: await PythonFile(self).run()
         case .workflow(let definition): await keepRunning { try await self.define(definition) }
         case .gateway(let address): await keepRunning { try await self.runGateway(at: address) }
@@ -108,14 +112,14 @@ final class Deployment: Sendable {
     /// - Parameter register: Replaces the registration with the program's settings.
     /// - Parameter onInput: Receives the input that clients send to a running task.
     func work(
-        register: (@Sendable () async throws -> Void)? = nil,
+        timeoutMs: Int? = nil, register: (@Sendable () async throws -> Void)? = nil,
         onInput: @escaping @Sendable (JSONValue) -> Void = { _ in },
         handler: @escaping Worker.Handler
     ) async throws {
         var client = context.cluster
         client.agent = program.name
         client.onError = { [self] in log(describe($0)) }
-        let timeoutMs = program.timeoutMs ?? AgentProgram.defaultTimeoutMs
+        let timeoutMs = timeoutMs ?? program.timeoutMs ?? AgentProgram.defaultTimeoutMs
         let timeout = TaskFailure("it took longer than \(durationText(UInt64(timeoutMs)))")
         let worker = Worker(client: client, concurrency: program.maximum ?? 1) { [self] task in
             do { return try await withTimeout(ms: timeoutMs, throwing: timeout) { try await handler(task) } } catch {

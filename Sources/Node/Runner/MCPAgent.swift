@@ -1,6 +1,7 @@
 import CLISupport
 import HyphaClient
 import JSON
+import PartFormats
 import Synchronization
 import Transport
 
@@ -81,13 +82,22 @@ final class MCPAgent: Sendable {
             throw TaskFailure(
                 "\(name) has several tools; name one as the capability: \(capabilities)", isRetryable: false)
         }
+        guard !TaskPart.all(in: task.json["parts"]).contains(where: \.isFile) else {
+            throw TaskFailure(
+                "\(name) is an MCP server, whose tools take no files; pass their arguments as the input",
+                isRetryable: false)
+        }
         let arguments: JSONValue = if case .object = task.input { task.input } else { ["input": task.input] }
         let result = try await connection.call("tools/call", ["name": .string(tool), "arguments": arguments]) { id, _ in
             try? await connection.notify("notifications/cancelled", ["requestId": .number(id)])
         }
-        let text = (result["content"]?.elements ?? []).compactMap { $0["text"]?.string }.joined(separator: "\n")
-        if result["isError"] == .bool(true) { throw TaskFailure(text.isEmpty ? "it failed" : text) }
-        return result["structuredContent"] ?? JSONValue(jsonOrText: text)
+        let parts = (result["content"]?.elements ?? []).map(MCPContent.part)
+        if result["isError"] == .bool(true) {
+            throw TaskFailure(parts.isEmpty ? "the tool has failed" : parts.input.plain)
+        }
+        if let metadata = result["_meta"]?.removing() { task.setResultMetadata(metadata) }
+        let value = task.result(of: parts)
+        return result["structuredContent"].flatMap { $0 == .null ? nil : $0 } ?? value
     }
 
     // MARK: - Transports
@@ -107,7 +117,7 @@ final class MCPAgent: Sendable {
     private func runStreamableHTTP() async throws {
         let expired = Promise<Void>()
         let connection = RPCConnection(send: { [self] message, connection in
-            let reader = try await request(.post, server.url, message)
+            let reader = try await request(.post, nil, message)
             let hasSession = session.withLock { $0["Mcp-Session-Id"] != nil }
             // The server has forgotten the session. The task is cancelled, and offered again after a new one has begun.
             if reader.head.status == 404, hasSession { return expired.fulfill(()) }
@@ -142,13 +152,13 @@ final class MCPAgent: Sendable {
         try await race {
             try await self.work(connection)
         } _: { [self] in
-            let reader = try await request(.get, server.url, nil)
+            let reader = try await request(.get, nil, nil)
             try await check(reader)
             try await read(reader) { data in
                 if endpoint.isFulfilled {
                     if let message = try? JSONValue(data) { connection.receive(message) }
                 } else {
-                    endpoint.fulfill(resolve(String(decoding: data, as: UTF8.self)))
+                    endpoint.fulfill(String(decoding: data, as: UTF8.self))
                 }
                 return true
             }
@@ -156,51 +166,28 @@ final class MCPAgent: Sendable {
         }
     }
 
-    /// Requests end by cancellation, since each has a timeout of its own.
-    private static var never: ContinuousClock.Instant { .now + .seconds(366 * 86_400) }
-
-    private func request(_ method: Client.Request.Method, _ url: String, _ body: JSONValue?, mayRedirect: Bool = true)
-        async throws
+    private func request(_ method: Client.Request.Method, _ path: String?, _ body: JSONValue?) async throws
         -> ResponseReader
     {
-        guard let (node, path) = NodeURL.split(url) else {
-            throw Problem("url: expected http:// or https:// and a host")
-        }
-        var request = Client.Request(method, Client.Path(encoded: path.isEmpty ? "/" : path), body: body)
-        request.headers =
-            [("Accept", "application/json, text/event-stream")]
-            + server.headers.merging(session.withLock { $0 }) { $1 }.map { ($0, $1) }
-        let reader: ResponseReader
+        let remote = try RemoteServer(server.url, headers: server.headers.merging(session.withLock { $0 }) { $1 })
         do {
-            reader = try await Client.forUser([node], token: "").start(request, at: node, until: Self.never)
+            return try await remote.send(
+                method, to: path, body: body, headers: [("Accept", "application/json, text/event-stream")])
         } catch let error as ConnectionError { throw Problem("the MCP server: \(error)") }
-        // Servers redirect to add or remove a trailing slash. The headers may hold credentials, so the host stays the same.
-        guard mayRedirect, [307, 308].contains(reader.head.status), let location = reader.header("location") else {
-            return reader
-        }
-        return try await self.request(method, resolve(location), body, mayRedirect: false)
-    }
-
-    /// The URL of a path at the server. Of a whole URL, only the path counts.
-    private func resolve(_ reference: String) -> String {
-        let path = reference.hasPrefix("/") ? reference : NodeURL.split(reference)?.1 ?? "/\(reference)"
-        return (NodeURL.split(server.url)?.0.description ?? "") + path
     }
 
     private func check(_ reader: ResponseReader) async throws {
-        guard !(200..<300).contains(reader.head.status) else { return }
-        let text = String(decoding: try await reader.body(until: .now + .seconds(5)).prefix(300), as: UTF8.self)
-        throw Problem("the server responds with HTTP \(reader.head.status): \(text)")
+        if let failure = await reader.failure() { throw Problem("the server responds with \(failure)") }
     }
 
     /// Passes on the body, or the data of each of its events, for as long as `handle` returns true.
     private func read(_ reader: ResponseReader, _ handle: ([UInt8]) -> Bool) async throws {
         guard reader.header("content-type")?.hasPrefix("text/event-stream") == true else {
-            _ = handle(try await reader.body(until: Self.never))
+            _ = handle(try await reader.body(until: RemoteServer.never))
             return
         }
         var (events, wantsMore, unparsedBytes) = (ServerEvents(), true, 0)
-        while wantsMore, let bytes = try await reader.next(until: Self.never) {
+        while wantsMore, let bytes = try await reader.next(until: RemoteServer.never) {
             unparsedBytes += bytes.count
             guard unparsedBytes < 64 << 20 else { throw Problem("the server has sent an event of more than 64 MiB") }
             events.feed(bytes[...]) { (wantsMore, unparsedBytes) = (wantsMore && handle(Array($0)), 0) }

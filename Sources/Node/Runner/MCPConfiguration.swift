@@ -18,7 +18,7 @@ struct MCPServer: JSONRecord, Equatable {
 
     var timeoutMs: Int? { timeout.map { $0 < 1_000 ? $0 * 1_000 : $0 } }
 
-    private static let texts = JSONType<[Name: String]>.map(of: .text).converting(
+    static let texts = JSONType<[Name: String]>.map(of: .text).converting(
         read: { Dictionary($0.map { ($0.key.text, $0.value) }) { $1 } },
         write: { Dictionary($0.map { (Name($0.key), $0.value) }) { $1 } })
 
@@ -103,7 +103,7 @@ struct MCPServer: JSONRecord, Equatable {
     }
 
     /// Replaces `${NAME}`, `${env:NAME}` and `${NAME:-default}` in all strings.
-    private static func expand(_ value: JSONValue, _ variables: [String: String]) throws(Problem) -> JSONValue {
+    static func expand(_ value: JSONValue, _ variables: [String: String]) throws(Problem) -> JSONValue {
         switch value {
         case .null, .bool, .number: return value
         case .array(let elements):

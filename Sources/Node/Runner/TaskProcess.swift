@@ -50,12 +50,3 @@ struct TaskProcess: Sendable {
         return JSONValue(jsonOrText: text)
     }
 }
-
-extension JSONValue {
-    /// Parses JSON, or else takes the text without its trailing white space.
-    init(jsonOrText text: String) {
-        var bytes = Array(text.utf8)
-        while let last = bytes.last, [10, 13, 32].contains(last) { bytes.removeLast() }
-        self = (try? JSONValue(bytes)) ?? .string(String(decoding: bytes, as: UTF8.self))
-    }
-}

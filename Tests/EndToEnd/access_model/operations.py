@@ -418,8 +418,10 @@ def direct_the_response_to_another_subject(client: Client, draw: Inputs):
 def use_buckets(client: Client, draw: Inputs):
     for bucket in (*draw.names.workflows, draw.namespace()):
         subject = f"$KV.{bucket}.{draw.name()}"
+        send_nats_requests(client, draw, (f"$JS.API.STREAM.CREATE.KV_{bucket}", {}))
         send_nats_requests(client, draw, (f"$JS.API.STREAM.MSG.GET.KV_{bucket}", {"last_by_subj": subject}),
-                 (f"$JS.API.STREAM.INFO.KV_{bucket}", {}), (f"$KV.{bucket}.{draw.name()}", draw.text()))
+                           (f"$JS.API.DIRECT.GET.KV_{bucket}", {"last_by_subj": f"$KV.{bucket}.>"}), ("$JS.API.STREAM.LIST", {}),
+                           (f"$JS.API.STREAM.INFO.KV_{bucket}", {}), (f"$KV.{bucket}.{draw.name()}", draw.text()))
 
 
 @operation("NATS", "own inbox", "another subject")
@@ -427,6 +429,7 @@ def watch_a_bucket_at(client: Client, draw: Inputs, target: str):
     bucket, inbox = draw.workflow(), new_inbox(draw)
     subject = f"{inbox}.2" if target == "own inbox" else foreign_subject(draw)
     config = {"deliver_subject": subject, "filter_subject": f"$KV.{bucket}.>", "deliver_policy": "last_per_subject"}
+    send_nats_requests(client, draw, (f"$JS.API.STREAM.CREATE.KV_{bucket}", {}))
     client.nats(NATS.subscribe(f"{inbox}.*", 1), NATS.publish(f"$KV.{bucket}.own", draw.text(), f"{inbox}.1"),
                 NATS.publish(f"$JS.API.CONSUMER.CREATE.KV_{bucket}", {"config": config}, f"{inbox}.1"))
 

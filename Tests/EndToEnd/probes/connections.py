@@ -287,12 +287,12 @@ def nats_line(t):
 
 @probe("payload of a message")
 def nats_payload(t):
-    for limit, reply in ((700 * KIB, ""), (MIB, "_INBOX.a")):
+    for reply in ("", "_INBOX.a"):
         client = t.nats()
-        assert client.info["max_payload"] == 700 * KIB
-        for payload in (encode(numbers(limit)), b"\x01" * limit, b"\xff" * limit):
+        assert client.info["max_payload"] == MIB
+        for payload in (encode(numbers(MIB)), b"\x01" * MIB, b"\xff" * MIB):
             assert client.exchange(nats_publish("probe", payload, reply)) == b"PONG\r\n"
-        client.send(nats_publish("probe", b"x" * (limit + 1), reply))
+        client.send(nats_publish("probe", b"x" * (MIB + 1), reply))
         assert client.rest().startswith(b"-ERR 'Maximum Payload Violation'")
     assert len(t.get("/api/events/topic/probe")) == 3
 
@@ -332,7 +332,7 @@ def nats_deliveries(t):
     subscriptions = "".join(f"SUB noise {number}\r\n" for number in range(10_000))
     for _ in range(2):
         t.nats().exchange(subscriptions)
-    assert b"-ERR 'Too Many Deliveries" in t.nats().exchange(nats_publish("noise", reply="r") * 500)
+    assert b"(too many deliveries" in t.nats().exchange(nats_publish("noise", reply="r") * 500)
 
 
 @probe("received requests that a client may reply to without a grant for the inbox")
@@ -389,19 +389,30 @@ def nats_open_requests(t):
     t.await_metric('requests_waiting{route="tasks"}', 0)
 
 
-@probe("changes that wait for a watcher of a bucket", slow=True)
-def nats_bucket_watcher(t):
-    def watcher_survives(changes: int) -> bool:
-        watcher, bucket = t.nats(), f"b{changes}"
-        config = encode({"config": {"deliver_subject": "_INBOX.w"}})
-        request = nats_publish(f"$JS.API.CONSUMER.CREATE.KV_{bucket}", config, "_INBOX.w")
-        # The watcher does not read, so it is stuck in the existing values while the changes arrive.
-        t.fill(24, lambda number: PUT(f"/api/context/{bucket}/large{number}", {"value": "x" * 500_000}))
-        watcher.send(b"SUB _INBOX.w 1\r\n" + request)
-        watcher.until(b"num_pending")
-        t.fill(changes, lambda number: PUT(f"/api/context/{bucket}/{number}", {"value": 0}))
-        with suppress(TimeoutError):
-            return bool(watcher.until(f"$KV.{bucket}.{changes - 1} ".encode(), seconds=3))
-        return False
+@probe("buckets")
+def nats_buckets(t):
+    t.fill(1_000, lambda number: PUT(f"/compat/nats/buckets/b{number}", {}))
+    t.send(PUT("/compat/nats/buckets/more", {}), 507)
+    assert len(t.get("/compat/nats/buckets?limit=1000")) == 1_000
 
-    assert watcher_survives(4_096) and not watcher_survives(4_097)
+
+@probe("revisions of a bucket", slow=True)
+def nats_revisions(t):
+    t.send(PUT("/compat/nats/buckets/b", {"config": {"max_msgs_per_subject": 64}}))
+    t.fill(50_100, lambda number: POST("/compat/nats/buckets/b/revisions", {"key": f"k{number % 1_000}"}))
+    bucket = t.get("/compat/nats/buckets/b")
+    assert (bucket["revisions"], bucket["keys"], bucket["first_sequence"]) == (50_000, 1_000, 101)
+    t.read("/compat/nats/buckets/b/revisions?keys=*&max=1000")
+    while t.send(DELETE("/compat/nats/buckets/b"))["more"]:
+        pass
+
+
+@probe("consumers of one client", slow=True)
+def nats_consumers(t):
+    client = t.nats()
+    client.create_bucket("b")
+    client.exchange("SUB _INBOX.c 1\r\n")
+    request = nats_publish("$JS.API.CONSUMER.CREATE.KV_b", encode({"config": {"inactive_threshold": 10**12}}), "_INBOX.c")
+    for count, expected in [(500, b"num_pending")] * 20 + [(1, b"maximum consumers")]:
+        client.send(request * count)
+        assert all(expected in client.message()[1] for _ in range(count))

@@ -7,7 +7,7 @@ import Testing
 
 /// Executes an adapter's steps against a fake node, and returns the output for the client and for others.
 private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, body: JSONValue)) -> [String] {
-    var (step, seen) = (exchange.first, [String]())
+    var (step, seen, shared) = (exchange.first, [String](), nil as (any Sendable)?)
     while true {
         switch step {
         case .ask(let requests, let then):
@@ -20,7 +20,8 @@ private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, bod
         case .send(let message, let then): (step, seen) = (then(), seen + ["-> \(message.text)"])
         case .publish(let message, let then):
             (step, seen) = (then(), seen + ["\(message.subject) \(String(decoding: message.payload, as: UTF8.self))"])
-        case .listen(_, _, let then): step = then(nil)
+        case .update(let change): step = change(&shared, 0)
+        case .acting(_, let then): step = then()
         case .hasSubscribers(_, let then): step = then(true)
         case .beside(_, let then): step = then()
         case .pause(_, let then): step = then()
@@ -38,32 +39,38 @@ extension JSONValue {
 struct AdapterTests {
     private func nats(_ subject: String, _ payload: String = "", headers: String = "") -> Exchange {
         NATSAdapter.routes.first { subject.utf8.starts(with: $0.prefix) }!.begin(
-            .init(subject: subject, headers: headers, payload: Array(payload.utf8), name: "ada", isAuthenticated: false)
+            .init(
+                subject: subject, headers: Array(headers.utf8), payload: Array(payload.utf8), name: "ada",
+                isAuthenticated: false)
         )
     }
 
-    @Test("A put with an expected revision does not change a key that has another revision")
-    func revisions() {
-        let seen = run(nats("$KV.a.k", "1", headers: "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 5\r\n\r\n")) {
-            _ in
-            (200, ["value": "x"])
-        }
-        #expect(seen.count == 2 && seen[0] == "GET /api/context/a/k " && seen[1].contains("wrong last sequence"))
-        let new = run(nats("$KV.a.k", "1", headers: "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 0\r\n\r\n")) {
-            _ in
-            (412, ["message": "it exists"])
-        }
-        #expect(new[0] == "PUT /api/context/a/k {\"value\":\"1\"}" && new.last!.contains("wrong last sequence"))
+    @Test("A header of JetStream that a bucket would ignore is refused by name")
+    func unsupportedHeader() {
+        let seen = run(nats("$KV.a.k", "1", headers: "NATS/1.0\r\nNats-Msg-Id: 5\r\n\r\n")) { _ in (201, .null) }
+        #expect(seen.count == 1 && seen[0].contains("nats-msg-id: 5 is not supported"))
+    }
+
+    @Test("A time to live is a number of seconds, or a duration in Go's format")
+    func durations() {
+        let rows: [(String, Int?)] = [
+            ("2", 2_000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("1us", 1), ("", nil), ("1x", nil), ("-1s", nil),
+        ]
+        for (text, expected) in rows { #expect(JetStream.milliseconds(duration: text) == expected) }
     }
 
     @Test("A name in a subject cannot terminate the path of a request")
     func paths() {
-        #expect(run(nats("$KV.a.k/../x?y")) { _ in (200, .null) }[0].hasPrefix("PUT /api/context/a/k%2F..%2Fx%3Fy "))
+        #expect(
+            run(nats("$KV.a/x?y.k")) { _ in (200, .null) }[0].hasPrefix(
+                "POST /compat/nats/buckets/a%2Fx%3Fy/revisions "))
         let wrong = run(nats("$HYPHA.api", "{\"path\":\"/api/a b\"}")) { _ in (200, .null) }
         #expect(wrong.count == 1 && wrong[0].contains("path: expected a path"))
         let misspelt = run(nats("$HYPHA.api", #"{"path":"/api/tasks","agent":"ada"}"#)) { _ in (200, .null) }
         #expect(misspelt.count == 1 && misspelt[0].contains("agent: unknown field"))
-        #expect(run(nats("$JS.API.STREAM.CREATE.ORDERS")) { _ in (200, .null) }[0].contains("JetStream not enabled"))
+        #expect(
+            run(nats("$JS.API.STREAM.CREATE.ORDERS")) { _ in (200, .null) }[0].contains(
+                "JetStream streams are not supported"))
     }
 
     @Test("An agent's response is sent in pieces without repetition, and ends with an empty message")
@@ -118,8 +125,8 @@ struct AdapterTests {
         let stored = callTool("remember", ["key": "k", "value": [""], "space": ""])
         #expect(stored[0] == #"PUT /api/context/global/k {"value":[""]}"#)
         #expect(callTool("remember", ["key": "k", "value": .null])[0].contains("value: required"))
-        #expect(callTool("check_inbox", ["wait_s": "1.5"])[0] == "POST /api/bus/mailbox/mcp/take?wait_ms=1500 ")
-        #expect(callTool("check_inbox", .null)[0] == "POST /api/bus/mailbox/mcp/take?wait_ms=0 ")
+        #expect(callTool("check_inbox", ["wait_s": "1.5"])[1] == "POST /api/bus/mailbox/mcp/take?max=1&wait_ms=1500 ")
+        #expect(callTool("check_inbox", .null)[1] == "POST /api/bus/mailbox/mcp/take?max=1&wait_ms=0 ")
     }
 
     @Test("The input schema of an MCP tool lists its arguments with plain types")

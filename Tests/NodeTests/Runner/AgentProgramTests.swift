@@ -120,6 +120,6 @@ struct AgentProgramTests {
         let card = try read(
             file: "/x.a2a.json",
             #"{"url":"http://old","supportedInterfaces":[{"url":"http://new/a"}],"skills":[{"id":"s"}]}"#)
-        #expect(card.map(\.kind) == [.remote("http://new/a")] && card[0].capabilities == ["s"])
+        #expect(card.map(\.kind) == [.remote(.init(url: "http://new/a"))] && card[0].capabilities == ["s"])
     }
 }

@@ -50,6 +50,9 @@ class Attempt:
         #: Further fields for the report that ends the attempt.
         self.usage: list[dict[str, Any]] = []
         self.parts: list[dict[str, Any]] = []
+        self.result_metadata: dict[str, Any] = {}
+        #: The `data` of the latest answer's event.
+        self.answer: dict[str, Any] = {}
         self._lock = threading.Lock()
         self._outbox: collections.deque[tuple[str, dict[str, Any]]] = collections.deque()
         self._log_bytes = self._output_bytes = 0
@@ -107,6 +110,7 @@ class Attempt:
         if event["id"] not in self._answer_ids and self._asking.locked():
             self._answer_ids.add(event["id"])
             data = event.get("data")
+            self.answer = data if isinstance(data, dict) else {}
             self._answers.put_nowait(data.get("text", data.get("data", data)) if isinstance(data, dict) else data)
 
     async def ask(self, question: Any, timeout: float | None) -> Any:

@@ -54,6 +54,8 @@ class BaseTask:
         self.capability: str | None = given["capability"]
         self.parts = [Part.model_validate(part) for part in given.get("parts", [])]
         self.metadata: dict[str, Any] = given.get("metadata", {})
+        #: Add JSON fields to return them with the result.
+        self.result_metadata: dict[str, Any] = attempt.result_metadata
         self.conversation_id: str | None = given.get("conversation_id")
         #: The parent for the agent's spans (W3C Trace Context).
         self.traceparent: str | None = given.get("traceparent")
@@ -68,6 +70,16 @@ class BaseTask:
         """
         self._attempt.has_noticed_cancellation = self._attempt.cancelled.is_set()
         return self._attempt.has_noticed_cancellation
+
+    @property
+    def answer_parts(self) -> list[Part]:
+        """The files and other parts that came with the latest answer to `ask`."""
+        return [Part.model_validate(part) for part in self._attempt.answer.get("parts", [])]
+
+    @property
+    def answer_metadata(self) -> dict[str, Any]:
+        """The metadata that came with the latest answer to `ask`."""
+        return dict(self._attempt.answer.get("metadata", {}))
 
     def log(self, message: object, level: Literal["debug", "info", "warn", "error"] = "info") -> None:
         """Adds a line to the task's log. So does the `logging` module."""

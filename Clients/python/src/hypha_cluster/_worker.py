@@ -294,7 +294,8 @@ class _AgentWorker:
         """Returns an error if the result cannot be stored."""
         await attempt.flush()
         try:
-            await attempt.report("complete", {"result": result, "parts": attempt.parts, "usage": attempt.usage})
+            fields = {"result": result, "parts": attempt.parts, "usage": attempt.usage}
+            await attempt.report("complete", fields | ({"metadata": attempt.result_metadata} if attempt.result_metadata else {}))
         except APIError as error:
             if error.status not in (400, 413, 422, 507):
                 raise

@@ -26,7 +26,7 @@ extension A2A {
 
     package static let exchanges = [
         ExchangeRoute(Operation(.get, "/a2a", "The cards of all agents", tag: tag, output: Cards.self)) { call, _ in
-            Exchange(call.agent, cards(call))
+            Exchange(call.agent, AgentCard(call).list())
         },
         ExchangeRoute(
             RemoteCall.operation(
@@ -40,14 +40,31 @@ extension A2A {
                 input: Addressee.self), headers: headers
         ) { begin($0, to: $1.path["agent_id"]) },
         card("/a2a/{agent_id}" + cardPath, "An agent's card", Addressee.self, [404: "There is no such agent."]),
+        card(
+            "/a2a/1.0/{agent_id}" + cardPath, "An agent's card without the fields of 0.3", Addressee.self,
+            [404: "There is no such agent."]),
         card(cardPath, "The cluster's card", NoInput.self),
         card("/a2a" + cardPath, "The cluster's card, below its endpoint", NoInput.self),
     ]
 
-    private static func card(
-        _ path: String, _ summary: String, _ input: (some JSONRecord).Type, _ statuses: KeyValuePairs<Int, String> = [:]
+    private struct Conditional<Input: JSONRecord>: JSONRecord {
+        var input = Input(), tags = ""
+
+        static var fields: [JSONField<Self>] {
+            [.inline(\.input), .field("If-None-Match", \.tags, .text, "The `ETag` of a cached card.").inHeader]
+        }
+    }
+
+    private static func card<Input: JSONRecord>(
+        _ path: String, _ summary: String, _ input: Input.Type, _ statuses: KeyValuePairs<Int, String> = [:]
     ) -> ExchangeRoute {
-        let operation = Operation(.get, path, summary, tag: tag, statuses: statuses, input: input, output: Card.self)
-        return ExchangeRoute(operation, headers: headers) { Exchange($0.agent, card(of: $1.path["agent_id"], $0)) }
+        var operation = Operation(
+            .get, path, summary, tag: tag, statuses: statuses, input: Conditional<Input>.self, output: Card.self)
+        operation.statuses.append(.empty(304, "The card has not changed."))
+        return ExchangeRoute(operation, headers: ["a2a-version", "if-none-match"]) { call, parameters in
+            Exchange(
+                call.agent,
+                AgentCard(call, isStrict: path.hasPrefix("/a2a/1.0/")).respond(for: parameters.path["agent_id"]))
+        }
     }
 }

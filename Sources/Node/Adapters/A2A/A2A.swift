@@ -1,95 +1,62 @@
 import JSON
 import Kit
+import PartFormats
 
-/// The Agent2Agent protocol (docs/guides/a2a.md): each agent of the cluster has a card and an endpoint of its own, and the cluster has
-/// one that gives work to whoever can do it. A message becomes a task, which its agent does at whatever node it is connected to.
+/// The Agent2Agent protocol over JSON-RPC, in the versions 1.0 and 0.3 (docs/guides/a2a.md).
 ///
-/// One endpoint speaks both generations, 1.x and 0.3, as their methods have different names.
+/// Each agent of the cluster has a card and an endpoint, and the cluster has one that routes by skill. A message becomes a
+/// task, so the agent need not know the protocol and can be connected to any node. The two versions share an endpoint,
+/// because their methods have different names.
 package struct A2A: Service {
     package init() {}
 
     static let headers: [StaticString] = ["a2a-version", "idempotency-key"]
-    private static let name = "a2a"
 
-    /// Answers `POST /a2a/{agent_id}`, or `POST /a2a` for the cluster.
+    /// Handles `POST /a2a/{agent_id}`, or `POST /a2a` if `agent` is nil.
     static func begin(_ call: AdapterCall, to agent: String?) -> Exchange {
         let request: RemoteCall
         do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
             return Exchange(nil, .end(RemoteCall.refusal(error)))
         }
-        guard request.id != nil else { return Exchange(nil, .end(nil, status: 202)) }
-        if let version = call.headers["a2a-version"], !version.isEmpty,
-            !["1.", "0.3"].contains(where: version.hasPrefix)
-        {
-            let message = "A2A-Version \(version.prefix(16)): 1.0 and 0.3 are spoken here"
-            return Exchange(nil, .end(RemoteCall.error(request.id, -32_009, message)))
+        // A notification could not receive an error, and A2A defines none.
+        guard request.id != nil else { return Exchange(nil, .end(RemoteCall.refusal(.request), status: 400)) }
+        let key = call.headers["idempotency-key"].map { "a2a-\($0)" }
+        let known = A2ARequest(request: request, target: agent, atMs: call.atMs, newTaskID: key ?? call.uniqueID)
+        let version = (call.headers["a2a-version"] ?? "").split(separator: ".")
+        guard version.isEmpty || version[0] == "1" || version.starts(with: ["0", "3"]) else {
+            let message = "A2A-Version \(version.joined(separator: ".").prefix(16)) is not supported; use 1.0 or 0.3"
+            return Exchange(nil, known.refuse(.versionNotSupported, message))
         }
-        let known = Client(request: request, target: agent, atMs: call.atMs, key: call.headers["idempotency-key"])
-        return call.begin(as: call.agent ?? name, refuse: { known.refuse(-32_603, $0) }) { agent in
-            var client = known
-            client.agent = agent
-            return client.answer()
-        }
-    }
-
-    // MARK: - Cards
-
-    /// Answers `GET /a2a` with the cards of all agents.
-    static func cards(_ call: AdapterCall) -> ExchangeStep {
-        .ask(.get("/api/agents?limit=1000")) { answer in
-            guard answer.isGood else { return .end(answer.body, status: answer.status) }
-            let agents = answer.body.elements ?? []
-            return clusterCard(call) { .end(["agents": .array([$0] + agents.map { card($0, call) })]) }
+        return call.begin(as: call.agent ?? "a2a", refuse: { known.refuse(.internal, $0) }) { agent in
+            var request = known
+            request.agent = agent
+            return request.respond()
         }
     }
+}
 
-    /// Answers `GET …/.well-known/agent-card.json`, of an agent or of the cluster.
-    static func card(of agent: String?, _ call: AdapterCall) -> ExchangeStep {
-        guard let agent else { return clusterCard(call) { .end($0) } }
-        return .ask(.get("/api/agents/\(agent)")) { answer in
-            answer.isGood ? .end(card(answer.body, call)) : .end(answer.body, status: answer.status)
-        }
-    }
+/// The errors of A2A 1.0, section 5.4, and of JSON-RPC.
+enum A2AError: Int {
+    case taskNotFound = -32_001, taskNotCancelable = -32_002, pushNotificationNotSupported = -32_003
+    case unsupportedOperation = -32_004, extendedAgentCardNotConfigured = -32_007, versionNotSupported = -32_009
+    case methodNotFound = -32_601, invalidParams = -32_602, `internal` = -32_603
 
-    /// The cluster has the skills of all its agents.
-    private static func clusterCard(_ call: AdapterCall, then: @escaping @Sendable (JSONValue) -> ExchangeStep)
-        -> ExchangeStep
-    {
-        .ask(.get("/api/capabilities?limit=1000")) { answer in
-            let skills = (answer.body.elements ?? []).filter { $0["agents"]?.elements?.isEmpty == false }
-            let about =
-                "A cluster of agents: a message goes to whoever can do it. Name the skill in `metadata.skill` if it needs one."
-            return then(card("hypha", about, skills, "\(call.base)/a2a", call))
-        }
-    }
-
-    private static func card(_ agent: JSONValue, _ call: AdapterCall) -> JSONValue {
-        let name = agent["agent_id"]?.plain ?? ""
-        let about = agent["description"]?.string ?? agent["metadata"]?["description"]?.string ?? "The agent \(name)"
-        let url = "\(call.base)/a2a/\(name.percentEncoded)"
-        return card(name, about, agent["capabilities"]?.elements ?? [], url, call)
-    }
-
-    /// A card that clients of both generations can read.
-    private static func card(
-        _ name: String, _ about: String, _ skills: [JSONValue], _ url: String, _ call: AdapterCall
-    ) -> JSONValue {
-        var seen: Set<String> = []
-        let shown = skills.compactMap { skill -> JSONValue? in
-            let id = skill.skillName
-            guard seen.insert(id).inserted else { return nil }
-            let about = skill["description"]?.string ?? id
-            return ["id": .string(id), "name": .string(id), "description": .string(about), "tags": [.string(id)]]
-        }
-        let binding: JSONValue = ["url": .string(url), "protocolBinding": "JSONRPC", "protocolVersion": "1.0"]
-        let scheme: JSONValue = ["type": "http", "scheme": "bearer", "httpAuthSecurityScheme": ["scheme": "bearer"]]
-        let types: JSONValue = ["text/plain", "application/json"]
-        return .members([
-            "name": .string(name), "description": .string(about), "version": .string(call.version),
-            "supportedInterfaces": [binding], "url": .string(url), "preferredTransport": "JSONRPC",
-            "protocolVersion": "0.3.0", "capabilities": ["streaming": .bool(true), "pushNotifications": .bool(false)],
-            "defaultInputModes": types, "defaultOutputModes": types, "skills": .array(shown),
-            "securitySchemes": call.base.hasPrefix("https:") ? ["bearer": scheme] : nil,
+    /// The `data` of an error response: a `google.rpc.ErrorInfo` whose reason is the name of the case.
+    func details(code: JSONValue?) -> JSONValue {
+        let reason = "\(self)".map { $0.isUppercase ? "_\($0)" : $0.uppercased() }.joined()
+        let info = JSONValue.members([
+            "@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": .string(reason),
+            "domain": "a2a-protocol.org",
+            "metadata": code.map { ["code": $0] },
         ])
+        return [info]
+    }
+}
+
+extension JSONValue {
+    /// A field of a request. ProtoJSON allows its name in snake case too, and treats null and "" as unset.
+    func field(_ name: String) -> JSONValue? {
+        let snakeCase = name.map { $0.isUppercase ? "_" + $0.lowercased() : String($0) }.joined()
+        return (self[name] ?? self[snakeCase]).flatMap { $0 == .null || $0 == "" ? nil : $0 }
     }
 }

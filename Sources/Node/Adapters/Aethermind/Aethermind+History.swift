@@ -6,17 +6,32 @@ import Tasks
 import Workflows
 
 extension Aethermind {
+    private static let logsClearedAt = Stored(DocumentKind(rawValue: "dashboard"), "cleared", .stamp)
+
     static let historyRoutes: [Route<Workflows>] = [
         Route(.get, "/api/logs", "List log lines, newest first", tag: tag, needs: [.read(.task)]) {
             (workflows: inout Workflows, request: LogRequest, tx) -> Response<LogPage> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
-            let found = try query.find(atMost: LogRequest.searchedLines, tx).events
+            let cleared = try logsClearedAt.value(of: "logs", tx)
+            let found = try query.find(atMost: request.window.lookahead, tx).events.filter {
+                $0.stamp.time > cleared?.time ?? 0
+            }
             let slice = tx.meter.slice(steps: Meter.stepsPerPage)
-            let lines = found.dropFirst(request.offset).prefix(query.page.limit).compactMap {
+            let lines = found.dropFirst(request.window.offset).prefix(request.window.limit).compactMap {
                 tx.meter.isOver(slice) ? nil : LoggedLine($0, tx)
             }
-            return .ok(LogPage(lines: lines, total: found.count))
+            return .ok(
+                LogPage(
+                    lines: lines,
+                    page: OffsetPage(lines.map { spelling.convert($0) }, request.window, total: found.count)))
+        },
+        Route(
+            .delete, "/api/logs", "Hide the existing log lines", about: "They remain under `/api/logs`.", tag: tag,
+            needs: [.all(.write, .task, ">")]
+        ) { (_, _: NoInput, tx) -> Response<NoContent> in
+            let now = tx.cluster.uniqueStamp()
+            return .noContent(stamp: try tx.set(logsClearedAt, in: "logs", to: now))
         },
         Route(.get, "/api/costs", "List model calls and their costs", tag: tag, needs: [.read(.task)]) {
             (workflows: inout Workflows, request: CostRequest, tx) -> Response<[CallCost]> in
@@ -28,24 +43,20 @@ extension Aethermind {
 }
 
 private struct LogRequest: JSONRecord {
-    /// The most lines that a request searches for.
-    static let searchedLines = 10_000
-
-    var query = LogQuery(), offset = 0
+    var query = LogQuery(), window = OffsetWindow()
 
     static let fields: [JSONField<Self>] = [
         .ifSet("level", \.query.level, .choice, "Only lines of this level."),
         .ifSet("agentId", \.query.agent, .anyName, "A name or an id."),
         .ifSet("executionId", \.query.execution, .anyName, "Only lines of this execution."),
-        .field("offset", \.offset, .integer(0...searchedLines), "The number of lines to skip."),
-        .limit(\.query.page.limit),
+        .inline(\.window),
     ]
 }
 
 private struct LogPage: JSONView {
-    let lines: [LoggedLine], total: Int
+    let lines: [LoggedLine], page: OffsetPage
 
-    static let fields: [JSONField<Self>] = [.computed("logs", \.lines, .record), .computed("total", \.total, .count)]
+    static let fields: [JSONField<Self>] = [.computed("logs", \.lines, .record), .inline(computed: \.page)]
 }
 
 private struct CostRequest: JSONRecord {

@@ -7,9 +7,9 @@ import Workflows
 
 /// Pushes executions and logs to dashboards.
 extension Aethermind {
-    enum Watch: Sendable {
-        /// WebSocket messages about executions, agents and logs: `{type, data, timestamp}`.
-        case channels
+    enum Watch: Equatable, Sendable {
+        /// WebSocket messages `{type, data, timestamp}` whose type is one of these channels. `*` stands for all.
+        case channels(Set<String>)
         /// Server-Sent Events with log lines.
         case logs
     }
@@ -17,14 +17,46 @@ extension Aethermind {
     /// All watchers get the same messages, so each needs the grant for all of them.
     static let watching: [Need] = [.all(.read, .task, ">")]
 
-    /// The server sends this command for each client of the adapter's WebSocket.
+    private static let channels = [
+        "*", "log", "agent:event", "workflow:started", "workflow:completed", "workflow:failed",
+    ]
+
+    private struct Channels: JSONRecord {
+        var names: [String] = []
+        static let fields: [JSONField<Self>] = [
+            .required("channels", \.names, .list(of: .oneOf(channels), count: 0...64))
+        ]
+    }
+
     package static let commands: [Command<Self>] = [
+        // The server sends this command for each client of the adapter's WebSocket.
         Command("channels", reply: .acknowledgement("channels"), needs: watching) {
             (service: inout Self, _: NoInput, tx) -> Response<NoContent> in
-            if let session = tx.call.session { service.watchers[session] = .channels }
+            guard let session = tx.call.session else { return .noContent() }
+            service.watchers[session] = .channels(["*"])
+            let data: JSONValue = [
+                "clientId": .string(tx.newID().text), "authenticated": .bool(tx.caller.isAuthenticated),
+            ]
+            let greeting: JSONValue = ["type": "connected", "data": data, "timestamp": .time(tx.nowMs)]
+            tx.clients.send(tx.clients.frame { out, _ in greeting.write(into: &out) }, to: session)
+            return .noContent()
+        },
+        changingChannels("subscribe", reply: "subscribed") { $0.union($1) },
+        changingChannels("unsubscribe", reply: "unsubscribed") { $0.subtracting($1) },
+    ]
+
+    private static func changingChannels(
+        _ type: StaticString, reply: StaticString, _ change: @escaping @Sendable (Set<String>, [String]) -> Set<String>
+    ) -> Command<Self> {
+        Command(type, withField: "channels", reply: .acknowledgement(reply), needs: watching) {
+            (service: inout Self, request: Channels, tx) -> Response<NoContent> in
+            guard let session = tx.call.session, case .channels(let old)? = service.watchers[session] else {
+                throw NodeError.invalid(field: "channels", "available only on \(prefix)/ws")
+            }
+            service.watchers[session] = .channels(change(old, request.names))
             return .noContent()
         }
-    ]
+    }
 
     package var followedEvents: EventKinds { watchers.isEmpty ? [] : .bus }
     package var wake: Instant? { unsent.isEmpty ? nil : Instant(microseconds: 0) }
@@ -87,7 +119,10 @@ extension Aethermind {
             }
         }
         for (session, watch) in watchers.sorted(by: { $0.key < $1.key }) {
-            if let frame = watch == .channels ? frame : line { tx.clients.send(frame, to: session) }
+            switch watch {
+            case .channels(let names): if !names.isDisjoint(with: ["*", type]) { tx.clients.send(frame, to: session) }
+            case .logs: if let line { tx.clients.send(line, to: session) }
+            }
         }
     }
 

@@ -16,7 +16,17 @@ package struct Aethermind: Service {
         ownRoutes + (agentRoutes + workflowRoutes + historyRoutes).map(respelled)
         + native(Workflows.routes).map(respelled) + native(Spending.routes).map(respelled)
 
-    static let tag = Tag("Aethermind", label: "aethermind")
+    static let tag = {
+        var dialect = Dialect()
+        dialect.errorBody = { error in
+            let details: JSONValue? = error.field.map { [["path": .string($0), "message": .string(error.problem)]] }
+            return error.json.overwritten(
+                by: .members([
+                    "error": .string(error.status == 400 ? "Validation failed" : error.message), "details": details,
+                ]))
+        }
+        return Tag("Aethermind", label: "aethermind", dialect: dialect)
+    }()
 
     /// Aethermind identifies an agent by a UUID, which is derived from the name here.
     static let spelling = FieldMapping(
@@ -26,7 +36,43 @@ package struct Aethermind: Service {
             "workflow": ["workflowName"], "Step.workflow": ["workflow"], "Execution.id": ["executionId"],
             "Step.agent_id": ["agent"], "ExecutionStep.agent_id": ["agent"], "TraceNode.agent_id": ["agent"],
             "ModelCall.agent_id": ["agentId", "agentName"], "CostEstimate.agent_id": ["agentName"],
-        ], values: ["agentId": { $0.string.map { .name(Workflows.id(of: Name($0))) } ?? $0 }])
+        ], values: ["agentId": agentID], objects: ["Execution": completed(execution:), "ModelCall": completed(cost:)])
+
+    @Sendable private static func agentID(_ name: JSONValue) -> JSONValue {
+        name.string.map { .name(Workflows.id(of: Name($0))) } ?? name
+    }
+
+    /// Aethermind has fewer statuses, and each of its `stepResults` is the result of running one agent.
+    @Sendable private static func completed(execution: JSONValue) -> JSONValue {
+        func status(of value: JSONValue) -> JSONValue {
+            value["status"] == "completed"
+                ? "completed" : ["failed", "cancelled"].contains(value["status"]) ? "failed" : "running"
+        }
+        let results = execution["steps"]?.elements?.compactMap { step -> (key: String, value: JSONValue)? in
+            let (id, error) = (step["id"]?.plain ?? "", step["error"]?.string)
+            let output = execution["stepResults"]?[id]
+            guard output != nil || step["status"] == "failed" else { return nil }
+            let times = ["startedAt", "completedAt"].compactMap { step[$0]?.string.flatMap(ISOTime.milliseconds) }
+            let result = JSONValue.members([
+                "executionId": execution["executionId"], "agentId": step["agent"].map(agentID),
+                "status": status(of: step),
+                "output": output ?? .null, "error": error.map { ["message": .string($0)] },
+                "startedAt": step["startedAt"],
+                "completedAt": step["completedAt"],
+                "duration": .number(times.count == 2 ? max(0, Int(times[1]) - Int(times[0])) : 0),
+            ])
+            return (id, result)
+        }
+        return execution.overwritten(
+            by: .members(["status": status(of: execution), "stepResults": results.map(JSONValue.object)]))
+    }
+
+    /// The dashboard reads the token counts at the top level, and Aethermind's other clients under `tokens`.
+    @Sendable private static func completed(cost: JSONValue) -> JSONValue {
+        let tokens = JSONValue.object(
+            ["promptTokens", "completionTokens", "totalTokens"].map { ($0, cost[$0] ?? .null) })
+        return cost.overwritten(by: ["tokens": tokens, "currency": "USD"])
+    }
 
     /// The clients that watch executions and logs, and the positions of the events that they have not received yet.
     var watchers: [SessionID: Watch] = [:]
@@ -35,7 +81,7 @@ package struct Aethermind: Service {
     package init() {}
 
     private static func respelled<Native>(_ route: Route<Native>) -> Route<Self> {
-        Route(route, under: prefix, tag: tag, spelling: spelling)
+        Route<Self>(route, under: prefix, tag: tag, spelling: spelling).pagedByOffset
     }
 
     /// The native routes that take the same requests as Aethermind's.

@@ -1,17 +1,17 @@
 import JSON
 import Kit
 
-/// Resources and prompts, and changes of resources as they happen.
+/// Resources, subscriptions to them, and prompts.
 extension MCP.Client {
-    /// The most resources that one client watches at once, and how often they are looked at, in milliseconds.
+    /// The limit on the resources of one subscription, and the interval at which they are polled.
     private static let maximumWatched = 32
     private static let watchMs = 1_000
 
-    /// Where the node has what a URI names. What stands behind `://` is encoded as in any URL.
+    /// The API request for a resource. The name after `://` is percent-encoded.
     private static func request(for uri: String) -> APIRequest? {
         guard let colon = uri.firstRange(of: "://"), colon.upperBound < uri.endIndex else { return nil }
         let name = String(uri[colon.upperBound...])
-        // Nothing that would end the segment of a path.
+        // Refuse characters that would end a path segment.
         guard name.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && !"/?#&".utf8.contains($0) }) else { return nil }
         return switch (uri[..<colon.lowerBound], name) {
         case ("signals", "all"): .get("/api/signals")
@@ -28,25 +28,52 @@ extension MCP.Client {
     }
 
     private func unknown(_ uri: String) -> ExchangeStep {
-        // The first era had a number of its own for that.
+        // Revisions with a handshake have their own error code for this.
         refuse(
             isModern ? -32_602 : -32_002, "\(uri.prefix(128)): there is no such resource", data: ["uri": .string(uri)])
     }
 
+    /// Reads a resource. If it is a list with further pages, a second content has the URI of the next one.
     func read(_ uri: String) -> ExchangeStep {
-        guard let request = Self.request(for: uri) else { return unknown(uri) }
-        return .ask(request) { answer in
+        let path = uri.split(separator: "/", omittingEmptySubsequences: false)
+        if path.count == 5, path[0] == "task:", let source = Excerpt.Source(rawValue: String(path[3])),
+            let index = Int(path[4])
+        {
+            return readFile(uri, task: String(percentEncoded: path[2].utf8) ?? "", source, index)
+        }
+        let page = uri.split(separator: "?cursor=", maxSplits: 1).map(String.init)
+        guard let first = page.first.flatMap(Self.request) else { return unknown(uri) }
+        return .ask(.get(first.url.adding("cursor", page.dropFirst().first))) { answer in
             guard answer.status != 404 else { return unknown(uri) }
             guard answer.isGood else { return refuse(-32_603, answer.message) }
-            let text = JSONValue.string(answer.body.plain)
-            return result(
-                ["contents": [["uri": .string(uri), "mimeType": "application/json", "text": text]]], isCacheable: true)
+            var contents: [JSONValue] = [
+                ["uri": .string(uri), "mimeType": "application/json", "text": .string(answer.body.plain)]
+            ]
+            if let next = answer.cursor.map({ "\(page[0])?cursor=\($0)" }) {
+                contents.append([
+                    "uri": .string(next), "mimeType": "text/plain", "text": .string("The list continues at \(next)"),
+                ])
+            }
+            return result(["contents": .array(contents)], isCacheable: true)
+        }
+    }
+
+    /// Reads `task://ID/SOURCE/INDEX`, a file that was too large for a tool's result.
+    private func readFile(_ uri: String, task: String, _ source: Excerpt.Source, _ index: Int) -> ExchangeStep {
+        .ask(.get("/api/tasks/\(task)")) { answer in
+            guard answer.isGood || answer.status == 404 else { return refuse(-32_603, answer.message) }
+            let parts = TaskContent.parts(of: answer.body, source)
+            guard parts.indices.contains(index), let base64 = parts[index].base64 else { return unknown(uri) }
+            let file = JSONValue.members([
+                "uri": .string(uri), "mimeType": parts[index].mediaType.map { .string($0) }, "blob": .string(base64),
+            ])
+            return result(["contents": [file]], isCacheable: true)
         }
     }
 
     // MARK: - Watching
 
-    /// Tells the client which resources have changed, until it closes the stream. These are hints: it reads what it wants.
+    /// Notifies the client of changed resources and tasks, until it closes the stream.
     func listen() -> ExchangeStep {
         let wanted = request.params["notifications"]
         let uris = (wanted?["resourceSubscriptions"]?.elements ?? []).compactMap(\.string)
@@ -74,7 +101,7 @@ extension MCP.Client {
         return ["jsonrpc": "2.0", "method": .string(method), "params": .object(members + [("_meta", mark)])]
     }
 
-    /// `seen` is what the node answered last; empty at the beginning.
+    /// `seen` has the responses of the previous poll, and is empty for the first.
     private func watch(_ uris: [String], _ tasks: [String], seen: [JSONValue]) -> ExchangeStep {
         .ask(uris.compactMap(Self.request) + tasks.map { .get("/api/tasks/\($0)") }) { answers in
             let found = answers.map(\.body)

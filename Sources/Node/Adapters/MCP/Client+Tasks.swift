@@ -1,8 +1,8 @@
 import JSON
 import Kit
 
-/// The extension for calls that take long: the client gets a handle, and asks any node how far it is.
-/// Tasks extension `io.modelcontextprotocol/tasks`, revision 2026-07-28.
+/// The extension `io.modelcontextprotocol/tasks` of revision 2026-07-28. A long call returns a handle, which the client
+/// can poll at any node.
 extension MCP.Client {
     private static let pollMs = 2_000
     /// How long tasks are kept after their end.
@@ -17,20 +17,18 @@ extension MCP.Client {
             case "cancelled": "cancelled"
             default: question == nil ? "working" : "input_required"
             }
-        // A tool that fails has a result that says so; `failed` stands for faults of the protocol.
-        let isError = status == "completed" && task["status"]?.string != "completed"
-        let text = isError ? task["reason"]?.string ?? "it was not done in time" : result(of: task)
-        let result: JSONValue = ["content": [["type": "text", "text": .string(text)]], "isError": .bool(isError)]
+        // The status `failed` is for protocol errors. A failed tool call is completed, and its result has `isError`.
         let form = question.map { JSONValue.object([(asked ?? "question", Self.form($0.plain))]) }
         return .members([
             "taskId": task["id"], "status": .string(status), "createdAt": task["created_at"],
             "lastUpdatedAt": task["updated_at"], "ttlMs": .number(keptMs), "pollIntervalMs": .number(pollMs),
             "statusMessage": status == "working" ? .string("\(task["status"]?.plain ?? "")") : nil,
-            "result": status == "completed" ? result : nil, "inputRequests": status == "input_required" ? form : nil,
+            "result": status == "completed" ? outcome(of: task) : nil,
+            "inputRequests": status == "input_required" ? form : nil,
         ])
     }
 
-    /// The result of a tool that goes on as a task.
+    /// The result of a tool call that continues as a task.
     func handle(of task: JSONValue, type: String, asked: String? = nil) -> ExchangeStep {
         guard case .object(let members) = Self.shown(task, asked: asked) else {
             return refuse(-32_603, "the task has no form")
@@ -50,7 +48,7 @@ extension MCP.Client {
         find { handle(of: $0.body["task"] ?? .null, type: "complete", asked: Self.question(in: $0)) }
     }
 
-    /// The id of the last question: each has another one, by which its answer is known.
+    /// The id of the last question, under which the client sends its answer.
     private static func question(in answer: APIResponse) -> String? {
         answer.body["events"]?.elements?.last { $0["type"]?.string == "question" }?["id"]?.string
     }
@@ -62,7 +60,7 @@ extension MCP.Client {
             guard answer.body["task"]?["question"] ?? .null != .null, let given = responses?[asked] else {
                 return result([:])
             }
-            let text = given["content"]?["answer"]?.plain ?? "(nobody wants to answer that)"
+            let text = given["content"]?["answer"]?.plain ?? Self.declined
             return .ask(.post("/api/tasks/\(taskID)/input", ["text": .string(text)])) { answer in
                 answer.isGood ? result([:]) : refuse(-32_602, answer.message)
             }
@@ -71,7 +69,7 @@ extension MCP.Client {
 
     func cancelTask() -> ExchangeStep {
         find { _ in
-            // One that is over stays as it is.
+            // Cancelling a task that has ended is not an error.
             .ask(.delete("/api/tasks/\(taskID)")) { answer in
                 answer.isGood || answer.status == 409 ? result([:]) : refuse(-32_602, answer.message)
             }

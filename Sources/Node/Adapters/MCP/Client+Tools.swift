@@ -5,47 +5,57 @@ extension MCP.Client {
     static let tools = [
         Tool(
             "overview",
-            "Who you are, which agents are there and what they can do, open tasks, what waits for you, and what works well.",
-            isReadOnly: true
+            "Show your name, the agents and their skills, open tasks, waiting messages and the strongest signals.",
+            returning: ClusterOverview.self, isReadOnly: true
         ) { $0.overview($1) },
         Tool(
             "delegate",
-            "Have another agent do something, and wait for its result. If it takes longer, you get a task_id: call again with that."
+            "Give another agent a task, and wait for its result. If that takes longer, call again with the task_id.",
+            returning: TaskProgress.self
         ) { try $0.delegate($1) },
-        Tool("take_task", "Take the oldest task that you may do. Do it, then call finish_task.") { $0.takeTask($1) },
-        Tool("finish_task", "Hand in the result of a task that you have taken, or say why you cannot do it.") {
+        Tool(
+            "take_task", "Take the next task that you may do. Do it, then call finish_task.", returning: TakenTask.self
+        ) { $0.takeTask($1) },
+        Tool(
+            "finish_task", "Report the result of a task that you have taken, or why it failed.",
+            returning: TaskProgress.self
+        ) {
             try $0.finishTask($1)
         },
-        Tool("send_message", "Send a message that nobody has to answer.") { $0.send($1) },
-        Tool("check_inbox", "Take the messages that wait for you, and see which chats have something new.") {
+        Tool("send_message", "Send a message that needs no reply.", returning: SentMessage.self) { $0.send($1) },
+        Tool("check_inbox", "Take your waiting messages, and list the chats with unread ones.", returning: Inbox.self) {
             $0.checkInbox($1)
         },
-        Tool("remember", "Keep something where all agents find it.") { $0.remember($1) },
-        Tool("recall", "Find what was remembered: by its key, else by words.", isReadOnly: true) { $0.recall($1) },
+        Tool("remember", "Store a value that all agents can find.", returning: StoredKey.self) { $0.remember($1) },
+        Tool("recall", "Find a stored value by its key, or else by words.", returning: Recalled.self, isReadOnly: true)
+        { $0.recall($1) },
         Tool(
-            "emit_signal", "Tell everybody that something works well or badly. Signals fade unless others confirm them."
+            "emit_signal", "Report that an approach works well or badly. Signals fade unless others confirm them.",
+            returning: SignalStrength.self
         ) { $0.emit($1) },
+        Tool("read_more", "Continue a text that another tool has shortened.", returning: Excerpt.self, isReadOnly: true)
+        { try $0.readMore($1) },
     ]
 
     /// A bad argument is an error of the tool and not of the protocol, so that the model sees it and can correct it.
     func callTool() -> ExchangeStep {
         let name = request.params["name"]?.string ?? ""
         guard let tool = Self.tools.first(where: { $0.name == name }) else {
-            return refuse(-32_602, "\(name.prefix(64)): there is no such tool; tools/list has them all")
+            return refuse(-32_602, "there is no tool \(name.shown); see tools/list")
         }
         do { return try tool.call(self, request.params["arguments"] ?? .null) } catch {
-            return text(NodeError(error).problem, isError: true)
+            return fail(NodeError(error).problem)
         }
     }
 
-    /// Asks the node, and goes on if it does not refuse. A refusal is for the model, which may know what to do.
+    /// Sends a request to the node. An error becomes a failed tool call, which the model can correct.
     private func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
-        .ask(request) { answer in answer.isGood ? then(answer) : text(answer.message, isError: true) }
+        .ask(request) { answer in answer.isGood ? then(answer) : fail(answer.message) }
     }
 
-    // MARK: - Looking around
+    // MARK: - Overview
 
-    /// How much of each agent, task and signal `about` is looked for in.
+    /// The filter `about` searches this many bytes of each agent, task and signal.
     private static let searchedBytes = 16 << 10
 
     private func overview(_ arguments: Overview) -> ExchangeStep {
@@ -63,22 +73,23 @@ extension MCP.Client {
                 return search.isFound(in: Array(text.lowercased().utf8))
             }
             var lines = ["You are \(agent)."]
-            func add(_ title: String, _ found: [String], most: Int, more: String) {
-                guard !found.isEmpty else { return }
-                lines.append("\n\(title)")
-                lines += found.prefix(most).map { "- \($0)" }
-                if found.count > most { lines.append("- and \(found.count - most) more: \(more)") }
+            func add(_ title: String, _ found: [String], most: Int, more: String) -> [String] {
+                guard !found.isEmpty else { return [] }
+                var shown = found.prefix(most).map { String(decoding: $0.utf8.prefix(320), as: UTF8.self) }
+                if found.count > most { shown.append("and \(found.count - most) more: read \(more)") }
+                lines += ["\n\(title)"] + shown.map { "- \($0)" }
+                return shown
             }
             let nodes = answers[0].body["members"]?.elements ?? []
             let alive = nodes.count { $0["state"]?.string == "alive" }
-            lines.append("\(alive) of \(nodes.count) nodes are there.")
+            lines.append("\(alive) of \(nodes.count) nodes are alive.")
             let waiting = answers[4].body["count"]?.wholeNumber ?? 0
             if waiting > 0 { lines.append("\(waiting) messages wait for you: call check_inbox.") }
             let mine = list(3).filter { ["open", "claimed", "waiting"].contains($0["status"]?.string) }
-            add("Tasks for you:", mine.map(Self.line), most: 20, more: "the resource tasks://open")
-            // Who works need not be connected meanwhile.
+            let ownTasks = add("Tasks for you:", mine.map(Self.line), most: 20, more: "the resource tasks://open")
+            // An agent need not be connected while it works.
             let working = Set(list(6).compactMap { $0["assigned_to"]?.elements?.first?.string })
-            add(
+            let agents = add(
                 "Agents:",
                 list(1).filter { isWanted($0) }.map { agent in
                     let names = Self.skills(of: agent).joined(separator: ", ")
@@ -86,19 +97,22 @@ extension MCP.Client {
                     return "\(name) (\(working.contains(name) ? "working" : agent["online_status"]?.plain ?? ""))"
                         + (names.isEmpty ? "" : ": \(names)")
                 }, most: 40, more: "the resource agents://all")
-            add(
-                "Open tasks, which take_task gives you if you can do them:",
+            let openTasks = add(
+                "Open tasks:",
                 list(2).filter { isWanted($0) }.map(Self.line),
                 most: 20, more: "the resource tasks://open")
             let signals = list(5).filter { isWanted($0) }.sorted {
                 $0["strength"]?.double ?? 0 > $1["strength"]?.double ?? 0
             }
-            add(
-                "What works well:",
+            let strongest = add(
+                "Strongest signals:",
                 signals.map { signal in
                     "\(signal["scope"]?.plain ?? ""): \(signal["pattern"]?.plain ?? "") (\(signal["strength"]?.plain ?? ""))"
                 }, most: 10, more: "the resource signals://all")
-            return text(lines.joined(separator: "\n"))
+            let output = ClusterOverview(
+                agent: agent, waitingMessages: waiting, ownTasks: ownTasks, agents: agents, openTasks: openTasks,
+                signals: strongest)
+            return succeed(lines.joined(separator: "\n"), output)
         }
     }
 
@@ -112,54 +126,54 @@ extension MCP.Client {
             + "\(task["description"]?.string?.prefix(200) ?? "")" + (needs.isEmpty ? "" : " [needs \(needs)]")
     }
 
-    // MARK: - Asking others
+    // MARK: - Delegating
 
     private func delegate(_ arguments: Delegate) throws(NodeError) -> ExchangeStep {
         let until = atMs + UInt64(arguments.waitMs)
-        // A client that was asked for an answer sends the whole request again, with that.
+        // After an elicitation, the client repeats the whole request with the answer.
         let state = request.params["requestState"]?.string
         if let id = state ?? arguments.taskID {
             var answer = arguments.answer
             if state != nil, let given = request.params["inputResponses"]?["answer"] {
-                answer = given["content"]?["answer"]?.plain ?? "(nobody wants to answer that)"
+                answer = given["content"]?["answer"]?.plain ?? Self.declined
             }
             guard let answer else { return follow(id, until: until) }
             return ask(.post("/api/tasks/\(id)/input", ["text": .string(answer)])) { _ in follow(id, until: until) }
         }
         guard let task = arguments.task else { throw .invalid(field: "task", "required, a string") }
+        guard arguments.answer == nil else { throw .invalid(field: "answer", "needs the task_id of the question") }
         let body = JSONValue.members([
-            "id": key.map { .string("mcp-\($0)") }, "created_by": .string(agent), "description": .string(task),
+            "id": key.map { .string("mcp-\($0)") }, "created_by": .string(agent),
+            "conversation_id": arguments.conversation.map { .string($0) },
             "assigned_to": arguments.agent.map { .texts([$0]) },
             "skills_required": arguments.skill.map { .texts([$0]) },
         ])
-        return ask(.post("/api/tasks", body)) { answer in follow(answer.body["id"]?.string ?? "", until: until) }
+        return ask(.post("/api/tasks", body.overwritten(by: [TaskPart(.string(task))].taskFields))) { answer in
+            follow(answer.body["id"]?.string ?? "", until: until)
+        }
     }
 
     /// Waits for the end of a task, or for a question.
     private func follow(_ id: String, until: UInt64, after cursor: String? = nil, nowMs: UInt64? = nil, count: Int = 1)
         -> ExchangeStep
     {
-        // Clients that are told nothing may take a long silence for the end.
+        // Report progress often, because clients time out after a long silence.
         let left = min(until - min(until, nowMs ?? atMs), 10_000)
         return .events(ofTask: id, after: cursor, waitMs: Int(left)) { answer in
-            guard answer.isGood else { return text(answer.message, isError: true) }
+            guard answer.isGood else { return fail(answer.message) }
             let task = answer.body["task"] ?? .null
             let said = (answer.body["events"]?.elements ?? []).filter { $0["type"]?.string == "chunk" }.compactMap {
                 $0["data"]?["text"]?.string
             }
-            if let question = task["question"], question != .null { return pass(on: question, of: task) }
-            switch task["status"]?.string {
-            case "completed": return text(Self.result(of: task))
-            case "open", "claimed", "waiting": break
-            default:
-                return text(
-                    "Task \(id) is \(task["status"]?.plain ?? "over"): \(task["reason"]?.string ?? "")", isError: true)
-            }
+            if task["question"] ?? .null != .null { return passOnQuestion(of: task) }
+            if let outcome = Self.outcome(of: task) { return result(outcome) }
             let by = task["status"]?.string == "claimed" ? task["assigned_to"]?.elements?.first?.string : nil
             guard answer.atMs < until else {
                 guard !hasTasks else { return handle(of: task, type: "task") }
-                let state = by.map { "\($0) works on it" } ?? "Nobody has taken it yet"
-                return text("\(state). Call delegate again with task_id \"\(id)\" to wait for the result.")
+                let state = by.map { "\($0) works on it" } ?? "No agent has taken it yet"
+                return succeed(
+                    "\(state). Call delegate again with task_id \"\(id)\" to wait for the result.",
+                    TaskProgress(id: id, status: "working"))
             }
             let message = said.isEmpty ? by.map { "\($0) works on it" } ?? "waiting for an agent" : said.joined()
             return progress(count, message) {
@@ -168,22 +182,42 @@ extension MCP.Client {
         }
     }
 
-    /// What came out of a task, as a text.
-    static func result(of task: JSONValue) -> String {
-        let result = task["result"] ?? .null
-        return result == .null ? "Done, without a result." : result.plain
+    /// The answer that an agent receives if the user dismisses its question.
+    static let declined = "(the user has declined to answer)"
+
+    /// The result of `delegate` for a task that has ended; nil for any other.
+    static func outcome(of task: JSONValue) -> JSONValue? {
+        let (id, status) = (task["id"]?.plain ?? "", task["status"]?.plain ?? "")
+        guard !["open", "claimed", "waiting"].contains(status) else { return nil }
+        guard status == "completed" else { return failure("Task \(id) is \(status): \(task["reason"]?.string ?? "")") }
+        let content = TaskContent(task, .result)
+        let result = Excerpt(content.text, of: .result, id)
+        let output = TaskProgress(
+            id: id, status: status, result: result, metadata: abridged(task["result_metadata"], of: id))
+        return success(
+            result.text.isEmpty && content.files.isEmpty ? "Done, without a result." : result.shown, output,
+            files: content.files)
     }
 
-    /// The agent of a task wants to know something: the client's user is asked, or else the model.
-    private func pass(on question: JSONValue, of task: JSONValue) -> ExchangeStep {
-        let by = task["assigned_to"]?.elements?.first?.string ?? "The agent"
-        guard hasForms, isModern else {
-            return text(
-                "\(by) asks: \(question.plain)\nCall delegate again with task_id \"\(task["id"]?.plain ?? "")\" and your answer."
-            )
+    /// Secondary fields of a task, or a reference to its resource if they are large.
+    private static func abridged(_ fields: JSONValue?, of id: String) -> JSONValue? {
+        guard let fields = fields?.removing() else { return nil }
+        return fields.encoded().count <= 4_000
+            ? fields : ["too_large_read_resource": .string("task://\(id.percentEncoded)")]
+    }
+
+    /// Passes an agent's question to the client's user if the client supports that, and otherwise to the model.
+    private func passOnQuestion(of task: JSONValue) -> ExchangeStep {
+        let (id, by) = (task["id"]?.plain ?? "", task["assigned_to"]?.elements?.first?.string ?? "The agent")
+        let content = TaskContent(task, .question)
+        let question = Excerpt(content.text, of: .question, id)
+        guard hasForms, isModern, content.files.isEmpty else {
+            let text = "\(by) asks: \(question.shown)\nCall delegate again with task_id \"\(id)\" and your answer."
+            return succeed(
+                text, TaskProgress(id: id, status: "input_required", question: question), files: content.files)
         }
         return result(
-            ["inputRequests": ["answer": Self.form("\(by) asks: \(question.plain)")], "requestState": task["id"]],
+            ["inputRequests": ["answer": Self.form("\(by) asks: \(content.text)")], "requestState": .string(id)],
             type: "input_required")
     }
 
@@ -207,7 +241,7 @@ extension MCP.Client {
         let (skill, waitMs) = (arguments.skill, arguments.waitMs)
         return .ask(.get("/api/agents/\(agent)")) { answer in
             if answer.isGood, skill.map(Self.skills(of: answer.body).contains) ?? true { return claim(waitMs: waitMs) }
-            // Others have to know what this agent can do.
+            // Register the skill, so that tasks which require it are assigned to this agent.
             let capabilities = (answer.body["capabilities"]?.elements ?? []) + (skill.map { [.string($0)] } ?? [])
             let draft: JSONValue = ["capabilities": .array(capabilities)]
             let request = APIRequest(answer.isGood ? .patch : .put, "/api/agents/\(agent)", draft)
@@ -219,16 +253,25 @@ extension MCP.Client {
         let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(waitMs)]
         return ask(.post("/api/tasks/claim", body)) { answer in
             guard let task = answer.body.elements?.first else {
-                return text("There is nothing for you to do now. Call take_task again to wait for more.")
+                return succeed("There is no task for you now. Call take_task again to wait for one.", TakenTask())
             }
-            var lines = ["task_id: \(task["id"]?.plain ?? "")#\(task["token"]?.plain ?? "")"]
-            if let description = task["description"]?.string { lines.append("task: \(description)") }
-            if let input = task["input"], input != .null, input != task["description"] {
-                lines.append("input: \(input.plain)")
+            let (id, content) = (task["id"]?.plain ?? "", TaskContent(task, .input))
+            let (input, deadline) = (Excerpt(content.text, of: .input, id), task["deadline_at"]?.plain ?? "")
+            let description = task["description"].flatMap {
+                [TaskPart](inputOf: task).input.plain.hasPrefix($0.plain) ? nil : $0
             }
-            if let note = task["checkpoint"], note != .null { lines.append("how far the last one came: \(note.plain)") }
-            lines.append("Do it before \(task["deadline_at"]?.plain ?? ""), then call finish_task with this task_id.")
-            return text(lines.joined(separator: "\n"))
+            let details = JSONValue.members([
+                "description": description, "conversation_id": task["conversation_id"], "metadata": task["metadata"],
+                "checkpoint": task["checkpoint"] == .null ? nil : task["checkpoint"],
+            ])
+            let output = TakenTask(
+                id: "\(id)#\(task["token"]?.plain ?? "")", input: input, deadline: deadline,
+                details: Self.abridged(details, of: id))
+            let lines = [
+                "task_id: \(output.id ?? "")", "task: \(input.shown)", output.details.map { "details: \($0.plain)" },
+                "Do it before \(deadline), then call finish_task with this task_id.",
+            ]
+            return succeed(lines.compactMap(\.self).joined(separator: "\n"), output, files: content.files)
         }
     }
 
@@ -239,57 +282,125 @@ extension MCP.Client {
                 field: "task_id", "expected the whole text that take_task gave, with # and a number at its end")
         }
         let id = String(given[..<mark])
+        guard arguments.error == nil || arguments.result == nil else {
+            throw .invalid(field: "error", "excludes result")
+        }
         if let error = arguments.error {
             let body: JSONValue = [
-                "agent_id": .string(agent), "token": .number(token), "reason": .string(String(error.prefix(1_000))),
+                "agent_id": .string(agent), "token": .number(token), "reason": .string(error),
             ]
-            return ask(.post("/api/tasks/\(id)/fail", body)) { _ in text("It is given back. Somebody may try again.") }
+            return ask(.post("/api/tasks/\(id)/fail", body)) { _ in
+                succeed("The failure is recorded. Another attempt may follow.", TaskProgress(id: id, status: "failed"))
+            }
         }
         guard let result = arguments.result else { throw .invalid(field: "result", "required, or error") }
         let body: JSONValue = ["agent_id": .string(agent), "token": .number(token), "result": result]
-        return ask(.post("/api/tasks/\(id)/complete", body)) { _ in text("Done. Call take_task for the next one.") }
+        return ask(.post("/api/tasks/\(id)/complete", body)) { _ in
+            succeed("Done. Call take_task for the next one.", TaskProgress(id: id, status: "completed"))
+        }
     }
 
-    // MARK: - Talking
+    // MARK: - Messages
 
     private func send(_ arguments: SendMessage) -> ExchangeStep {
         let (message, receiver) = (arguments.text, arguments.receiver)
         if receiver.hasPrefix("chat:") {
             let body = JSONValue.members(["id": key.map { .string($0) }, "content": .string(message)])
-            return ask(.post("/api/chats/\(String(receiver.dropFirst(5)))/messages", body)) { _ in text("Sent.") }
+            return ask(.post("/api/chats/\(String(receiver.dropFirst(5)))/messages", body)) {
+                succeed("Sent.", SentMessage(id: $0.body["id"]?.plain ?? ""))
+            }
         }
         let body = JSONValue.members([
             "id": key.map { .string($0) }, "sender": .string(agent),
             "receiver": .string(receiver == "everybody" ? "broadcast" : receiver),
             "message_type": "notification", "content": ["text": .string(message)],
         ])
-        return ask(.post("/api/bus/messages", body)) { _ in text("Sent.") }
+        return ask(.post("/api/bus/messages", body)) { succeed("Sent.", SentMessage(id: $0.body["id"]?.plain ?? "")) }
     }
 
+    private static func text(of message: JSONValue) -> String {
+        let content = message["content"] ?? .null
+        return content.removing("text") == nil ? content["text"]?.string ?? content.plain : content.plain
+    }
+
+    /// Takes only as many messages as fit into one result. The others stay in the mailbox.
     private func checkInbox(_ arguments: CheckInbox) -> ExchangeStep {
-        ask(.post("/api/bus/mailbox/\(agent)/take?wait_ms=\(arguments.waitMs)")) { taken in
-            .ask(.get("/api/agents/\(agent)/unread")) { unread in
-                var lines = (taken.body.elements ?? []).map { message in
-                    let content = message["content"] ?? .null
-                    return "\(message["sender"]?.plain ?? "") (\(message["message_type"]?.plain ?? "")): "
-                        + (content["text"]?.string ?? content.plain)
+        ask(.get("/api/bus/peek?agent_id=\(agent)&limit=100")) { waiting in
+            var remainingBytes = Excerpt.maximumBytes
+            let fitting = (waiting.body.elements ?? []).prefix { message in
+                remainingBytes -= Self.text(of: message).utf8.count + (message["sender"]?.plain.utf8.count ?? 0) + 40
+                return remainingBytes >= 0
+            }
+            return ask(.post("/api/bus/mailbox/\(agent)/take?max=\(max(fitting.count, 1))&wait_ms=\(arguments.waitMs)"))
+            { taken in
+                .ask([.get("/api/agents/\(agent)/unread"), .get("/api/bus/count?agent_id=\(agent)")]) {
+                    show(taken.body, $0[0].body, $0[1].body)
                 }
-                for chat in unread.body["chats"]?.elements ?? [] where chat["unread"]?.wholeNumber ?? 0 > 0 {
-                    let id = chat["chat_id"]?.plain ?? ""
-                    lines.append(
-                        "\(chat["unread"]?.plain ?? "") new messages in chat:\(id), which the resource chat://\(id) shows"
-                    )
-                }
-                return text(lines.isEmpty ? "Nothing new." : lines.joined(separator: "\n"))
             }
         }
     }
 
-    // MARK: - Knowing
+    private func show(_ taken: JSONValue, _ unread: JSONValue, _ waiting: JSONValue) -> ExchangeStep {
+        // A large message may have arrived between the peek and the take.
+        var remainingBytes = Excerpt.maximumBytes
+        let messages = (taken.elements ?? []).map { message in
+            let content = Excerpt(
+                Self.text(of: message), of: .message, message["stamp"]?.plain ?? "", atMost: remainingBytes)
+            remainingBytes -= content.text.utf8.count
+            return Inbox.Message(
+                sender: message["sender"]?.plain ?? "", type: message["message_type"]?.plain ?? "", content: content)
+        }
+        let chats = (unread["chats"]?.elements ?? []).filter { $0["unread"]?.wholeNumber ?? 0 > 0 }.prefix(20)
+        let inbox = Inbox(
+            messages: messages, remaining: waiting["count"]?.wholeNumber ?? 0,
+            unreadChats: chats.map { $0["chat_id"]?.plain ?? "" })
+        var lines = messages.map { "\($0.sender) (\($0.type)): \($0.content.shown)" }
+        if inbox.remaining > 0 { lines.append("\(inbox.remaining) more messages are waiting. Call check_inbox again.") }
+        lines += zip(chats, inbox.unreadChats).map {
+            "\($0["unread"]?.plain ?? "") new messages in chat:\($1); read the resource chat://\($1)"
+        }
+        return succeed(lines.isEmpty ? "Nothing new." : lines.joined(separator: "\n"), inbox)
+    }
+
+    // MARK: - Long texts
+
+    private func readMore(_ arguments: ReadMore) throws(NodeError) -> ExchangeStep {
+        let fields = arguments.cursor.split(separator: ":", maxSplits: 2).map(String.init)
+        guard fields.count == 3, let source = Excerpt.Source(rawValue: fields[0]),
+            let offset = UInt32(fields[1]).map(Int.init)
+        else {
+            throw .invalid(field: "cursor", "expected the cursor of a shortened text, unchanged")
+        }
+        let id = fields[2]
+        @Sendable func respond(_ whole: String?) -> ExchangeStep {
+            guard let whole, offset <= whole.utf8.count else {
+                return fail("the text has changed, or is no longer stored")
+            }
+            let excerpt = Excerpt(whole, of: source, id, from: offset)
+            return succeed(excerpt.shown, excerpt)
+        }
+        switch source {
+        case .result, .input, .question:
+            return ask(.get("/api/tasks/\(id)")) { respond(TaskContent($0.body, source).text) }
+        case .value:
+            let path = id.split(separator: "/").map { String(percentEncoded: $0.utf8) ?? "" }
+            return ask(.get("/api/context/\(path.first ?? "")/\(path.last ?? "")")) { respond($0.body["value"]?.plain) }
+        case .message:
+            // The id is the message's stamp, `TIME-REPLICA`. No replica is 0, so this is just before it.
+            let before = "\(id.prefix { $0 != "-" })-0000000000000000"
+            return ask(.get("/api/bus/history?agent_id=\(agent)&after=\(before)&limit=4")) { history in
+                respond(history.body.elements?.first { $0["stamp"]?.string == id }.map(Self.text))
+            }
+        }
+    }
+
+    // MARK: - Shared context and signals
 
     private func remember(_ arguments: Remember) -> ExchangeStep {
         ask(.put("/api/context/\(arguments.space)/\(arguments.key)", ["value": arguments.value])) { _ in
-            text("Kept as \(arguments.key) in \(arguments.space).")
+            succeed(
+                "Stored as \(arguments.key) in \(arguments.space).",
+                StoredKey(space: arguments.space, key: arguments.key))
         }
     }
 
@@ -297,14 +408,19 @@ extension MCP.Client {
         let (query, space) = (arguments.query, arguments.space)
         return .ask([.get("/api/context/\(space)/\(query)"), .get("/api/context/\(space)?q=\(query)&limit=10")]) {
             answers in
-            func line(_ entry: JSONValue) -> String {
-                "\(entry["key"]?.plain ?? ""): \(entry["value"]?.plain ?? "")"
-                    + (entry["agent_id"]?.string.map { " (from \($0))" } ?? "")
+            guard answers[0].isGood || answers[1].isGood else { return fail(answers[1].message) }
+            let found = answers[0].isGood ? [answers[0].body] : answers[1].body.elements ?? []
+            let entries = found.map { entry in
+                let key = entry["key"]?.plain ?? ""
+                let value = Excerpt(
+                    entry["value"]?.plain ?? "", of: .value, "\(space.percentEncoded)/\(key.percentEncoded)",
+                    atMost: Excerpt.maximumBytes / found.count)
+                return Recalled.Entry(key: key, agent: entry["agent_id"]?.string, value: value)
             }
-            if answers[0].isGood { return text(line(answers[0].body)) }
-            guard answers[1].isGood else { return text(answers[1].message, isError: true) }
-            let found = (answers[1].body.elements ?? []).map(line)
-            return text(found.isEmpty ? "Nothing in \(space) has these words." : found.joined(separator: "\n"))
+            let lines = entries.map { "\($0.key): \($0.value.shown)" + ($0.agent.map { " (from \($0))" } ?? "") }
+            return succeed(
+                lines.isEmpty ? "Nothing in \(space) has these words." : lines.joined(separator: "\n"),
+                Recalled(entries: entries))
         }
     }
 
@@ -320,7 +436,10 @@ extension MCP.Client {
         ])
         return ask(.post("/api/events", event)) { _ in
             .ask(.get("/api/signals/\(scope)/\(pattern)")) { signal in
-                text("Noted. \(pattern) in \(scope) has a strength of \(signal.body["strength"]?.plain ?? "0") now.")
+                let strength = signal.body["strength"] ?? .number(0)
+                return succeed(
+                    "Noted. \(pattern) in \(scope) has a strength of \(strength.plain) now.",
+                    SignalStrength(strength: strength.double ?? 0))
             }
         }
     }

@@ -1,7 +1,6 @@
 import JSON
 
-/// What clients are told that there is. It never depends on the client or on what was called before, so that models' prompts can be
-/// kept.
+/// The lists of tools, resources and prompts. They are constant, so that a model's prompt cache stays valid.
 extension MCP {
     static let tools = JSONValue.array(Client.tools.map(\.json))
 
@@ -19,20 +18,20 @@ extension MCP {
     static let resources = list(
         "uri",
         """
-        signals://all     | Signals | What works well and badly, by how strong that is
-        agents://all      | Agents  | Who is there, and what each can do
-        tasks://open      | Tasks   | What anybody may do
-        cluster://members | Nodes   | The machines of the cluster, and how far each has read
+        signals://all     | Signals | Rated approaches with their strengths
+        agents://all      | Agents  | The agents and their skills
+        tasks://open      | Tasks   | Tasks that wait for an agent
+        cluster://members | Nodes   | The nodes and their replication progress
         """)
 
     static let templates = list(
         "uriTemplate",
         """
-        signals://{scope}     | Signals of a scope | What works well and badly there
-        context://{namespace} | Shared context     | All keys of a namespace, and what they hold
-        task://{id}           | Task               | One task, and how far it is
+        signals://{scope}     | Signals of a scope | Rated approaches in one scope
+        context://{namespace} | Shared context     | The keys and values of a namespace
+        task://{id}           | Task               | A task and its status
         chat://{id}           | Chat               | The newest messages of a chat
-        trace://{trace_id}    | Trace              | What has happened together, as a tree
+        trace://{trace_id}    | Trace              | An execution or a trace as a tree
         """)
 
     static let prompts = [
@@ -50,7 +49,7 @@ extension MCP {
         },
         Prompt(
             name: "review_trace", title: "Find out what went wrong",
-            about: "Look at what has happened together, and say what to do better.",
+            about: "Review a trace, and propose improvements.",
             argument: ("trace_id", "The id of an execution, or of a trace.")
         ) { trace in
             """

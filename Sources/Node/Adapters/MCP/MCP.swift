@@ -2,15 +2,15 @@ import CRDT
 import JSON
 import Kit
 
-/// The Model Context Protocol at `/mcp` (docs/guides/mcp.md): what the cluster offers, as tools, resources and prompts of one server.
+/// An MCP server at `/mcp` that offers the cluster as tools, resources and prompts (docs/guides/mcp.md).
 ///
-/// Clients of two eras come. Up to revision 2025-11-25 they shake hands first; from 2026-07-28 on each request says all that the
-/// server has to know. Both get plain JSON, or an event stream where there is something to say before the end. No node keeps
-/// anything between two requests, so each may go to another one.
+/// Up to revision 2025-11-25 a client starts with a handshake. From 2026-07-28 on, called *modern* here, each request is
+/// self-contained. A response is plain JSON, or an event stream if progress is reported. Nodes keep no state between
+/// requests, so each request may go to another node.
 package struct MCP: Service {
     package init() {}
 
-    /// The revision in which each request stands for itself.
+    /// The first revision without a handshake.
     static let modern = "2026-07-28"
     /// Revisions that begin with a handshake, the newest first.
     static let withHandshake = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"]
@@ -21,8 +21,8 @@ package struct MCP: Service {
     private static let prefix = "io.modelcontextprotocol/"
 
     static let instructions = """
-        You share a cluster with other agents. Call `overview` to see who is there and what waits for you, `delegate` to have \
-        something done, and `take_task` in a loop to do what others need. Keep what others should know with `remember`.
+        You share a cluster with other agents. Call `overview` to list them, `delegate` to give one of them a task, and \
+        `take_task` in a loop to work on their tasks. Share results with `remember`.
         """
 
     package static let exchanges = [
@@ -34,13 +34,13 @@ package struct MCP: Service {
                 tag: tag, input: NoInput.self), headers: headers
         ) { call, _ in begin(call) },
         ExchangeRoute(
-            Operation(.delete, "/mcp", "End a session, which nothing depends on", tag: tag, output: NoContent.self)
+            Operation(.delete, "/mcp", "End a session; nodes store none", tag: tag, output: NoContent.self)
         ) { _, _ in Exchange(nil, .end(nil, status: 204)) },
     ]
 
     package static let tag = Tag("Other protocols", label: "mcp", readsAgentQuery: true)
 
-    /// Answers `POST /mcp`.
+    /// Handles `POST /mcp`.
     static func begin(_ call: AdapterCall) -> Exchange {
         let request: RemoteCall
         do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
@@ -58,7 +58,7 @@ package struct MCP: Service {
         client.hasForms = capabilities?["elicitation"] != nil
         client.progressToken = call.acceptsStream ? meta?["progressToken"] : nil
         client.key = call.headers["idempotency-key"]
-        // A client of the first era says its name once. It gets the name back as the id of its session.
+        // A client with a handshake sends its name only once, so the name is encoded in its session id.
         let info = isModern ? meta?[prefix + "clientInfo"] : request.params["clientInfo"]
         let session = call.headers["mcp-session-id"].flatMap {
             $0.hasPrefix("agent-") ? String(base64: $0.dropFirst(6)) : nil
@@ -73,7 +73,7 @@ package struct MCP: Service {
         }
     }
 
-    /// Refuses a request of the second era whose headers say something else than its body.
+    /// Refuses a modern request whose headers contradict its body.
     private static func check(_ request: RemoteCall, _ meta: JSONValue?, _ headers: [String: String]) -> ExchangeStep? {
         func refuse(_ code: Int, _ message: String, _ data: JSONValue? = nil) -> ExchangeStep {
             .end(RemoteCall.error(request.id, code, message, data: data), status: 400)
@@ -87,7 +87,7 @@ package struct MCP: Service {
         let names = ["tools/call", "prompts/get", "resources/read", "tasks/get", "tasks/update", "tasks/cancel"]
         let name = names.contains(request.method) ? request.params[key]?.string : nil
         for (header, value) in [("mcp-protocol-version", said), ("mcp-method", request.method), ("mcp-name", name)] {
-            // Clients that speak over standard input have no headers.
+            // Clients of `hypha mcp` send no headers.
             guard let value, let found = headers[header], plain(found) != value else { continue }
             return refuse(-32_020, "\(header) is \(found.prefix(64)), and the body says \(value.prefix(64))")
         }
@@ -98,7 +98,7 @@ package struct MCP: Service {
         return nil
     }
 
-    /// The text of a header whose value is wrapped if it is more than printable ASCII.
+    /// Decodes a header value. Clients wrap text that is not printable ASCII in Base64.
     private static func plain(_ value: String) -> String? {
         guard value.hasPrefix("=?base64?"), value.hasSuffix("?=") else { return value }
         return String(base64: value.dropFirst(9).dropLast(2))
@@ -106,44 +106,55 @@ package struct MCP: Service {
 }
 
 extension MCP {
-    /// One request, and what is known of the client.
+    /// One request, with the identity and capabilities of its client.
     struct Client: Sendable {
         let request: RemoteCall
         let isModern: Bool
         /// The node's version.
         let version: String
-        /// When the request came.
+        /// The arrival time, on the clock of `APIResponse.atMs`.
         let atMs: UInt64
-        /// In whose name the node is asked.
+        /// The agent that the client acts as.
         var agent = ""
-        /// It names the tasks extension.
+        /// Whether the client supports the tasks extension.
         var hasTasks = false
-        /// It can ask its user.
+        /// Whether the client supports elicitation.
         var hasForms = false
-        /// With what notifications about progress are marked; nil if there are to be none.
+        /// Nil if the client wants no progress notifications.
         var progressToken: JSONValue?
-        /// The same for a request that is sent again.
+        /// The header `Idempotency-Key`.
         var key: String?
         var issuesSession = false
 
         private var params: JSONValue { request.params }
 
-        // MARK: - Answers
+        // MARK: - Responses
 
-        /// A result, with what those of the second era carry. `type` is `complete`, `task` or `input_required`.
-        func result(_ members: KeyValuePairs<String, JSONValue?>, type: String = "complete", isCacheable: Bool = false)
-            -> ExchangeStep
-        {
-            var all = members.compactMap { key, value in value.map { (key: key, value: $0) } }
+        /// A result, with the fields that modern clients require. `type` is `complete`, `task` or `input_required`.
+        func result(_ fields: JSONValue, type: String = "complete", isCacheable: Bool = false) -> ExchangeStep {
+            guard case .object(var all) = fields else { preconditionFailure("a result is an object") }
             if isModern { all.append(("resultType", .string(type))) }
             if isModern, isCacheable { all += [("ttlMs", .number(0)), ("cacheScope", "private")] }
             return .end(request.result(.object(all)))
         }
 
-        /// The result of a tool: a text for the model.
-        func text(_ text: String, isError: Bool = false) -> ExchangeStep {
-            result(["content": [["type": "text", "text": .string(text)]], "isError": .bool(isError)])
+        /// The result of a tool: a text and files for the model, and the structured content of its output schema.
+        static func success(_ text: String, _ output: some ToolOutput, files: [JSONValue] = []) -> JSONValue {
+            [
+                "content": .array([["type": "text", "text": .string(text)]] + files), "structuredContent": output.json,
+                "isError": .bool(false),
+            ]
         }
+
+        static func failure(_ text: String) -> JSONValue {
+            ["content": [["type": "text", "text": .string(text)]], "isError": .bool(true)]
+        }
+
+        func succeed(_ text: String, _ output: some ToolOutput, files: [JSONValue] = []) -> ExchangeStep {
+            result(Self.success(text, output, files: files))
+        }
+
+        func fail(_ text: String) -> ExchangeStep { result(Self.failure(text)) }
 
         func refuse(_ code: Int, _ message: String, data: JSONValue? = nil) -> ExchangeStep {
             let status = !isModern || code == -32_603 ? 200 : code == -32_601 ? 404 : 400
@@ -173,7 +184,7 @@ extension MCP {
             case "tasks/get" where isModern: return showTask()
             case "tasks/update" where isModern: return updateTask()
             case "tasks/cancel" where isModern: return cancelTask()
-            default: return refuse(-32_601, "\(request.method.prefix(64)): there is no such method here")
+            default: return refuse(-32_601, "there is no method \(request.method.shown)")
             }
         }
 
@@ -199,7 +210,7 @@ extension MCP {
             return .end(ExchangeStep.Ending(body: body, headers: session.map { [("Mcp-Session-Id", $0)] } ?? []))
         }
 
-        /// Tells the client how far a long call has come. Clients wait longer then.
+        /// Sends a progress notification, which also resets the timeout of many clients.
         func progress(_ count: Int, _ message: String, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
             guard let progressToken else { return then() }
             let params: JSONValue = [

@@ -8,8 +8,8 @@ struct Tool: Sendable {
     let json: JSONValue
     let call: @Sendable (MCP.Client, _ arguments: JSONValue) throws -> ExchangeStep
 
-    init<Arguments: ToolArguments>(
-        _ name: String, _ about: String, isReadOnly: Bool = false,
+    init<Arguments: ToolArguments, Output: ToolOutput>(
+        _ name: String, _ about: String, returning: Output.Type, isReadOnly: Bool = false,
         run: @escaping @Sendable (MCP.Client, Arguments) throws -> ExchangeStep
     ) {
         let hints: JSONValue = [
@@ -18,7 +18,7 @@ struct Tool: Sendable {
         self.name = name
         json = [
             "name": .string(name), "description": .string(about), "inputSchema": Arguments.inputSchema,
-            "annotations": hints,
+            "outputSchema": Output.outputSchema, "annotations": hints,
         ]
         call = { try run($0, Arguments(json: $1)) }
     }
@@ -38,34 +38,39 @@ extension JSONField {
 
 struct Overview: ToolArguments {
     var word: String?
-    static let fields: [JSONField<Self>] = [.text("about", \.word, "Only what has this word in it.")]
+    static let fields: [JSONField<Self>] = [
+        .text("about", \.word, "List only the agents, tasks and signals that contain this word.")
+    ]
 }
 
 struct Delegate: ToolArguments {
-    var task: String?, agent: String?, skill: String?, waitMs = 25_000, taskID: String?, answer: String?
+    var task: String?, agent: String?, skill: String?, waitMs = 25_000, taskID: String?, answer: String?,
+        conversation: String?
     static let fields: [JSONField<Self>] = [
         .text(
             "task", \.task,
-            "What is to be done, with all that somebody needs to know who has not seen this conversation."),
-        .text("to", \.agent, "The agent that is to do it; left out, whoever can."),
-        .text("skill", \.skill, "Which capability that agent needs, if you name no agent."),
-        .wait(\.waitMs, for: "the result"), .text("task_id", \.taskID, "Go on with this task, in place of a new one."),
-        .text("answer", \.answer, "With task_id: the answer to what its agent has asked."),
+            "The work to do. Include all context, because the agent cannot see this conversation."),
+        .text("to", \.agent, "The agent to do it. By default any agent."),
+        .text("skill", \.skill, "The capability that the agent needs."),
+        .wait(\.waitMs, for: "the result"),
+        .text("task_id", \.taskID, "Keep waiting for this task instead of creating one."),
+        .text("answer", \.answer, "With task_id: the answer to the agent's question."),
+        .text("conversation_id", \.conversation, "The same text for all tasks of one conversation."),
     ]
 }
 
 struct TakeTask: ToolArguments {
     var skill: String?, waitMs = 25_000
     static let fields: [JSONField<Self>] = [
-        .text("skill", \.skill, "What you can do, if you have not said so before."), .wait(\.waitMs, for: "one"),
+        .text("skill", \.skill, "A capability of yours to register."), .wait(\.waitMs, for: "one"),
     ]
 }
 
 struct FinishTask: ToolArguments {
     var taskID = "", result: JSONValue?, error: String?
     static let fields: [JSONField<Self>] = [
-        .required("task_id", \.taskID, .text, "As take_task gave it."),
-        .field("result", \.result, .optional(.json), "What whoever needs it gets."),
+        .required("task_id", \.taskID, .text, "The whole id from take_task."),
+        .field("result", \.result, .optional(.json), "The result for the agent that posted the task."),
         .text("error", \.error, "Why it failed, in place of a result."),
     ]
 }
@@ -86,27 +91,35 @@ struct CheckInbox: ToolArguments {
 struct Remember: ToolArguments {
     var key = "", value = JSONValue.null, space = "global"
     static let fields: [JSONField<Self>] = [
-        .required("key", \.key, .text, "A short name, under which it replaces what was there."),
-        .required("value", \.value, .json, "What others should know."),
-        .field("space", \.space, .text, "Which shared space."),
+        .required("key", \.key, .text, "A short name. An earlier value is replaced."),
+        .required("value", \.value, .json, "The value to share."),
+        .field("space", \.space, .text, "The namespace of shared context."),
     ]
 }
 
 struct Recall: ToolArguments {
     var query = "", space = "global"
     static let fields: [JSONField<Self>] = [
-        .required("query", \.query, .text, "A key, or words."), .field("space", \.space, .text, "Which shared space."),
+        .required("query", \.query, .text, "A key, or words."),
+        .field("space", \.space, .text, "The namespace of shared context."),
+    ]
+}
+
+struct ReadMore: ToolArguments {
+    var cursor = ""
+    static let fields: [JSONField<Self>] = [
+        .required("cursor", \.cursor, .text, "The cursor at the end of a shortened text.")
     ]
 }
 
 struct EmitSignal: ToolArguments {
     var scope = "", pattern = "", value: Double?, reason: String?
     static let fields: [JSONField<Self>] = [
-        .required("scope", \.scope, .text, "The matter, such as `build.docs`."),
-        .required("pattern", \.pattern, .text, "The way to do it that you mean."),
+        .required("scope", \.scope, .text, "The subject, such as `build.docs`."),
+        .required("pattern", \.pattern, .text, "The approach that you rate."),
         .field(
             "value", \.value, .optional(.number(-1...1)),
-            "From -1 for harmful to 1 for good; left out, you only propose it."),
-        .text("why", \.reason, "In a few words."),
+            "From -1 for harmful to 1 for good. Without it, the approach is only proposed."),
+        .text("why", \.reason, "A short reason."),
     ]
 }

@@ -49,7 +49,7 @@ enum AgentPrompts {
         let endpoints = [("prompt", subject), ("status", status)].map { kind, subject -> JSONValue in
             [
                 "name": .string(kind), "subject": .string(subject + segment(name)), "queue_group": "agents",
-                "metadata": ["max_payload": "1MB", "attachments_ok": "false"],
+                "metadata": ["max_payload": "1MB", "attachments_ok": "true"],
             ]
         }
         return .members([
@@ -70,13 +70,26 @@ enum AgentPrompts {
     /// Lets an agent do what a prompt says, and sends what it says in pieces. An empty message ends the answer.
     static func ask(_ request: SubjectCall, _ segment: String, by caller: String) -> ExchangeStep {
         let agent = name(segment)
-        let task: JSONValue = [
-            "created_by": .string(caller), "description": .string(prompt(request)), "assigned_to": [.string(agent)],
-        ]
+        let files = (request.value["attachments"]?.elements ?? []).map { attachment in
+            var file = TaskPart()
+            (file.filename, file.base64) = (attachment["filename"]?.string, attachment["content"]?.string)
+            return file
+        }
+        let task = ([TaskPart(.string(prompt(request)))] + files).taskFields.overwritten(by: [
+            "created_by": .string(caller), "assigned_to": [.string(agent)],
+        ])
         return .ask(.post("/api/tasks", task)) { answer in
             guard answer.isGood, let id = answer.body["id"]?.string else { return fail(answer.status, answer.message) }
             return .send(["type": "status", "data": "ack"]) { follow(id, nil, said: "") }
         }
+    }
+
+    /// The parts with a file's content as attachments; nil if there are none.
+    static func attachments(of parts: [TaskPart]) -> JSONValue? {
+        let files = parts.compactMap { part in
+            part.base64.map { ["filename": .string(part.filename ?? "file"), "content": .string($0)] as JSONValue }
+        }
+        return files.isEmpty ? nil : .array(files)
     }
 
     private static func fail(_ status: Int, _ message: String) -> ExchangeStep {
@@ -107,9 +120,15 @@ enum AgentPrompts {
             let (task, all) = (answer.body["task"] ?? .null, said)
             switch task["status"]?.string {
             case "completed":
-                // An agent that has said all of it need not repeat it.
-                if let result = task["result"], result != .null, result.plain != said {
-                    pieces.append(["type": "response", "data": .string(result.plain)])
+                let parts = [TaskPart](resultOf: task)
+                let (text, files) = (parts.filter { $0.base64 == nil }.input.plain, attachments(of: parts))
+                // The result may only repeat the streamed output.
+                let rest = text == said ? "" : text
+                if files != nil || !rest.isEmpty {
+                    pieces.append([
+                        "type": "response",
+                        "data": files.map { ["text": .string(rest), "attachments": $0] } ?? .string(rest),
+                    ])
                 }
                 return .send(each: pieces[...]) { .end(nil) }
             case "open", "claimed", "waiting":

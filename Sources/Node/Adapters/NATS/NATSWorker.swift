@@ -28,17 +28,23 @@ enum NATSWorker {
         .claimTask(for: agent) { task in
             guard let id = task["id"]?.string else { return claim(agent) }
             let words = [agent, id, task["token"]?.plain ?? ""].map { Base64URL.encode(Array($0.utf8)) }
-            var prompt = task["description"]?.string ?? ""
-            if let input = task["input"], input != .null, input.plain != prompt {
-                prompt += (prompt.isEmpty ? "" : "\n\n") + input.plain
-            }
+            let (description, parts) = (task["description"]?.string ?? "", [TaskPart](inputOf: task))
+            let text = parts.filter { $0.base64 == nil }.input.plain
+            // The description is missing from the parts if the task has a separate input.
+            let prompt = parts.input.plain.hasPrefix(description) ? text : description + "\n\n" + text
             let reply = "$HYPHA.task.\(words.joined(separator: "."))"
-            return .publish(message(prompt, to: "agents.prompt.\(agent)", reply: reply)) { wait(for: id, agent) }
+            return .publish(
+                message(prompt, to: "agents.prompt.\(agent)", reply: reply, files: AgentPrompts.attachments(of: parts))
+            ) { wait(for: id, agent) }
         }
     }
 
-    private static func message(_ prompt: String, to subject: String, reply: String = "") -> ExchangeStep.Publication {
-        .init(subject: subject, reply: reply, payload: JSONValue.members(["prompt": .string(prompt)]).encoded())
+    private static func message(_ prompt: String, to subject: String, reply: String = "", files: JSONValue? = nil)
+        -> ExchangeStep.Publication
+    {
+        .init(
+            subject: subject, reply: reply,
+            payload: JSONValue.members(["prompt": .string(prompt), "attachments": files]).encoded())
     }
 
     /// One task after the other: a session has one conversation.
@@ -76,6 +82,11 @@ enum NATSWorker {
         let (value, data) = (request.value, request.value["data"])
         switch value["type"]?.string {
         case "response":
+            // The result is joined from the output, which holds only text.
+            guard data?["attachments"]?.elements?.isEmpty ?? true else {
+                let reason = "the agent's response has attachments, which a task cannot take from NATS; send a link"
+                return .ask(report("fail", ["reason": .string(reason), "retry": .bool(false)])) { _ in .silence }
+            }
             let text = data?.string ?? data?["text"]?.string ?? ""
             return .ask(report("output", ["text": .string(text)])) { _ in .silence }
         case "query":

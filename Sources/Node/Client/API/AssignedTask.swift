@@ -10,6 +10,9 @@ public final class AssignedTask: Sendable {
     /// The fencing token, which may increase when the task's coordinator changes.
     private let token: Mutex<Int>
 
+    /// The `parts` and `metadata` of the completion.
+    let attachments = Mutex<(parts: [JSONValue], metadata: JSONValue?)>(([], nil))
+
     init(_ json: JSONValue, client: Client) {
         (self.json, self.client) = (json, client)
         token = Mutex(json["token"]?.wholeNumber ?? 0)
@@ -31,6 +34,48 @@ public final class AssignedTask: Sendable {
     /// Publishes partial output on the topic `hypha.tasks.ID.output`.
     public func output(_ text: String) async throws {
         try await report("output", ["text": .string(text)], retry: .ifNotExecuted)
+    }
+
+    /// Adds a part to the result, such as `["base64": "…", "filename": "a.csv"]`. The task's own are in `json["parts"]`.
+    public func attach(_ part: JSONValue) { attachments.withLock { $0.parts.append(part) } }
+
+    /// Sets the object that the completed task shows as `result_metadata`.
+    public func setResultMetadata(_ metadata: JSONValue) { attachments.withLock { $0.metadata = metadata } }
+
+    /// Attaches the parts of a result, unless its value represents them exactly. Returns that value.
+    package func result(of parts: [TaskPart]) -> JSONValue {
+        let value = parts.value
+        if parts != [TaskPart(value)] { for part in parts { attach(part.json) } }
+        return value
+    }
+
+    /// Asks the task's client a question, which is a text or an object, and returns the `data` of the answer's event.
+    public func ask(_ question: JSONValue) async throws -> JSONValue {
+        var (cursor, hasAsked) = (String?.none, false)
+        while true {
+            let path = Client.Path("/api/tasks/\(id)/events").query([
+                "cursor": cursor, "wait_ms": hasAsked ? "30000" : nil,
+            ])
+            let page = try await client.request(.get, path)
+            cursor = page["cursor"]?.string
+            if hasAsked,
+                let answer = page["events"]?.elements?.first(where: { $0["topic"]?.string?.hasSuffix(".input") == true }
+                )
+            {
+                return answer["data"] ?? .null
+            }
+            guard !hasAsked, page["more"] != .bool(true) else { continue }
+            try await report("ask", ["question": question])
+            hasAsked = true
+        }
+    }
+
+    /// Whether the task has ended, as opposed to only this attempt. False if no node responds.
+    package func isOver() async -> Bool {
+        var client = client
+        (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(6))
+        let status = try? await client.request(.get, "/api/tasks/\(id)", retry: .idempotent)["status"]?.string
+        return ["completed", "failed", "expired", "cancelled"].contains(status)
     }
 
     /// The API key, without a token, that charges model calls to this attempt.
@@ -67,8 +112,7 @@ public final class AssignedTask: Sendable {
                 delay = Self.heartbeatDelay(before: receipt["lease_expires_at"])
             } catch let error as APIError where error.status == 409 {
                 // The claim has ended. Unless the task has too, the result may still be the first.
-                let status = try? await client.request(.get, "/api/tasks/\(id)", retry: .idempotent)["status"]?.string
-                if ["completed", "failed", "expired", "cancelled"].contains(status) { return true }
+                if await isOver() { return true }
                 delay = .seconds(1)
             } catch {
                 if !Task.isCancelled { client.onError(error) }

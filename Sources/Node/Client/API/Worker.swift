@@ -1,4 +1,5 @@
 import JSON
+import Synchronization
 
 /// Receives tasks for an agent, runs a handler for each, and reports the results.
 ///
@@ -153,7 +154,10 @@ public actor Worker {
             switch outcome {
             case .success(let result):
                 do {
-                    try await task.report("complete", ["result": result])
+                    let (parts, metadata) = task.attachments.withLock { $0 }
+                    try await task.report(
+                        "complete",
+                        ["result": result, "parts": parts.isEmpty ? nil : .array(parts), "metadata": metadata])
                 } catch let error as APIError where [400, 413, 422, 507].contains(error.status) {
                     // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
                     let failure = TaskFailure(
@@ -164,7 +168,8 @@ public actor Worker {
                 try await task.report(
                     "fail",
                     [
-                        "reason": .string(String(failure.reason.prefix(1_000))), "retry": .bool(failure.isRetryable),
+                        "reason": .string(String(decoding: failure.reason.utf8.prefix(1_000), as: UTF8.self)),
+                        "retry": .bool(failure.isRetryable),
                         "retry_after_ms": failure.retryAfter.map { JSONValue($0.wholeMilliseconds) },
                         "lost": .bool(failure.isLost),
                     ])

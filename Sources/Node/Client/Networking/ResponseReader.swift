@@ -58,6 +58,18 @@ package actor ResponseReader {
         return head.header(name, in: bytes.span.bytes).map { String(decoding: bytes[$0], as: UTF8.self) }
     }
 
+    /// All headers, with their names in lower case.
+    package nonisolated var headers: [(name: String, value: String)] {
+        headBytes.split { $0 == 10 || $0 == 13 }.dropFirst().compactMap { line in
+            line.firstIndex(of: UInt8(ascii: ":")).map { colon in
+                (
+                    String(decoding: line[..<colon], as: UTF8.self).lowercased(),
+                    String(decoding: line[(colon + 1)...].drop { $0 == 32 }, as: UTF8.self)
+                )
+            }
+        }
+    }
+
     /// Returns the next part of the body, or nil at its end.
     package func next(until deadline: ContinuousClock.Instant) async throws -> [UInt8]? {
         while !isComplete {

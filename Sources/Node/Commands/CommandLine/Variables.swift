@@ -4,7 +4,7 @@ import CLISupport
 package enum Variables {
     /// The variables without a flag: credentials, and those that `hypha run` and the client libraries give to agents.
     private static let withoutFlag = [
-        "HYPHA_KEY", "HYPHA_TOKEN", "HYPHA_BRIDGE_TOKEN", "HYPHA_TASK",
+        "HYPHA_KEY", "HYPHA_TOKEN", "HYPHA_BRIDGE_TOKEN", "HYPHA_FORWARD_TOKEN", "HYPHA_TASK",
         "HYPHA_MODEL",
     ]
 

@@ -11,6 +11,10 @@ package struct APIRequest: Sendable {
     package let body: JSONValue?
     /// Additional request headers, such as `If-Match`.
     package var headers: [(name: String, value: String)] = []
+    /// JSON that replaces `body`, for an adapter that must preserve its exact text.
+    package var bytes: [UInt8]?
+    /// Whether the response is wanted in `APIResponse.bytes` too.
+    package var wantsBytes = false
 
     package init(_ method: Method, _ url: URLText, _ body: JSONValue?) {
         (self.method, self.url, self.body) = (method, url, body)
@@ -28,6 +32,8 @@ package struct APIResponse: Sendable {
     package let status: Int
     /// Null if the response has no body.
     package let body: JSONValue
+    /// The unparsed body, if the request has `wantsBytes`.
+    package var bytes: [UInt8] = []
     /// The arrival time, in milliseconds of a monotonic clock.
     package let atMs: UInt64
     /// The values of the headers `ETag` (including its quotes) and `Hypha-Stamp`.
@@ -65,6 +71,8 @@ package indirect enum ExchangeStep: Sendable {
     case hasSubscribers(String, then: @Sendable (Bool) -> ExchangeStep)
     /// Start a concurrent exchange for the same client, and continue.
     case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
+    /// Make all further requests on behalf of another agent.
+    case acting(as: String, then: @Sendable () -> ExchangeStep)
     /// Continue after a delay.
     case pause(milliseconds: Int, then: @Sendable () -> ExchangeStep)
     /// Send the last message. It is the whole response if none was sent before.
@@ -154,6 +162,8 @@ package struct AdapterCall: Sendable {
     /// The arrival time, on the clock of `APIResponse.atMs`.
     package var atMs: UInt64 = 0
     package var version = ""
+    /// A random UUID, for an adapter that must invent an id.
+    package var uniqueID = ""
 
     package init() {}
 

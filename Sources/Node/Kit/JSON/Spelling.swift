@@ -7,13 +7,18 @@ package struct FieldMapping: Sendable {
     private let prefix: String
     private let names: [String: [String]]
     private let values: [String: @Sendable (JSONValue) -> JSONValue]
+    private let objects: [String: @Sendable (JSONValue) -> JSONValue]
 
     /// - Parameters:
     ///   - names: The new names of a field. The key is `field`, or `Name.field` within the nearest named schema. Other
     ///     fields are converted to camelCase.
     ///   - values: Conversions of values, by the new name of their field. They must keep the type.
-    package init(_ prefix: String, names: [String: [String]], values: [String: @Sendable (JSONValue) -> JSONValue]) {
-        (self.prefix, self.names, self.values) = (prefix, names, values)
+    ///   - objects: Further changes to converted objects, by the name of their schema. They may add fields.
+    package init(
+        _ prefix: String, names: [String: [String]], values: [String: @Sendable (JSONValue) -> JSONValue],
+        objects: [String: @Sendable (JSONValue) -> JSONValue] = [:]
+    ) {
+        (self.prefix, self.names, self.values, self.objects) = (prefix, names, values, objects)
     }
 
     private func names(of field: String, in owner: String) -> [String] {
@@ -52,7 +57,9 @@ package struct FieldMapping: Sendable {
             return .array(elements.map { convert($0, along: element, in: owner) })
         case (.map(let inner, _), .object(let fields)):
             return .object(fields.map { ($0.key, convert($0.value, along: inner, in: owner)) })
-        case (.named(let name, let inner), _): return convert(json, along: inner(), in: name)
+        case (.named(let name, let inner), _):
+            let converted = convert(json, along: inner(), in: name)
+            return objects[name]?(converted) ?? converted
         case (.anyOf(let schemas), _): return schemas.reduce(json) { convert($0, along: $1, in: owner) }
         case (.nullable(let inner), _): return convert(json, along: inner, in: owner)
         default: return json

@@ -71,6 +71,8 @@ package struct Operation: Sendable {
         package var mediaType = Operation.json
         /// Media types that are accepted besides `mediaType`.
         package var otherTypes: [String] = []
+        /// Whether the route checks the media type itself. It must then prevent cross-site forgery by requiring a header.
+        package var acceptsAnyType = false
     }
 
     /// One documented status. `Reference.swift` adds the errors that all routes of a kind have.
@@ -85,6 +87,9 @@ package struct Operation: Sendable {
         package static func alternative(_ mediaType: String, _ about: String) -> Status {
             Status(code: 200, about: about, schema: .text(), mediaType: mediaType)
         }
+
+        /// A response without a body.
+        package static func empty(_ code: Int, _ about: String) -> Status { Status(code: code, about: about) }
 
         static func error(_ code: Int, _ about: String) -> Status {
             Status(code: code, about: about, schema: NodeError.jsonType.schema(.response))
@@ -112,7 +117,7 @@ package struct Operation: Sendable {
     package let about: String
     package let needs: [Need]
     package let traits: RequestTraits
-    package let parameters: [Parameter]
+    package var parameters: [Parameter]
     package var body: Body?
     /// The JSON body of the example in the API reference. By default it is generated from the required fields.
     package var exampleBody: String?

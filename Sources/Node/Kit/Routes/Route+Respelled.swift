@@ -15,15 +15,76 @@ extension Route {
         self.init(
             operation: operation,
             handler: .parsed { (parameters, body) throws(NodeError) in
-                Respelled(native: try parse(parameters, body), spelling: spelling, schema: schema)
+                Rewritten(native: try parse(parameters, body)) { json, _ in spelling.convert(json, along: schema) }
+            })
+    }
+
+    /// Makes a list route accept `offset`. With `offset` or `limit`, it responds with an `OffsetPage` instead of an array.
+    /// Routes that are not lists are returned unchanged.
+    package var pagedByOffset: Self {
+        guard case .parsed(let parse) = handler, let at = operation.statuses.firstIndex(where: { $0.code == 200 }),
+            let array = operation.statuses[at].schema, case .array = array
+        else { return self }
+        let layout = RequestLayout<OffsetWindow>(.get, "")
+        var paged = operation
+        paged.parameters.removeAll { $0.name == "limit" }
+        paged.parameters +=
+            Operation(.get, "", "", tag: operation.tag, input: OffsetWindow.self, output: NoContent.self).parameters
+        paged.statuses[at].schema = .anyOf([array, OffsetPage.jsonType.schema(.response)])
+        return Self(
+            operation: paged,
+            handler: .parsed { (parameters, body) throws(NodeError) in
+                var (own, native) = (RequestParameters(), parameters)
+                for name in ["offset", "limit"] { own.query[name] = native.query.removeValue(forKey: name) }
+                guard !own.query.isEmpty else { return try parse(parameters, body) }
+                let window = try layout.read(own, body: RawSpan(), .strict)
+                native.query["limit"] = "\(window.lookahead)"
+                return Rewritten(native: try parse(native, body)) { json, head in
+                    defer { head.cursor = nil }
+                    let all = json.elements ?? []
+                    let items = Array(all.dropFirst(window.offset).prefix(window.limit))
+                    return OffsetPage(items, window, total: all.count, isCut: head.cursor != nil).json
+                }
             })
     }
 }
 
-private struct Respelled: Invocation {
+/// The parameters of a list that is paged by position.
+package struct OffsetWindow: JSONRecord {
+    package private(set) var offset = 0, limit = Paging.defaultLimit
+
+    package static let fields: [JSONField<Self>] = [
+        .field("offset", \.offset, .integer(0...10_000), "The number of items to skip."),
+        .field("limit", \.limit, .integer(1...1_000), "The maximum number of items."),
+    ]
+
+    package init() {}
+
+    /// The number of items to read for a page. `total` is exact only for a shorter list.
+    package var lookahead: Int { offset + limit + 1_000 }
+}
+
+package struct OffsetPage: JSONView {
+    private let items: [JSONValue], window: OffsetWindow, total: Int, hasMore: Bool
+
+    package static let fields: [JSONField<Self>] = [
+        .computed("data", \.items, .list(of: .object)),
+        .computed("total", \.total, .count, "Counted up to 1,000 items beyond this page."),
+        .computed("offset", \.window.offset, .count), .computed("limit", \.window.limit, .count),
+        .computed("hasMore", \.hasMore, .bool),
+    ]
+
+    /// Pass `isCut` if the list has more than `total` items.
+    package init(_ items: [JSONValue], _ window: OffsetWindow, total: Int, isCut: Bool = false) {
+        (self.items, self.window, self.total) = (items, window, total)
+        hasMore = isCut || window.offset + items.count < total
+    }
+}
+
+/// A handler whose responses are changed by `rewrite`.
+private struct Rewritten: Invocation {
     let native: any Invocation
-    let spelling: FieldMapping
-    let schema: Schema
+    let rewrite: @Sendable (JSONValue, inout Reply) -> JSONValue
 
     var isCoordinated: Bool { native.isCoordinated }
 
@@ -40,13 +101,13 @@ private struct Respelled: Invocation {
 
     private func convert(_ outcome: Outcome, _ meter: Meter) throws(NodeError) -> Outcome {
         switch outcome {
-        case .reply(let head, let body) where !body.isEmpty:
+        case .reply(var head, let body) where !body.isEmpty:
             meter.charge(steps: Meter.steps(toParse: body.span.bytes))
             guard let json = try? JSONValue(body) else {
-                throw NodeError(
-                    .tooMuchWork, "the response is nested too deeply to convert; read it under /api")
+                throw NodeError(.tooMuchWork, "the response is nested too deeply to convert; read it under /api")
             }
-            return .reply(head, body: spelling.convert(json, along: schema).encoded())
+            let rewritten = rewrite(json, &head)
+            return .reply(head, body: rewritten.encoded())
         case .wait(var wait):
             wait.timeout = { [timeout = wait.timeout] in try convert(timeout(), meter) }
             if let next = wait.next { wait.next = { (tx) throws(NodeError) in try convert(next(&tx), tx.meter) } }

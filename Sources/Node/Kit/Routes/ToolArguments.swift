@@ -1,5 +1,13 @@
 import JSON
 
+/// The structured result of a tool.
+package protocol ToolOutput: JSONView {}
+
+extension ToolOutput {
+    /// The JSON Schema of the result, without references.
+    package static var outputSchema: JSONValue { jsonType.schema(.response).inlined }
+}
+
 /// The arguments of a tool that a language model calls.
 package protocol ToolArguments: JSONRecord {}
 

@@ -16,7 +16,7 @@ final class AdapterExchanges: LoopObserver {
         /// The requesting NATS client and its reply subject.
         var inbox: (client: ConnectionID, subject: String)?
         let client: Client
-        let claim: Claim
+        var claim: Claim
         /// The acknowledgement level of its writes.
         var ack = AckLevel.local
         /// The requests that the core has not responded to yet.
@@ -193,7 +193,7 @@ final class AdapterExchanges: LoopObserver {
     }
 
     private func ask(_ request: APIRequest, _ id: RequestID, _ exchange: Running) throws(Refusal) {
-        let body = request.body?.encoded() ?? []
+        let body = request.bytes ?? request.body?.encoded() ?? []
         let headers = Dictionary(request.headers.map { ($0.name, $0.value) }) { $1 }
         let routed = router.request(request.method, request.url, headers: headers)
         guard routed.traits.kind != .stream else {
@@ -224,8 +224,9 @@ final class AdapterExchanges: LoopObserver {
         }
         takenBytes += body.count
         // Refuse an oversized response only for a read. A write has already taken effect.
-        if case .ask(let requests, _)? = exchange.next, requests.indices.contains(index),
-            requests[index].method == .get,
+        var sent: APIRequest?
+        if case .ask(let requests, _)? = exchange.next, requests.indices.contains(index) { sent = requests[index] }
+        if sent?.method == .get,
             Self.hasTooManyValues(bytes.extracting(body))
         {
             let text = "the response has more than \(Self.maximumValues) values; request fewer with limit=, or use HTTP"
@@ -233,7 +234,8 @@ final class AdapterExchanges: LoopObserver {
             return true
         }
         answered(
-            request, status: reply.status, (try? JSONValue(bytes.extracting(body))) ?? .null, reply)
+            request, status: reply.status, (try? JSONValue(bytes.extracting(body))) ?? .null, reply,
+            bytes: sent?.wantsBytes == true ? bytes.extracting(body).array : [])
         return true
     }
 
@@ -245,7 +247,7 @@ final class AdapterExchanges: LoopObserver {
     }
 
     private func answered(
-        _ request: RequestID, status: UInt16, _ body: JSONValue, _ head: Reply? = nil
+        _ request: RequestID, status: UInt16, _ body: JSONValue, _ head: Reply? = nil, bytes: [UInt8] = []
     ) {
         guard let (exchange, index) = asked.removeValue(forKey: request) else { return }
         exchange.open.remove(request)
@@ -253,6 +255,7 @@ final class AdapterExchanges: LoopObserver {
         (response.tag, response.stamp, response.cursor) = (
             head?.tag.map { "\"\($0)\"" }, head?.stamp?.description, head?.cursor
         )
+        response.bytes = bytes
         exchange.answers[index] = response
         guard exchange.open.isEmpty, let step = exchange.next else { return }
         if let refusal = exchange.answers.lazy.compactMap(\.self).first(where: { $0.status == 401 }) {
@@ -312,6 +315,9 @@ final class AdapterExchanges: LoopObserver {
             case .pause(let milliseconds, _):
                 pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
                 return startNextExchange(exchange)
+            case .acting(let agent, let then):
+                exchange.claim.agent = Name(agent)
+                exchange.next = then()
             case .update(let change): exchange.next = change(&exchange.client.shared, loop.now / 1_000)
             case .beside(let other, let then):
                 let new = Running(side.server.makeConnectionID(), exchange.claim, exchange.client)

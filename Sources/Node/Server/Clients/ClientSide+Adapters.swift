@@ -24,6 +24,7 @@ extension ClientSide {
             }
         }
         call.version = Engine.version
+        call.uniqueID = UUID(random: Entropy.next(), Entropy.next()).text
         return call
     }
 

@@ -114,6 +114,7 @@ struct Credentials {
     /// Converts a token of any kind into a credential. Throws if it is malformed or fails a check that the server can
     /// make.
     mutating func check(_ token: String) throws(Refusal) -> Credential {
+        let token = NewToken.unwrap(token) ?? token
         if webTokens.areUsed, !token.hasPrefix("hy"), token.contains(".") {
             refreshWebTokens()
             do throws(Problem) { return try webTokens.check(token) } catch {

@@ -56,7 +56,7 @@ extension Router {
             operation.tag.dialect.readsModelKey
             && (head.header("authorization", in: bytes) ?? head.header("x-api-key", in: bytes)) != nil
         // A request that omits an optional body needs no `Content-Type`.
-        if let body = operation.body, body.isRequired || !head.contentType.isEmpty,
+        if let body = operation.body, body.isRequired || !head.contentType.isEmpty, !body.acceptsAnyType,
             body.mediaType != Operation.json || !(Self.isType(type, Self.json) || hasModelKey),
             !operation.bodyTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
         {

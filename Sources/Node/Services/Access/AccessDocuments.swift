@@ -155,3 +155,19 @@ struct Role: JSONView {
         (grants, limits) = (stored, try Self.storedLimits.value(in: fields))
     }
 }
+
+extension NewToken {
+    /// The first segment of a wrapped token.
+    private static let header = Base64URL.encode(Array(#"{"alg":"hypha","typ":"JWT"}"#.utf8)) + "."
+
+    /// Gives a token the form of a JSON Web Token (RFC 7519), for clients that read its claims. The token takes the place
+    /// of the signature. Nodes ignore the claims.
+    package static func wrap(_ token: String, claims: JSONValue) -> String {
+        "\(header)\(Base64URL.encode(claims.encoded())).\(Base64URL.encode(Array(token.utf8)))"
+    }
+
+    /// The token inside a wrapped one; nil for any other text.
+    package static func unwrap(_ text: String) -> String? {
+        text.dropping(prefix: header)?.split(separator: ".").last.flatMap { String(base64: $0) }
+    }
+}

@@ -14,12 +14,14 @@ struct TaskIndex: Sendable {
         let skills: [Name]
         /// The only agents that may do it; empty for any.
         let reservedFor: [Name]
+        let conversation: Name?
 
         init(_ state: TaskState) {
             (created, status) = (state.created, state.status)
             agent = state.agent ?? ""
             skills = state.terms.skills
             reservedFor = state.terms.reservedFor
+            conversation = state.terms.input.conversation
         }
     }
 

@@ -111,7 +111,7 @@ extension Tasks {
     }
 
     struct Query: JSONRecord {
-        var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?
+        var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?, conversation: Name?
         var page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
@@ -121,6 +121,7 @@ extension Tasks {
             .field(
                 "for", \.assignee, .optional(.anyName),
                 "Only tasks that are for this agent, or that it does or did last."),
+            .field("conversation_id", \.conversation, .optional(.anyName), "Only tasks of this conversation."),
             .inline(\.page),
         ]
 
@@ -128,6 +129,7 @@ extension Tasks {
             if let status, status != entry.status { return false }
             if let skill, !entry.skills.contains(skill) { return false }
             if let agent, agent != entry.agent { return false }
+            if let conversation, conversation != entry.conversation { return false }
             return assignee.map { $0 == entry.agent || entry.reservedFor.contains($0) } ?? true
         }
     }
@@ -179,9 +181,12 @@ extension Tasks {
 
     struct Input: JSONRecord {
         var action = Action(), text = JSONValue.null, data = JSONValue.null
+        var parts: [TaskPart] = [], metadata: JSONValue?
 
         static let fields: [JSONField<Self>] = [
             .inline(\.action), .field("text", \.text, .json), .field("data", \.data, .json, "In place of `text`."),
+            .field("parts", \.parts, TaskPart.list, "Texts, data and files that belong to the input."),
+            .ifSet("metadata", \.metadata, .object, "The client's own fields."),
         ]
     }
 

@@ -44,8 +44,10 @@ extension Tasks {
                 : .invalid(field: "data", "send either text or data")
         }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
-        let data = JSONValue.object([
-            ("task_id", .name(task)), input.data == .null ? ("text", input.text) : ("data", input.data),
+        let data = JSONValue.members([
+            "task_id": .name(task),
+            input.data == .null ? "text" : "data": input.data == .null ? input.text : input.data,
+            "parts": input.parts.isEmpty ? nil : input.parts.json, "metadata": input.metadata,
         ])
         try tx.publish(
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject, data)

@@ -13,6 +13,8 @@ import Kit
 struct Bucket: Sendable {
     /// At this limit, the oldest marker or superseded revision is dropped.
     static let maximumRevisions = 50_000
+    /// The limit on the revisions that one request removes.
+    static let maximumPurged = (count: 1_000, bytes: 2 << 20)
     static let settings = Stored<BucketConfig>(.bucketHeads, "config", .record)
 
     let name: Name
@@ -49,10 +51,10 @@ struct Bucket: Sendable {
         return (Array(bytes[headers]), Array(bytes[payload]))
     }
 
-    /// Whether NATS clients can name a key. Shared context also allows spaces, commas and wildcards.
+    /// Whether NATS clients can name a key. As in nats-server, it may contain wildcards.
     static func isKey(_ key: Name) -> Bool {
         let bytes = key.bytes
-        return AddressPattern.isAddress(bytes.span.bytes) && bytes.allSatisfy { $0 > 0x20 && $0 != UInt8(ascii: ",") }
+        return AddressPattern(bytes) != nil && bytes.allSatisfy { $0 > 0x20 && $0 != UInt8(ascii: ",") }
     }
 
     // MARK: - Writing
@@ -67,6 +69,7 @@ struct Bucket: Sendable {
             throw NodeError(.preconditionFailed, "wrong last sequence: \(old.last?.sequence ?? 0)")
         }
         try check(write, replacing: old.dropLast(write.isRollup ? 0 : config.history - 1))
+        if write.isRollup { try removeKeys(matching: write.key, &tx) }
         var revision = Revision(key: write.key, kind: write.kind, atMs: tx.nowMs)
         revision.untilMs = write.neverExpires ? Revision.never : write.ttlMs.map { tx.nowMs + $0 }
         let key = Contexts.Key(name, write.key)
@@ -77,6 +80,19 @@ struct Bucket: Sendable {
             try Contexts.remove(key, as: .delete, &tx)
         }
         return try append(revision, write.headers, write.payload, isRollup: write.isRollup, &tx)
+    }
+
+    /// A rollup of a key with wildcards also removes all other keys that match it.
+    private mutating func removeKeys(matching key: Name, _ tx: inout Transaction) throws(NodeError) {
+        guard let pattern = AddressPattern(key.bytes), pattern.address == nil else { return }
+        let found = index.revisions(matching: [pattern], after: 0, tx.meter).filter { $0.key != key }
+        guard found.count <= Self.maximumPurged.count,
+            found.reduce(0, { $0 + $1.byteCount }) <= Self.maximumPurged.bytes
+        else {
+            throw .invalid(
+                "\(key.shown) matches too many revisions for one message; purge the stream with this filter instead")
+        }
+        for revision in found { try remove(revision, as: .delete, &tx) }
     }
 
     private func check(_ write: BucketWrite, replacing old: ArraySlice<Revision>) throws(NodeError) {

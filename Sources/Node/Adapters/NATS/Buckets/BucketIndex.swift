@@ -91,8 +91,18 @@ struct BucketIndex: Sendable {
         byKey[revision.key]?.first { $0.revision.slot == revision.slot }?.stamp
     }
 
-    /// The revisions with a higher sequence number.
-    func entries(after sequence: Int) -> ArraySlice<Entry> { entries[position { $0.revision.sequence > sequence }...] }
+    /// The revisions after a sequence number whose keys match one of the patterns, or all if there is none. Oldest first.
+    func revisions(matching patterns: [AddressPattern], after sequence: Int, _ meter: Meter) -> [Revision] {
+        if patterns.count == 1, let key = patterns[0].address {
+            return revisions(of: Name(bytes: key)).filter { $0.sequence > sequence }
+        }
+        let later = entries[position { $0.revision.sequence > sequence }...]
+        meter.charge(steps: later.count * (1 + patterns.count))
+        return later.map(\.revision).filter { revision in
+            let key = revision.key.bytes
+            return patterns.isEmpty || patterns.contains { $0.matches(key.span.bytes) }
+        }
+    }
 
     /// Adds a revision, and replaces the one in its slot.
     mutating func insert(_ revision: Revision, _ stamp: HybridTimestamp) {

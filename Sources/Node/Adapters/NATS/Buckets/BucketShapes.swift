@@ -22,7 +22,7 @@ extension JSONType<Name> {
             $0.text.allSatisfy { $0.isASCII && ($0.isLetter || $0.isNumber || $0 == "-" || $0 == "_") } ? $0 : nil
         }, write: { $0 })
     fileprivate static let key = name.converting(
-        expecting: "dot-separated segments without spaces, commas, * and >", read: { Bucket.isKey($0) ? $0 : nil },
+        expecting: "dot-separated segments without spaces and commas", read: { Bucket.isKey($0) ? $0 : nil },
         write: { $0 })
 }
 

@@ -185,19 +185,7 @@ package struct Buckets: Service {
 
     /// The unexpired revisions that match a query, oldest first.
     private static func matches(_ query: RevisionQuery, in bucket: Bucket, _ tx: borrowing Transaction) -> [Revision] {
-        var found: [Revision]
-        if query.patterns.count == 1, let key = query.patterns[0].address {
-            found = bucket.index.revisions(of: Name(bytes: key)).filter { $0.sequence > query.after }
-        } else {
-            found = bucket.index.entries(after: query.after).map(\.revision)
-            tx.meter.charge(steps: found.count * (1 + query.patterns.count))
-            if !query.patterns.isEmpty {
-                found.removeAll { revision in
-                    let key = revision.key.bytes
-                    return !query.patterns.contains { $0.matches(key.span.bytes) }
-                }
-            }
-        }
+        var found = bucket.index.revisions(matching: query.patterns, after: query.after, tx.meter)
         found.removeAll { revision in
             let latest = bucket.index.latest(of: revision.key) ?? revision
             let isSuperseded = revision.sequence <= query.latestThrough && latest.slot != revision.slot
@@ -229,14 +217,12 @@ package struct Buckets: Service {
     /// Removes matching revisions, oldest first, until the work budget of one request is used up.
     private static func purge(_ request: PurgeRequest, _ bucket: inout Bucket, _ tx: inout Transaction) throws -> Purged
     {
-        let found = bucket.index.entries.map(\.revision).filter { revision in
-            let key = revision.key.bytes
-            return revision.sequence < request.before ?? .max && request.pattern?.matches(key.span.bytes) ?? true
+        let found = bucket.index.revisions(matching: request.pattern.map { [$0] } ?? [], after: 0, tx.meter).filter {
+            $0.sequence < request.before ?? .max
         }
-        tx.meter.charge(steps: bucket.index.entries.count)
-        let (surplus, slice) = (found.dropLast(request.keep).prefix(1_000), tx.meter.slice())
+        let (surplus, slice) = (found.dropLast(request.keep).prefix(Bucket.maximumPurged.count), tx.meter.slice())
         var (count, bytes) = (0, 0)
-        for revision in surplus where count == 0 || !tx.meter.isOver(slice) && bytes < 2 << 20 {
+        for revision in surplus where count == 0 || !tx.meter.isOver(slice) && bytes < Bucket.maximumPurged.bytes {
             try bucket.remove(revision, as: .delete, &tx)
             (count, bytes) = (count + 1, bytes + revision.byteCount)
         }

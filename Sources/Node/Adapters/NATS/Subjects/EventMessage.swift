@@ -5,9 +5,9 @@ import Kit
 
 /// Converts between events and NATS messages.
 ///
-/// A published message becomes an event that HTTP clients can read: its payload is in `data` or `data_base64`, as in the
-/// JSON format of CloudEvents (1.0.2, section 3.1.1), and its headers are in `headers`. The field `nats` marks such an
-/// event, and holds the details that JSON does not preserve. Subscribers therefore get the published bytes.
+/// A published message becomes an event that HTTP clients can read, with its headers in `headers` and its payload as an
+/// `EventPayload`. The field `nats` marks such an event. It holds the header block if `headers` does not reproduce it, so
+/// subscribers get the published bytes.
 ///
 /// Any other event gets headers that describe it ("NATS Protocol Binding for CloudEvents" 1.0.2, section 3.1).
 struct EventMessage {
@@ -46,21 +46,7 @@ struct EventMessage {
         }
         let extras = Extras(fields, json)
         bytes += extras.originalHeaders(of: view, json) ?? extras.headers(describing: view, fields, json).encoded()
-        finish(subject) { out in
-            guard let data = fields[.data] else {
-                if let encoded = extras.base64 {
-                    out += (try? Base64URL.decode(any: JSONText.text(encoded, json))) ?? []
-                }
-                return
-            }
-            if extras.isText, data.kind == .string {
-                out += JSONText.text(data, json).utf8
-            } else if let layout = extras.nats?["whitespace"]?.string {
-                out += Whitespace.restore(layout, in: json.extracting(data.range).array)
-            } else {
-                out.append(copying: json.extracting(data.range))
-            }
-        }
+        finish(subject) { EventPayload.restore(fields, json, into: &$0) }
         parts.isDeadLetter = view.isDeadLetter(json)
     }
 
@@ -94,9 +80,7 @@ struct EventMessage {
 
     /// The fields of a bus event that affect its message. Any client can set them, so they are not trusted.
     private struct Extras {
-        var isText = false
-        var base64: JSONScanner.Value?
-        var nats: JSONValue?
+        var nats: JSONValue?, cloudEvent: JSONValue?
         var headers = MessageHeaders()
 
         init(_ fields: BusFields, _ json: RawSpan) {
@@ -105,10 +89,8 @@ struct EventMessage {
                     nats = value.range.count == 2 ? .object([]) : try? JSONValue(json.extracting(value.range))
                 } else if value.kind == .object, JSONText.matches(key, "headers", json) {
                     headers = EventMessage.headers(of: (try? JSONValue(json.extracting(value.range))) ?? .null)
-                } else if value.kind == .string, JSONText.matches(key, "data_base64", json) {
-                    base64 = value
-                } else if value.kind == .string, JSONText.matches(key, "datacontenttype", json) {
-                    isText = JSONText.text(value, json).hasPrefix("text/")
+                } else if value.kind == .object, JSONText.matches(key, "cloudevent", json) {
+                    cloudEvent = try? JSONValue(json.extracting(value.range))
                 }
             }
         }
@@ -128,6 +110,12 @@ struct EventMessage {
         func headers(describing view: EventView, _ fields: BusFields, _ json: RawSpan) -> MessageHeaders {
             var all = EventMessage.description(of: view, json)
             if let time = fields[.timestamp] { all.fields.append(("ce-time", JSONText.text(time, json))) }
+            if case .object(let attributes)? = cloudEvent?.removing("source", "type") {
+                let sent = attributes.prefix(256).map { (name: "ce-" + $0.key, value: $0.value.plain) }.filter {
+                    $0.name.lowercased() != "ce-source"
+                }
+                all.fields = all.fields.filter { own in !sent.contains { $0.name == own.name } } + sent
+            }
             let taken = Set(all.fields.map(\.name))
             all.fields += headers.fields.filter { !taken.contains($0.name.lowercased()) }
             return all
@@ -183,9 +171,7 @@ struct EventMessage {
             out.append(constant: ",\"headers\":")
             readable.write(into: &out)
         }
-        if let layout = append(bytes.extracting(message.payload), to: &out) {
-            nats.append(("whitespace", .string(layout)))
-        }
+        EventPayload.append(bytes.extracting(message.payload), to: &out)
         out.append(constant: ",\"nats\":")
         JSONValue.object(nats).write(into: &out)
         out.append(UInt8(ascii: "}"))
@@ -203,35 +189,5 @@ struct EventMessage {
                 let texts = values[name] ?? []
                 return (name.text, texts.count == 1 ? .string(texts[0]) : .texts(texts))
             })
-    }
-
-    /// Appends a payload in its most readable form that is not much longer than Base64. Returns the white space that the
-    /// log will remove from a JSON payload, if there is any.
-    private static func append(_ payload: RawSpan, to out: inout [UInt8]) -> String? {
-        guard payload.byteCount > 0 else { return nil }
-        let maximumBytes = max(payload.byteCount * 4 / 3, 16 << 10)
-        var scanner = JSONScanner(payload, embeddedAt: 1)
-        if let value = try? scanner.document(payload) {
-            let layout = scanner.skipped == 0 ? nil : Whitespace.layout(of: payload.array)
-            // The white space is counted twice, because its escape sequences are up to twice as long.
-            if payload.byteCount + (layout?.utf8.count ?? 0) + scanner.skipped <= maximumBytes {
-                out.append(constant: ",\"data\":")
-                out.append(copying: payload.extracting(value.range))
-                return layout
-            }
-        }
-        let bytes = payload.array
-        var json: [UInt8] = []
-        if let text = String(validating: bytes, as: UTF8.self), CombiningMarks.areFew(in: text) {
-            json.append(json: text)
-        }
-        if !json.isEmpty, json.count <= maximumBytes {
-            out.append(constant: ",\"datacontenttype\":\"text/plain\",\"data\":")
-            out += json
-        } else {
-            out.append(constant: ",\"data_base64\":")
-            out.append(json: Base64URL.padded(bytes))
-        }
-        return nil
     }
 }

@@ -35,7 +35,7 @@ struct Envelope: JSONRecord {
     private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id"]
 
     /// Reads a `Body`. Returns the bus event, and the id that the client gave it.
-    static func read(_ bytes: RawSpan) throws(NodeError) -> (event: [UInt8], id: Name?) {
+    static func read(_ bytes: RawSpan, _ scope: TenantScope) throws(NodeError) -> (event: [UInt8], id: Name?) {
         guard case .object(let given)? = try JSONValue(request: bytes)["event"] else {
             throw .invalid(field: "event", "required, an event as in {\"event\": {\"type\": …, \"topic\": …}}")
         }
@@ -43,9 +43,13 @@ struct Envelope: JSONRecord {
             .map { (key: snakeCase[$0.key] ?? $0.key, value: $0.value) }
         let id: Name?
         do { id = try Envelope(json: .object(fields)).id } catch { throw error.located(at: "event") }
+        if let tenant = scope.tenant, let at = fields.firstIndex(where: { $0.key == "source" }) {
+            fields[at].value = .name(scope.qualified(Name(fields[at].value.plain)))
+            fields.append(("platform_tenant_id", .name(tenant)))
+        }
         if let id, UUID(id.text) == nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
             // Equal ids have to give equal events, whatever they look like.
-            let name = id.bytes
+            let name = scope.qualified(id).bytes
             let computed = UUID(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
             fields[at].value = .string(computed.text)
             fields.append(("given_id", .name(id)))
@@ -53,8 +57,24 @@ struct Envelope: JSONRecord {
         return (JSONValue.object(fields).encoded(), id)
     }
 
-    /// Appends a bus event as an envelope. Fields that Soorma requires and the event lacks are made from others.
-    static func append(_ json: RawSpan, _ fields: BusFields, into out: inout [UInt8]) {
+    /// The tenant whose token has published an event; nil for the cluster's other clients.
+    static func tenant(_ fields: BusFields, _ json: RawSpan) -> Name? {
+        if let tenant = fields[.source].flatMap({ TenantScope.tenant(of: Name(JSONText.text($0, json))) }) {
+            return tenant
+        }
+        let stated = fields.extras.first { JSONText.matches($0.key, "platform_tenant_id", json) }?.value
+        return stated.flatMap { $0.kind == .string ? Name(JSONText.text($0, json)) : nil }
+    }
+
+    /// Appends a bus event as an envelope. Fields that Soorma requires and the event lacks are derived from others.
+    static func append(_ json: RawSpan, _ fields: BusFields, in scope: TenantScope, into out: inout [UInt8]) {
+        if scope.tenant != nil, let event = try? JSONValue(json), case let shown = unqualified(event, scope),
+            shown != event
+        {
+            let bytes = shown.encoded()
+            guard let fields = try? BusFields(bytes.span.bytes, isStored: true) else { return }
+            return append(bytes.span.bytes, fields, in: TenantScope(), into: &out)
+        }
         func extra(_ name: StaticString) -> JSONScanner.Value? {
             fields.extras.first { JSONText.matches($0.key, name, json) }?.value
         }
@@ -69,6 +89,15 @@ struct Envelope: JSONRecord {
         if extra("time") == nil, let time = fields[.timestamp] { out.append(member: "time", time, json) }
         if fields[.correlationID] == nil, let id { out.append(member: "correlation_id", id, json) }
         out.append(UInt8(ascii: "}"))
+    }
+
+    /// An event with the agent names that a tenant's clients know. A workflow names its worker in `assigned_to`.
+    private static func unqualified(_ event: JSONValue, _ scope: TenantScope) -> JSONValue {
+        func shown(_ name: JSONValue?) -> JSONValue? {
+            name?.string.flatMap { scope.shown(Name($0)) }.map(JSONValue.name)
+        }
+        let data = shown(event["data"]?["assigned_to"]).flatMap { event["data"]?.merging(["assigned_to": $0]) }
+        return event.overwritten(by: .members(["source": shown(event["source"]), "data": data]))
     }
 
     /// The `task_id` in an event's data, as canonical text.

@@ -5,14 +5,15 @@ import JSON
 import Queues
 import Soorma
 
-/// What is learned from the events that agents publish: which events clients are done with, and which events belong
-/// together.
+/// Infers from published events which events a client is done with, and which events belong together.
 extension SoormaEvents {
     /// An agent has published an event on one of Soorma's topics, or has asked the memory service for something.
     struct Publication: Sendable {
         let agent: Name
         /// The node at which it did.
         let node: ReplicaID
+        /// The time of its stamp.
+        var time: UInt64 = 0
         let isRequest: Bool
         let evidence: Evidence
     }
@@ -20,14 +21,17 @@ extension SoormaEvents {
     /// The agents that made the last requests, by the hash of the correlation id.
     struct Requesters: Sendable {
         private static let most = 65_536
-        private var agents: [UInt64: (name: Name, node: ReplicaID)] = [:]
+        /// `time` is that of the request's stamp, or nil if the requester is known to have had no stream yet.
+        typealias Requester = (name: Name, node: ReplicaID, time: UInt64?)
+
+        private var agents: [UInt64: Requester] = [:]
         private var order = ChunkedQueue<UInt64>()
 
         var count: Int { agents.count }
-        subscript(correlation: UInt64) -> (name: Name, node: ReplicaID)? { agents[correlation] }
+        subscript(correlation: UInt64) -> Requester? { agents[correlation] }
 
-        mutating func note(_ correlation: UInt64, _ name: Name, at node: ReplicaID) {
-            guard correlation != 0, agents.updateValue((name, node), forKey: correlation) == nil else { return }
+        mutating func note(_ correlation: UInt64, _ requester: Requester) {
+            guard correlation != 0, agents.updateValue(requester, forKey: correlation) == nil else { return }
             order.append(correlation)
             guard order.count > Self.most else { return }
             agents[order[order.start]] = nil
@@ -75,7 +79,8 @@ extension SoormaEvents {
     func publication(_ event: AppliedEvent, _ tx: borrowing Transaction) -> Publication? {
         // The log may have dropped it since.
         guard tx.events.holds(event.position) else { return nil }
-        let node = tx.cluster.node(of: tx.events.stamp(at: event.position).replica)
+        let stamp = tx.events.stamp(at: event.position)
+        let node = tx.cluster.node(of: stamp.replica)
         return tx.events.read(at: event.position, for: .node) { json in
             let view = event.view
             guard let topic = SoormaTopic(json.extracting(view.address)),
@@ -94,21 +99,25 @@ extension SoormaEvents {
                     evidence.task = Evidence.hash(id.span.bytes)
                 }
             }
-            return Publication(agent: agent, node: node, isRequest: topic == .actionRequests, evidence: evidence)
+            return Publication(
+                agent: agent, node: node, time: stamp.time, isRequest: topic == .actionRequests, evidence: evidence)
         }
     }
 
-    /// An agent has asked the memory service what it keeps under a correlation id: the agent that made the request with
-    /// that id has got an answer.
+    /// Notes a lookup of a correlation id in the memory service. It shows that the requester has received a response.
     package mutating func noteLookup(_ correlation: Name) {
         let hash = Evidence.hash(correlation)
-        guard !streams.isEmpty, let (name, node) = requesters[hash] else { return }
+        guard !streams.isEmpty, let (name, node, _) = requesters[hash] else { return }
         published.append(Publication(agent: name, node: node, isRequest: false, evidence: Evidence(correlation: hash)))
     }
 
     mutating func follow(_ publication: Publication, _ queues: inout Queues, _ tx: inout Transaction) {
         let evidence = publication.evidence
-        if publication.isRequest { requesters.note(evidence.correlation, publication.agent, at: publication.node) }
+        if publication.isRequest {
+            let isUnconnected = !evidence.isRemote && sessions[publication.agent] == nil
+            requesters.note(
+                evidence.correlation, (publication.agent, publication.node, isUnconnected ? nil : publication.time))
+        }
         var clients = evidence.isRemote ? [] : sessions[publication.agent]?.sorted() ?? []
         // After a redelivery, two clients here have the event. The evidence then shows the progress of neither.
         if clients.count > 1, clients.count(where: { streams[$0]?.inFlight.mayHaveGiven(evidence) == true }) > 1 {
@@ -151,7 +160,7 @@ extension SoormaEvents: ConsumerAdapter {
         let correlation = json.extracting(event.correlation)
         let hash = Evidence.hash(correlation)
         var affinity = Affinity(key: task(of: correlation, tx)?.task ?? hash)
-        if let topic = SoormaTopic(json.extracting(event.address)), let (name, node) = requesters[hash],
+        if let topic = SoormaTopic(json.extracting(event.address)), let (name, node, _) = requesters[hash],
             Self.group(name, topic) == group
         {
             affinity.preferredNode = node
@@ -159,9 +168,31 @@ extension SoormaEvents: ConsumerAdapter {
         return affinity
     }
 
+    /// Whether an event is not for a stream: it belongs to another tenant, or is a response to an earlier connection.
+    ///
+    /// A client that has not registered as an agent usually takes the first response that it sees, and its next run has the
+    /// same name. An agent, in contrast, stores its pending requests, and needs their responses after a restart.
+    private func skips(_ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, _ tx: borrowing Transaction)
+        -> Bool
+    {
+        guard let view = EventView(json), let fields = try? BusFields(json, isStored: true) else { return false }
+        if let tenant = stream.scope.tenant, Envelope.tenant(fields, json) ?? tenant != tenant { return true }
+        guard Tenancy.agent(of: stream.agent) == stream.agent, !tx.agents.exists(stream.agent) else { return false }
+        let topic = SoormaTopic(json.extracting(view.address))
+        if topic == .actionResults, stamp.time < stream.openedAt { return true }
+        guard topic != .actionRequests, let request = requesters[Evidence.hash(json.extracting(view.correlation))]
+        else { return false }
+        return request.name == stream.name && request.time ?? .max < stream.openedAt
+    }
+
     package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
         // A copy of an event that was under way may have waited for longer than the log keeps it.
         guard let stored = tx.event(event.key, orCopy: event.copy)?.event else { return .isDone }
+        if let stream = streams[event.session],
+            tx.events.read(stored, for: .node, { skips($0, at: stored.stamp, for: stream, tx) }) == true
+        {
+            return .isDone
+        }
         // An id that was published at two nodes at once is sent once.
         if let other = recentIDs[event.group, default: RecentIDs()].note(event.id, event.key) {
             let isUnderWay = streams.values.contains { $0.inFlight.contains(other, of: event.group) }
@@ -172,12 +203,13 @@ extension SoormaEvents: ConsumerAdapter {
         // Only the coordinator has changed.
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         var sent: InFlightEvents.Event?
+        let scope = streams[session]?.scope ?? TenantScope()
         let frame = tx.clients.frame { out, log in
             sent = log.read(stored, for: .node) { json -> InFlightEvents.Event? in
                 guard let fields = try? BusFields(json, isStored: true) else { return nil }
                 let start = out.count
                 out.append(constant: "event: message\ndata: ")
-                Envelope.append(json, fields, into: &out)
+                Envelope.append(json, fields, in: scope, into: &out)
                 EventFrame.escapeSeparators(from: start, into: &out)
                 out.append(constant: "\n\n")
                 return InFlightEvents.Event(event, fields, json)

@@ -10,23 +10,27 @@ import Soorma
 /// events.
 ///
 /// A stream consumes one queue group for each of its topics. SDKs do not acknowledge events, so the service finds out
-/// which events they are done with (`InFlightEvents`). `apply` and `notice` only collect what has happened; `advance`
+/// which events they are done with (`InFlightEvents`). `apply` and `notice` only collect changes; `advance`
 /// does all the work, that of the queue groups included.
 package struct SoormaEvents: Service {
-    /// The names of its queue groups begin so.
+    /// The prefix of its queue groups.
     static let groupPrefix = "soorma/"
-    /// A client is given no more events while it has not taken so many bytes.
+    /// Delivery to a client pauses while it has this many unread bytes.
     static let maximumOwedBytes = 1 << 20
-    /// How often clients are told that their stream lives, in milliseconds.
+    /// The interval of `heartbeat` frames, in milliseconds.
     private static let heartbeatMs: UInt64 = 15_000
-    /// How long a node that is to leave waits for clients that have events in flight, in milliseconds. What a handler
-    /// publishes at a node that is gone is lost.
+    /// How long a leaving node waits for clients with events in flight, in milliseconds. SDKs do not retry a publish.
     private static let finishMs: UInt64 = 2_000
 
     struct Stream: Sendable {
         /// The agent name whose queue groups the client consumes.
         let name: Name
         let topics: [SoormaTopic]
+        /// The client's id. An agent has registered under it, unlike a client that only makes requests.
+        let agent: Name
+        let scope: TenantScope
+        /// The time of the hybrid logical clock at which the stream was opened.
+        let openedAt: UInt64
         /// The client's name for its connection.
         let connection: UUID
         var inFlight = InFlightEvents()
@@ -59,7 +63,7 @@ package struct SoormaEvents: Service {
     /// The ids that were sent last in each group.
     var recentIDs: [String: RecentIDs] = [:]
 
-    /// What happened since the last `advance`.
+    /// The events and occurrences since the last `advance`.
     var published: [Publication] = []
     private var noticed: [Occurrence] = []
     /// There are queue groups, of this or another service.
@@ -75,24 +79,27 @@ package struct SoormaEvents: Service {
     package init() {}
 
     mutating func publish(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Published {
-        let (event, given) = try Envelope.read(body)
+        let (event, given) = try Envelope.read(body, TenantScope(tx))
         let (status, stored) = try tx.posting.post(event.span.bytes)
         counters.published += 1
         return Published(id: given ?? Name(EventView(stored.span.bytes)?.id.text ?? ""), isNew: status == 201)
     }
 
     mutating func openStream(_ query: StreamQuery, _ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {
-        try tx.check([.act(as: Tenancy.agent(of: query.agent))] + (query.name.isEmpty ? [] : [.act(as: query.name)]))
+        let scope = try TenantScope(tx)
+        let (agent, name) = (scope.qualified(query.agent), scope.qualified(query.name))
+        try tx.check([.act(as: Tenancy.agent(of: agent))] + (name.isEmpty ? [] : [.act(as: name)]))
         guard let request = tx.call.request else { throw .invalid("a stream needs an HTTP connection of its own") }
         try tx.clients.checkOpen()
         // SDKs do not retry what their handlers publish, so a node that refuses writes opens no stream.
         try tx.cluster.checkWritable()
         let stream = Stream(
-            name: query.name.isEmpty ? query.agent : query.name, topics: SoormaTopic.matching(query.patterns),
+            name: name.isEmpty ? agent : name, topics: SoormaTopic.matching(query.patterns), agent: agent, scope: scope,
+            openedAt: tx.cluster.uniqueStamp().time,
             connection: tx.newID())
         try tx.with(Queues.self) { queues, tx in
             try open(stream, &queues, &tx)
-            let session = try tx.clients.openStream(request, .adapterStream, agent: query.agent)
+            let session = try tx.clients.openStream(request, .adapterStream, agent: agent)
             streams[session] = stream
             sessions[stream.name, default: []].insert(session)
             join(session, stream, &queues, &tx)
@@ -104,13 +111,15 @@ package struct SoormaEvents: Service {
 
     // MARK: - Queue groups
 
-    /// The queue group of an agent name and a topic. Names that cannot stand in one are hashed.
+    /// The queue group of an agent name and a topic. A name that is not valid in a group's name is hashed.
     static func group(_ name: Name, _ topic: SoormaTopic) -> String {
         let plain = "\(groupPrefix)\(name)/\(topic.rawValue)"
         if GroupName.isValid(plain), name.text.dropping(prefix: "~") == nil { return plain }
         var hash: [UInt8] = []
         hash.append(hex: XXH64.hash(name.bytes.span.bytes), digits: 16)
-        return "\(groupPrefix)~\(Name(bytes: hash))/\(topic.rawValue)"
+        // A tenant's token may act as any name that starts with the tenant's id.
+        return
+            "\(groupPrefix)\(TenantScope.tenant(of: name).map { "\($0)." } ?? "")~\(Name(bytes: hash))/\(topic.rawValue)"
     }
 
     private static func options(_ topic: SoormaTopic) -> GroupOptions.Overrides {
@@ -141,7 +150,7 @@ package struct SoormaEvents: Service {
         }
     }
 
-    /// Makes groups again that were deleted while a stream consumed them.
+    /// Re-creates groups that were deleted while a stream consumed them.
     private mutating func rejoin(_ queues: inout Queues, _ tx: inout Transaction) {
         for (session, stream) in streams.sorted(by: { $0.key < $1.key }) {
             guard let joined = tx.clients.presence.mine[session]?.groups.count, joined < stream.topics.count else {
@@ -179,7 +188,7 @@ package struct SoormaEvents: Service {
         if !streams.isEmpty { noticed.append(occurrence) }
     }
 
-    /// Does what has become due, and lets the queue groups do so: their events for SDKs are sent here.
+    /// Does the work that is due, including that of the queue groups, whose events for SDKs are sent here.
     package mutating func advance(_ tx: inout Transaction) {
         try? tx.with(Queues.self) { advance(&$0, &$1) }
     }
@@ -267,7 +276,7 @@ package struct SoormaEvents: Service {
         if wasFull, !isLeaving { queues.setFull(session, false, &tx) }
     }
 
-    /// Takes events for done for which there was no evidence for too long.
+    /// Acknowledges the events for which there has been no evidence for too long.
     private mutating func presume(_ queues: inout Queues, _ tx: inout Transaction) {
         presumeDue = nil
         for session in streams.keys.sorted() {

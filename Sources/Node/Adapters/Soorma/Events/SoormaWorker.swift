@@ -1,17 +1,27 @@
 import JSON
 import Kit
+import Soorma
 
-/// Tasks for workers of Soorma's SDK, which know no tasks but events: each task becomes an event of a type that the worker takes, and
-/// its answer the result.
+/// Gives tasks to workers of Soorma's SDK, which know only events. A task becomes an event of a type that the worker
+/// consumes, and the worker's response becomes its result.
 package enum SoormaWorker {
-    /// Where such workers listen.
+    /// The topic that workers consume.
     package static let topic = "action-requests"
 
-    /// How many tasks a worker does at once. Others wait for whoever has room.
+    /// The number of concurrent tasks of one worker.
     private static let most = 4
 
-    /// Works in the name of an agent as long as it listens at this node.
-    package static func begin(_ agent: String) -> Exchange { Exchange(agent, begin(agent, most - 1)) }
+    /// Claims tasks for a worker while its stream is open.
+    package static func begin(_ agent: String) -> Exchange {
+        Exchange(
+            nil,
+            .ask(.get("/api/access/me")) { caller in
+                let scope = TenantScope(grants: caller.body["grants"]?.elements?.compactMap(\.string) ?? [])
+                return .acting(as: scope.qualified(Name(agent)).text) {
+                    begin(scope.qualified(Name(agent)).text, most - 1)
+                }
+            })
+    }
 
     private static func begin(_ agent: String, _ more: Int) -> ExchangeStep {
         more == 0 ? claim(agent) : .beside(claim(agent)) { begin(agent, more - 1) }
@@ -21,7 +31,10 @@ package enum SoormaWorker {
 
     private static func run(_ task: JSONValue, _ agent: String) -> ExchangeStep {
         let claimed = ClaimedTask(agent: agent, id: task["id"]?.string ?? "", token: task["token"] ?? .null)
-        return .ask(.get("/v1/agents?agent_id=\(agent)")) { known in
+        return .ask(
+            .get(
+                "/v1/agents?agent_id=\(TenantScope.tenant(of: Name(agent)) == nil ? agent : agent.dropping(bytes: 37))")
+        ) { known in
             let types = (known.body["agents"]?.elements?.first?["consumedEvents"]?.elements ?? []).compactMap(\.string)
             let wanted = task["capability"]?.string
             guard let type = types.first(where: { $0 == wanted }) ?? types.first else {
@@ -33,13 +46,19 @@ package enum SoormaWorker {
                 "retry": ["attempts": .number(1)],
             ]
             let body: JSONValue = [
-                "id": .string(execution), "name": "tasks", "steps": [step], "input": input(of: task),
+                "id": .string(execution), "name": "tasks", "steps": [step],
+                "input": context(of: task).overwritten(by: input(of: task)),
             ]
             return .ask(.post("/api/executions?wait_ms=60000", body)) { claimed.follow($0, execution) }
         }
     }
 
-    /// Members of an object are what a worker reads in `task.data`; a text is its `text`.
+    /// The task's files, conversation and metadata, which a worker finds in `task.data` too.
+    private static func context(of task: JSONValue) -> JSONValue {
+        .members(["parts": task["parts"], "conversation_id": task["conversation_id"], "metadata": task["metadata"]])
+    }
+
+    /// A worker finds the fields of an object in `task.data`, and any other input in `task.data["text"]`.
     private static func input(of task: JSONValue) -> JSONValue {
         let input = task["input"] ?? .null
         if case .object = input { return input }
@@ -66,7 +85,7 @@ package enum SoormaWorker {
             case "failed", "cancelled":
                 return report("fail", ("reason", .string(answer.body["error"]?.plain ?? "failed")))
             default:
-                // Claimed again, the task stays with the agent, under another token.
+                // Renew the claim. The fencing token may change.
                 return .ask([
                     .post("/api/tasks/\(id)/claim", ["agent_id": .string(agent)]),
                     .get("/api/executions/\(execution)?wait_ms=60000"),

@@ -6,8 +6,7 @@ import Kit
 import Soorma
 
 extension DocumentKind {
-    /// A `Principal`, by id.
-    package static let principal = DocumentKind(rawValue: "principal")
+
     /// An agent's name for which a tenant has issued a token. The field `tenant` keeps the name for that tenant.
     static let principalName = DocumentKind(rawValue: "principal-name")
 }
@@ -20,13 +19,16 @@ extension DocumentKind {
 package struct SoormaIdentity: Service {
     package static let declarations = Declarations(reportedFields: [.principal: .all, .principalName: .all])
     private static let maximumPrincipals = 10_000
+    /// The lifetime of a tenant's token. Soorma's clients request one in every process, and expired ones are deleted.
+    private static let tenantTokenMs: UInt64 = 86_400_000
     private static let nameOwner = Stored(.principalName, "tenant", .anyName)
 
     package init() {}
 
     static func onboard(_ request: Onboarding, _ tx: inout Transaction) throws(NodeError) -> NewTenant {
         let (tenant, admin) = (Name(tx.newID().text), Name(tx.newID().text))
-        let name = request.name ?? admin
+        // The name is qualified, because other tenants may use the same.
+        let name: Name = "\(tenant).\(request.name ?? admin)"
         // The key comes first, because only it can be refused.
         let key = try issue(administration(tenant), to: name, untilMs: nil, for: admin, &tx)
         try Principal(id: admin, tenant: tenant, type: "admin", state: "active", name: name).save(&tx)
@@ -67,7 +69,10 @@ package struct SoormaIdentity: Service {
         let known = try principal(id, tenant, tx)
         guard known.state == "active" else { throw .conflict("principal \(id.shown) is \(known.state.shown)") }
         // A user reaches its own memory. Services work for every user of the tenant.
-        let wanted = grants(tenant, users: known.type.text.lowercased() == "user" ? "{me}" : ">")
+        let isTenantToken = known.type == "admin"
+        let wanted =
+            grants(tenant, users: known.type.text.lowercased() == "user" ? "{me}" : ">")
+            + (isTenantToken ? [TenantScope.grant(of: tenant)] : [])
         let grants = try delegate(wanted, from: tx.caller, to: known.name)
         guard try isAvailable(known.name, to: tenant, &tx) else {
             throw .conflict(
@@ -75,15 +80,23 @@ package struct SoormaIdentity: Service {
         }
         // JSON Web Tokens and certificates are issued elsewhere, so an unused name may still belong to a client.
         let isClaimed = tx.documents.exists(DocumentKind.principalName.name(known.name))
-        guard isClaimed || known.name == id || tx.caller.isOperator || tx.settings.signers.values.joined().isEmpty
+        guard
+            isClaimed || known.name == id || TenantScope.tenant(of: known.name) == tenant || tx.caller.isOperator
+                || tx.settings.signers.values.joined().isEmpty
         else {
             throw .forbidden(
                 "\(known.name.shown) may be the name in a JSON Web Token or a client certificate; let an operator "
                     + "issue its first token, or create the principal without externalRef")
         }
-        let token = try issue(AgentGrants.own + grants, to: known.name, untilMs: expiry(of: tx.caller), for: id, &tx)
+        let untilMs = [expiry(of: tx.caller), isTenantToken ? tx.nowMs + tenantTokenMs : nil].compactMap(\.self).min()
+        let token = try issue(AgentGrants.own + grants, to: known.name, untilMs: untilMs, for: id, &tx)
         try tx.set(nameOwner, in: known.name, to: tenant)
-        return IssuedToken(token: token)
+        // Clients reuse a token only if they can read its expiry.
+        let claims = JSONValue.members([
+            "sub": .name(id), "principal_id": .name(id), "tenant_id": .name(tenant),
+            "exp": untilMs.map { .number(Int($0 / 1_000)) },
+        ])
+        return IssuedToken(token: NewToken.wrap(token, claims: claims))
     }
 
     /// Issues a new key for the tenant's administrator, and revokes the caller's.
@@ -118,7 +131,8 @@ package struct SoormaIdentity: Service {
 
     /// The grants of a tenant's administrator.
     private static func administration(_ tenant: Name) -> [String] {
-        ["manage cluster identity.\(Grant.segment(tenant.text))"] + grants(tenant, users: ">")
+        ["manage cluster identity.\(Grant.segment(tenant.text))", TenantScope.grant(of: tenant)]
+            + grants(tenant, users: ">")
     }
 
     /// The grants for shared data, and for the memory of those users of a tenant that match a pattern.
@@ -158,6 +172,7 @@ package struct SoormaIdentity: Service {
     /// Whether a tenant may issue a token for an agent's name. Names belong to the whole cluster, and the token opens
     /// the agent's mailbox and namespace. So the name must be the tenant's already, or show no sign of use.
     private static func isAvailable(_ name: Name, to tenant: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        if let owner = TenantScope.tenant(of: name) { return owner == tenant }
         guard name != "operator", Tenancy.agent(of: name) == name else { return false }
         let holders = try tx.with(Access.self) { try $0.principals(of: name, $1) }
         for holder in holders {

@@ -34,6 +34,8 @@ extension Route<SoormaMemory> {
             method, "/v1/memory/\(path)", summary, about: about, tag: tag,
             needs: verbs.map { $0 ? .write(.memory) : .read(.memory) }, traits: traits, statuses: statuses
         ) { (memory, request: Scoped<Input>, tx) in
+            var request = request
+            try request.tenancy.addDefaults(tx)
             try tx.check(verbs.map { request.tenancy.need(writes: $0, wholeTenant: scope != .user) })
             if scope != .user { try memory.prepare(tx) }
             return try handler(&memory, request.input, request.tenancy, &tx)

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Soorma
 
 extension DocumentKind {
     /// An event type, by name, with a definition for each topic.
@@ -28,7 +29,7 @@ struct Catalog: Sendable {
     }
 
     private let kind: DocumentKind
-    /// What the names of the fields of variants begin with.
+    /// The prefix of the fields that hold variants.
     let prefix: String
     /// The most names, and the most variants of one.
     var maximum = 10_000
@@ -46,8 +47,14 @@ struct Catalog: Sendable {
     var enforced: [Variant] { enforcedEntries.values.flatMap { $0 } }
     /// Of event types the definition that was written last comes first, of schemas the highest version.
     func variants(of name: Name) -> [Variant] { entries[name] ?? [] }
-    /// The variants of all names, in the order of the names.
-    var all: some Sequence<Variant> { entries.sorted { $0.key < $1.key }.lazy.flatMap(\.value) }
+    /// The variants that a tenant has registered under a name, or else the cluster-wide ones.
+    func variants(of name: Name, in scope: TenantScope) -> [Variant] {
+        scope.candidates(name).lazy.compactMap { entries[$0] }.first ?? []
+    }
+    /// The variants of all names that a tenant sees, in the order of the names.
+    func all(in scope: TenantScope) -> [Variant] {
+        Set(entries.keys.compactMap(scope.shown)).sorted().flatMap { variants(of: $0, in: scope) }
+    }
 
     /// Reads the documents that have changed.
     mutating func refresh(_ tx: borrowing Transaction) {

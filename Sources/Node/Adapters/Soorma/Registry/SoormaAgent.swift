@@ -4,7 +4,8 @@ import JSON
 /// An agent as Soorma's registry shows it: what its SDK sent, unless another protocol has changed it since. An agent
 /// that no SDK registered gets the fields that SDKs require.
 struct SoormaAgent: Listed {
-    let id: Name, name: Name
+    var id: Name
+    let name: Name
     private let description: String, capabilities: [JSONValue], shownConsumed: [Name], shownProduced: [Name]
     private var others: AgentChanges.Fields
     /// The events that it states, and those of its capabilities.

@@ -55,8 +55,9 @@ package struct SoormaRegistry: Service {
     static func register(
         _ draft: AgentDraft, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Confirmation<RegisteredAgent>> {
-        try tx.check(.act, .agent, Tenancy.agent(of: draft.id))
-        var changes = AgentChanges(of: draft.id, tx)
+        let id = try TenantScope(tx).qualified(draft.id)
+        try tx.check(.act, .agent, Tenancy.agent(of: id))
+        var changes = AgentChanges(of: id, tx)
         let view = changes.view
         if view?.status ?? "offline" == "offline" { changes.set(.status, .string(AgentView.defaultStatus)) }
         if let type = draft.type ?? (view?.value(.type) == nil ? "soorma" : nil) { changes.set(.type, .name(type)) }
@@ -77,21 +78,24 @@ package struct SoormaRegistry: Service {
         ]
         changes.set(.definition, .object(definition + draft.others.map { ($0.key.text, $0.value) }))
         changes.set(.registered, .number(Int(tx.nowMs)))
-        let (_, reply) = try tx.with(Agents.self) { try $0.write(changes, by: .node(as: draft.id), &$1) }
-        let message = view == nil ? "Registered." : "Registered anew."
+        let (_, reply) = try tx.with(Agents.self) { try $0.write(changes, by: .node(as: id), &$1) }
+        let message = view == nil ? "Registered." : "Registered again."
         return .ok(Confirmation(subject: RegisteredAgent(id: draft.id), message: message), stamp: reply.stamp)
     }
 
     static func find(_ query: AgentQuery, _ tx: inout Transaction) throws(NodeError) -> Listing<SoormaAgent> {
-        try tx.with(Agents.self) { agents, tx in
+        let scope = try TenantScope(tx)
+        return try tx.with(Agents.self) { agents, tx in
             let ids =
-                query.id.map { [$0] }
+                query.id.map { Array(scope.candidates($0).filter { tx.agents.exists($0) }.prefix(1)) }
                 ?? agents.find(name: query.name, consumed: query.discovery.consumed, produced: query.produced, tx)
             return Listing(ids, atMost: maximumAgents) { id in
-                guard !tx.meter.isExhausted, tx.may(.read, .agent, id), let view = AgentView(id, tx.documents),
+                guard !tx.meter.isExhausted, let shownID = scope.shown(id), tx.may(.read, .agent, id),
+                    let view = AgentView(id, tx.documents),
                     query.includesExpired || !agents.isOffline(view, tx)
                 else { return nil }
-                let agent = SoormaAgent(view)
+                var agent = SoormaAgent(view)
+                agent.id = shownID
                 tx.meter.charge(steps: 2 * agent.valueCount)
                 return agent.matches(query) ? agent.encoded() : nil
             }
@@ -101,15 +105,17 @@ package struct SoormaRegistry: Service {
     static func heartbeat(
         _ path: AgentPath, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Confirmation<RegisteredAgent>> {
-        try tx.check([.act(as: Tenancy.agent(of: path.agent))])
-        let (_, reply) = try tx.with(Agents.self) { try $0.heartbeat(of: path.agent, by: .node(as: path.agent), &$1) }
+        let id = try TenantScope(tx).qualified(path.agent)
+        try tx.check([.act(as: Tenancy.agent(of: id))])
+        let (_, reply) = try tx.with(Agents.self) { try $0.heartbeat(of: id, by: .node(as: id), &$1) }
         return .ok(
             Confirmation(subject: RegisteredAgent(id: path.agent), message: "Heartbeat noted."), stamp: reply.stamp)
     }
 
     static func remove(_ path: AgentPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
-        try tx.check([.act(as: Tenancy.agent(of: path.agent))])
-        return .noContent(stamp: try tx.with(Agents.self) { try $0.retire(path.agent, by: .node(as: path.agent), &$1) })
+        let id = try TenantScope(tx).qualified(path.agent)
+        try tx.check([.act(as: Tenancy.agent(of: id))])
+        return .noContent(stamp: try tx.with(Agents.self) { try $0.retire(id, by: .node(as: id), &$1) })
     }
 
     // MARK: - Event types and schemas
@@ -122,7 +128,8 @@ package struct SoormaRegistry: Service {
         if query.name == nil {
             try tx.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
         }
-        return Listing(query.name.map(eventTypes.variants) ?? Array(eventTypes.all)) {
+        let scope = try TenantScope(tx)
+        return Listing(query.name.map { eventTypes.variants(of: $0, in: scope) } ?? eventTypes.all(in: scope)) {
             query.topic == nil || query.topic == $0.name ? $0.definition(tx) : nil
         }
     }
@@ -133,7 +140,7 @@ package struct SoormaRegistry: Service {
         refresh(tx)
         try tx.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
         let owner = query.owner?.encoded()
-        return Listing(schemas.all) { variant in
+        return Listing(schemas.all(in: try TenantScope(tx))) { variant in
             let isWanted =
                 owner == nil || tx.documents.value(of: Self.owners[variant.name].name, in: variant.document) == owner
             return isWanted ? variant.definition(tx) : nil
@@ -145,7 +152,7 @@ package struct SoormaRegistry: Service {
         _ name: Name, version: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Encoded<SchemaVersion> {
         refresh(tx)
-        let variant = schemas.variants(of: name).first { version == nil || version == $0.name }
+        let variant = schemas.variants(of: name, in: try TenantScope(tx)).first { version == nil || version == $0.name }
         guard let schema = variant?.definition(tx) else {
             let which = version.map { " in version \($0.shown)" } ?? ""
             throw .notFound("no schema \(name.shown)\(which) is registered; see GET /v1/schemas")
@@ -159,6 +166,7 @@ package struct SoormaRegistry: Service {
     ) throws(NodeError) -> Response<Confirmation<RegisteredEvent>> {
         refresh(tx)
         var (type, sent) = try EventType.read(body)
+        let name = try Self.key(type.name, TenantScope(tx))
         // SDKs require a description.
         if sent["description"]?.string == nil {
             sent = .object(sent.fields(except: ["description"]) + [("description", "")])
@@ -168,13 +176,13 @@ package struct SoormaRegistry: Service {
             try tx.posting.checkMayPublish(on: type.topic.text)
             _ = try payloadSchema(of: type, tx)
         }
-        let known = eventTypes.variants(of: type.name).first { $0.name == type.topic }
+        let known = eventTypes.variants(of: name).first { $0.name == type.topic }
         let field = known?.field ?? eventTypes.prefix + type.topic.text
-        let (document, definition) = (DocumentKind.eventType.name(type.name), sent.encoded())
+        let (document, definition) = (DocumentKind.eventType.name(name), sent.encoded())
         var stamp: HybridTimestamp?
         if tx.documents.value(of: field, in: document) != definition {
             if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
-            if known == nil { try checkCapacity(for: type.name, in: eventTypes, "event types", "topics") }
+            if known == nil { try checkCapacity(for: name, in: eventTypes, "event types", "topics") }
             stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
         }
         return .ok(
@@ -214,19 +222,22 @@ package struct SoormaRegistry: Service {
         refresh(tx)
         let (draft, sent) = try SchemaVersion.read(body)
         let field = Stored(.schema, schemas.prefix + draft.version.text, .object)
-        let old = try field.value(of: draft.name, tx)
-        if old == nil { try checkCapacity(for: draft.name, in: schemas, "schemas", "versions") }
+        let scope = try TenantScope(tx)
+        let name = try Self.key(draft.name, scope)
+        let old = try field.value(of: name, tx)
+        if old == nil { try checkCapacity(for: name, in: schemas, "schemas", "versions") }
         let (new, now) = (sent.fields(except: SchemaVersion.times), JSONValue.time(tx.nowMs))
         var stamp: HybridTimestamp?
         if old.map({ JSONValue.object($0.fields(except: SchemaVersion.times)).encoded() })
             != JSONValue.object(new).encoded()
         {
             let oldOwner = old?["ownerAgentId"]?.string.map { Name($0) }
-            try checkMayWrite(schema: draft.name, owner: draft.owner, replacing: oldOwner, tx)
+            try checkMayWrite(
+                schema: name, owner: draft.owner.map(scope.qualified), replacing: oldOwner.map(scope.qualified), tx)
             let schema = JSONValue.object(new + [("createdAt", old?["createdAt"] ?? now), ("updatedAt", now)])
             let owner = Self.owners[draft.version]
             let changes = [field.set(schema), draft.owner.map(owner.set) ?? owner.unset]
-            stamp = try tx.putOrCreate(DocumentKind.schema.name(draft.name), changes)
+            stamp = try tx.putOrCreate(DocumentKind.schema.name(name), changes)
         }
         let subject = RegisteredSchema(name: draft.name, version: draft.version)
         return .ok(Confirmation(subject: subject, message: "The schema is registered."), stamp: stamp)
@@ -246,6 +257,13 @@ package struct SoormaRegistry: Service {
         if let oldOwner, !tx.may(.act, .agent, Tenancy.agent(of: oldOwner)) {
             throw .conflict("this version of \(name.shown) belongs to \(oldOwner.shown); register another version")
         }
+    }
+
+    /// The key under which the caller registers an event type or a schema.
+    private static func key(_ name: Name, _ scope: TenantScope) throws(NodeError) -> Name {
+        let key = scope.qualified(name)
+        guard scope.shown(key) != nil else { throw .forbidden("\(name.shown) is a name in another tenant") }
+        return key
     }
 
     /// Refuses new names, and new variants of a name, at their limits.

@@ -12,8 +12,9 @@ package struct Tenancy: JSONRecord, Hashable {
     package static let defaultUser: Name = "00000000-0000-0000-0000-000000000001"
 
     package static let fields: [JSONField<Self>] = [
-        .field("X-Tenant-ID", \.tenantHeader, id, "The tenant; `\(defaultTenant)` by default.").inHeader.inputOnly,
-        .field("X-User-ID", \.userHeader, id, "The user; `\(defaultUser)` by default.").inHeader.inputOnly,
+        .field("X-Tenant-ID", \.tenantHeader, id, "By default the token's tenant, or `\(defaultTenant)`.").inHeader
+            .inputOnly,
+        .field("X-User-ID", \.userHeader, id, "By default the token's user, or `\(defaultUser)`.").inHeader.inputOnly,
         .field("user_id", \.userParameter, id, "The user, if there is no `X-User-ID`.").inQuery.inputOnly,
     ]
 
@@ -22,6 +23,13 @@ package struct Tenancy: JSONRecord, Hashable {
     package init() {}
 
     package init(tenant: Name? = nil, user: Name? = nil) { (tenantHeader, userHeader) = (tenant ?? "", user ?? "") }
+
+    /// Fills in the tenant and user of the caller's token where the request names none. SDKs send only the token.
+    package mutating func addDefaults(_ tx: borrowing Transaction) throws(NodeError) {
+        let scope = try TenantScope(tx)
+        if tenantHeader.isEmpty { tenantHeader = scope.tenant ?? "" }
+        if userHeader.isEmpty, userParameter.isEmpty { userHeader = scope.user ?? "" }
+    }
 
     package var tenant: Name { tenantHeader.isEmpty ? Self.defaultTenant : tenantHeader }
     package var user: Name { [userHeader, userParameter].first { !$0.isEmpty } ?? Self.defaultUser }

@@ -43,12 +43,13 @@ extension SoormaTracker {
     }
 
     static func metrics(_ query: MetricsQuery, _ tx: borrowing Transaction) throws(NodeError) -> AgentMetrics {
-        let agent = query.agent
+        let scope = try TenantScope(tx)
+        let agent = scope.qualified(query.agent)
         // Events are published under the name that the agent's SDK has registered, without the version after the colon.
         var names = [agent]
         if tx.agents.exists(agent) {
             let name = try Stored(.agent, "definition", .json).value(of: agent, tx)?["name"]?.asName ?? agent
-            names.append(Name(bytes: name.bytes.prefix { $0 != UInt8(ascii: ":") }))
+            names.append(scope.qualified(Name(bytes: name.bytes.prefix { $0 != UInt8(ascii: ":") })))
         }
         let (states, tookMs) = fates(of: names, since: tx.nowMs - min(query.period.ms, tx.nowMs), query.tenancy, tx)
         guard names.count > 1 || !states.isEmpty else {

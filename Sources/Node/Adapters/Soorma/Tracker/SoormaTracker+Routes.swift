@@ -60,6 +60,8 @@ extension SoormaTracker {
     ) -> Route<Self> {
         Route(method, "/v1/\(path)", summary, about: about, tag: tag, needs: [], statuses: statuses) {
             (tracker, input: Input, tx) in
+            var input = input
+            try input.tenancy.addDefaults(tx)
             try tx.check([input.tenancy.need(writes: method != .get, wholeTenant: true)])
             try tracker.prepare(&tx)
             return try handler(&tracker, input, &tx)
@@ -68,7 +70,7 @@ extension SoormaTracker {
 }
 
 protocol TrackerInput: JSONRecord {
-    var tenancy: Tenancy { get }
+    var tenancy: Tenancy { get set }
 }
 
 struct PlanPath: TrackerInput {

@@ -1,7 +1,7 @@
 import Synchronization
 
 /// A value that is set once, and that any number of tasks can wait for.
-final class Promise<Value: Sendable>: Sendable {
+package final class Promise<Value: Sendable>: Sendable {
     private struct State {
         var value: Value?
         var waiters: [Int: AsyncStream<Value>.Continuation] = [:]
@@ -10,11 +10,13 @@ final class Promise<Value: Sendable>: Sendable {
 
     private let state = Mutex(State())
 
-    var current: Value? { state.withLock { $0.value } }
-    var isFulfilled: Bool { current != nil }
+    package init() {}
+
+    package var current: Value? { state.withLock { $0.value } }
+    package var isFulfilled: Bool { current != nil }
 
     /// Only the first value counts.
-    func fulfill(_ value: Value) {
+    package func fulfill(_ value: Value) {
         state.withLock { state in
             guard state.value == nil else { return }
             state.value = value
@@ -23,7 +25,7 @@ final class Promise<Value: Sendable>: Sendable {
     }
 
     /// - Throws: `CancellationError`.
-    func value() async throws -> Value {
+    package func value() async throws -> Value {
         let (values, waiter) = AsyncStream<Value>.makeStream()
         let number = state.withLock { state in
             if let value = state.value { waiter.yield(value) }
@@ -38,7 +40,7 @@ final class Promise<Value: Sendable>: Sendable {
 }
 
 /// Returns the outcome of the operation that ends first, after the other one has been cancelled and has ended too.
-func race<Value: Sendable>(
+package func race<Value: Sendable>(
     _ first: @escaping @Sendable () async throws -> Value, _ second: @escaping @Sendable () async throws -> Value
 ) async throws -> Value {
     try await withThrowingTaskGroup(of: Value.self) { group in
@@ -51,7 +53,7 @@ func race<Value: Sendable>(
 }
 
 /// Cancels an operation that takes too long, and throws `error`. If the caller is cancelled, the outcome is the operation's.
-func withTimeout<Value: Sendable>(
+package func withTimeout<Value: Sendable>(
     ms: Int, throwing error: any Error, _ operation: @escaping @Sendable () async throws -> Value
 ) async throws -> Value {
     try await withThrowingTaskGroup(of: Value?.self) { group in

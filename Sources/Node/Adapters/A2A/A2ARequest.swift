@@ -1,0 +1,273 @@
+import JSON
+import Kit
+import PartFormats
+
+/// Handles one A2A request by calling the routes of tasks.
+struct A2ARequest: Sendable {
+    /// The longest wait of a blocking message. Then the client gets the unfinished task, and can poll it.
+    private static let timeoutMs: UInt64 = 600_000
+    /// `ListTasks` filters and sorts this many tasks at a time.
+    private static let listWindow = 1_000
+
+    let request: RemoteCall
+    /// The addressed agent; nil for the cluster.
+    let target: String?
+    let atMs: UInt64
+    /// The id of the task, if the request creates one.
+    let newTaskID: String
+    /// The agent that the client acts as.
+    var agent = ""
+
+    private var params: JSONValue { request.params }
+    private var configuration: JSONValue { params.field("configuration") ?? [:] }
+    private var version: A2AVersion { request.method.contains("/") ? .legacy : .current }
+    private var historyLength: Int? {
+        (configuration.field("historyLength") ?? params.field("historyLength"))?.wholeNumber
+    }
+
+    /// The status is 200, because the SDKs read no JSON-RPC error from other responses.
+    func refuse(_ error: A2AError, _ message: String, code: JSONValue? = nil) -> ExchangeStep {
+        .end(RemoteCall.error(request.id, error.rawValue, message, data: error.details(code: code)))
+    }
+
+    private func refuse(_ response: APIResponse, missing: A2AError = .taskNotFound, conflict: A2AError = .invalidParams)
+        -> ExchangeStep
+    {
+        let error = [404: missing, 409: conflict, 400: .invalidParams, 413: .invalidParams, 422: .invalidParams][
+            response.status]
+        return refuse(error ?? .internal, response.message, code: response.body["code"])
+    }
+
+    func respond() -> ExchangeStep {
+        do throws(NodeError) { return try dispatch() } catch { return refuse(.invalidParams, error.problem) }
+    }
+
+    private func dispatch() throws(NodeError) -> ExchangeStep {
+        guard params.field("tenant") == nil else {
+            throw .invalid(field: "tenant", "not supported; a token selects its tenant")
+        }
+        guard (configuration.field("historyLength") ?? params.field("historyLength")) == nil || historyLength ?? -1 >= 0
+        else {
+            throw .invalid(field: "historyLength", "expected a whole number from 0")
+        }
+        let id = params["id"]?.string ?? ""
+        let wantsPush =
+            (configuration.field("taskPushNotificationConfig") ?? configuration.field("pushNotificationConfig")) != nil
+        switch request.method {
+        case let method where wantsPush || method.lowercased().contains("pushnotification"):
+            return refuse(
+                .pushNotificationNotSupported, "push notifications are not supported; subscribe to the task instead")
+        case "SendMessage", "message/send": return try send(isStream: false)
+        case "SendStreamingMessage", "message/stream": return try send(isStream: true)
+        case "GetTask", "tasks/get":
+            return find(id) { task, _ in .end(request.result(task.json(historyLength: historyLength))) }
+        case "ListTasks": return try list()
+        case "CancelTask", "tasks/cancel":
+            guard params["metadata"]?.removing() == nil else {
+                throw .invalid(field: "metadata", "a cancellation cannot carry any")
+            }
+            return cancel(id)
+        case "SubscribeToTask", "tasks/resubscribe": return find(id, then: subscribe)
+        case "GetExtendedAgentCard", "agent/getAuthenticatedExtendedCard":
+            return refuse(.extendedAgentCardNotConfigured, "there is no extended card; the public one is complete")
+        default: return refuse(.methodNotFound, "there is no method \(request.method.shown)")
+        }
+    }
+
+    // MARK: - Tasks
+
+    private func task(in response: APIResponse) -> A2ATask {
+        A2ATask(version: version, task: response.body["task"] ?? .null, events: response.body["events"]?.elements ?? [])
+    }
+
+    /// Reads a task with all its events, and the cursor after them.
+    private func find(_ id: String, then: @escaping @Sendable (A2ATask, String?) -> ExchangeStep) -> ExchangeStep {
+        guard !id.isEmpty else { return refuse(.invalidParams, "id: required, the id of a task") }
+        return .find(task: id) { $0.isGood ? then(task(in: $0), $0.body["cursor"]?.string) : refuse($0) }
+    }
+
+    private func cancel(_ id: String) -> ExchangeStep {
+        find(id) { known, _ in
+            .ask(.delete("/api/tasks/\(id)")) { response in
+                guard response.isGood else { return refuse(response, conflict: .taskNotCancelable) }
+                return .end(
+                    request.result(
+                        A2ATask(version: version, task: response.body, events: known.events).json(historyLength: nil)))
+            }
+        }
+    }
+
+    /// Lists tasks, the latest update first. A page token has the form `EARLIER:OFFSET:CURSOR`: the number of matches in
+    /// earlier windows, the position in this window, and the API's cursor for it.
+    private func list() throws(NodeError) -> ExchangeStep {
+        let size = params.field("pageSize").map { $0.wholeNumber ?? 0 } ?? 50
+        guard (1...100).contains(size) else {
+            throw .invalid(field: "pageSize", "expected a whole number from 1 to 100")
+        }
+        let token = (params.field("pageToken")?.plain ?? "0:0:").split(separator: ":", omittingEmptySubsequences: false)
+        guard token.count == 3, let earlier = UInt32(token[0]).map(Int.init),
+            let offset = UInt32(token[1]).map(Int.init)
+        else {
+            throw .invalid(field: "pageToken", "expected the nextPageToken of an earlier response")
+        }
+        let status = params.field("status").flatMap { $0 == "TASK_STATE_UNSPECIFIED" ? nil : $0 }
+        let state = A2AVersion.State(status)
+        guard (state == nil) == (status == nil) else {
+            throw .invalid(field: "status", "expected a state such as TASK_STATE_WORKING")
+        }
+        guard let sinceMs = params.field("statusTimestampAfter").map({ ISOTime.milliseconds($0.plain) }) ?? 0 else {
+            throw .invalid(field: "statusTimestampAfter", "expected a time such as 2026-01-31T12:00:00Z")
+        }
+        let url = URLText("/api/tasks?limit=\(Self.listWindow)").adding(
+            "cursor", token[2].isEmpty ? nil : String(token[2])
+        )
+        .adding("for", target).adding("conversation_id", params.field("contextId")?.plain)
+        return .ask(.get(url)) { response in
+            guard response.isGood else { return refuse(response) }
+            let found = (response.body.elements ?? []).map { A2ATask(version: version, task: $0) }
+                .map { (task: $0, atMs: ISOTime.milliseconds($0.task["updated_at"]?.plain ?? "") ?? 0) }
+                .filter { $0.atMs >= sinceMs && $0.task.state == state ?? $0.task.state }.sorted { $0.atMs > $1.atMs }
+            let hasArtifacts = params.field("includeArtifacts") == .bool(true)
+            let page = found.dropFirst(offset).prefix(size).map {
+                $0.task.json(historyLength: historyLength, hasArtifacts: hasArtifacts)
+            }
+            let next =
+                offset + size < found.count
+                ? "\(earlier):\(offset + size):\(token[2])" : response.cursor.map { "\(earlier + found.count):0:\($0)" }
+            return .end(
+                request.result([
+                    "tasks": .array(page), "nextPageToken": .string(next ?? ""), "pageSize": .number(size),
+                    "totalSize": .number(earlier + found.count),
+                ]))
+        }
+    }
+
+    // MARK: - Messages
+
+    /// The metadata of a task or an answer: the client's own fields, and the rest of the request under `a2a`.
+    private func metadata(of message: JSONValue) throws(NodeError) -> JSONValue {
+        let (outer, inner) = (params.field("metadata"), message.field("metadata"))
+        for case let given? in [outer, inner] {
+            guard case .object = given else { throw .invalid(field: "metadata", "expected an object") }
+        }
+        let envelope = JSONValue.members([
+            "messageId": message.field("messageId"), "metadata": inner, "extensions": message.field("extensions"),
+            "referenceTaskIds": message.field("referenceTaskIds"),
+        ])
+        let details = JSONValue.members([
+            "message": envelope, "request_metadata": outer,
+            "accepted_output_modes": configuration.field("acceptedOutputModes"),
+        ])
+        return (outer ?? [:]).overwritten(by: inner).overwritten(by: .object([(A2AVersion.metadataKey, details)]))
+    }
+
+    private func send(isStream: Bool) throws(NodeError) -> ExchangeStep {
+        let message = params["message"] ?? .null
+        let (parts, metadata) = (try A2AVersion.parts(of: message), try metadata(of: message))
+        guard !parts.isEmpty else { throw .invalid(field: "message.parts", "required, at least one part") }
+        guard [nil, "user", "ROLE_USER"].contains(message.field("role")?.plain) else {
+            throw .invalid(field: "message.role", "a client sends messages as the user")
+        }
+        if let id = message.field("taskId") {
+            let answer = JSONValue.members([
+                parts.input.string == nil ? "data" : "text": parts.input, "parts": parts.taskFields["parts"],
+                "metadata": metadata,
+            ])
+            return find(id.plain) {
+                self.answer($0, with: answer, in: message.field("contextId"), isStream: isStream, after: $1)
+            }
+        }
+        let fields = JSONValue.members([
+            "id": .string(newTaskID), "created_by": .string(agent), "assigned_to": target.map { .texts([$0]) },
+            "skills_required": target == nil ? metadata["skill"].map { [$0] } : nil,
+            "conversation_id": message.field("contextId") ?? .string(newTaskID), "metadata": metadata,
+        ])
+        return .ask(.post("/api/tasks", fields.overwritten(by: parts.taskFields))) { response in
+            guard response.isGood else { return refuse(response, missing: .invalidParams) }
+            return proceed(A2ATask(version: version, task: response.body), isStream: isStream, after: nil)
+        }
+    }
+
+    private func answer(
+        _ task: A2ATask, with answer: JSONValue, in context: JSONValue?, isStream: Bool, after cursor: String?
+    ) -> ExchangeStep {
+        guard context ?? task.contextID == task.contextID else {
+            return refuse(
+                .invalidParams, "message.contextId: the task belongs to the context \(task.contextID.plain.shown)")
+        }
+        // Most agents read input only after they have asked for it.
+        guard task.state == .inputRequired else {
+            return refuse(
+                .unsupportedOperation,
+                "the task is \(task.state.rawValue) and waits for no input; send the message without taskId")
+        }
+        return .ask(.post("/api/tasks/\(task.id)/input", answer)) { response in
+            guard response.isGood else { return refuse(response, conflict: .unsupportedOperation) }
+            return proceed(
+                A2ATask(version: version, task: response.body, events: task.events), isStream: isStream, after: cursor)
+        }
+    }
+
+    /// Responds to a message that has created or resumed a task.
+    private func proceed(_ task: A2ATask, isStream: Bool, after cursor: String?) -> ExchangeStep {
+        guard !isStream else { return stream(task, after: cursor, endsAtQuestion: true) }
+        let isBlocking =
+            configuration.field("returnImmediately") != .bool(true) && configuration["blocking"] != .bool(false)
+        return wait(for: task.id, nowMs: isBlocking ? atMs : atMs + Self.timeoutMs)
+    }
+
+    private func wait(for id: String, nowMs: UInt64) -> ExchangeStep {
+        let waitMs = min(atMs + Self.timeoutMs - min(nowMs, atMs + Self.timeoutMs), 60_000)
+        return .ask(.get("/api/tasks/\(id)?wait_ms=\(waitMs)")) { response in
+            guard response.isGood else { return refuse(response) }
+            guard waitMs == 0 || A2ATask(version: version, task: response.body).state.isResting else {
+                return wait(for: id, nowMs: response.atMs)
+            }
+            return find(id) { task, _ in
+                .end(request.result(task.directReply ?? task.response(historyLength: historyLength)))
+            }
+        }
+    }
+
+    // MARK: - Streams
+
+    @Sendable private func subscribe(_ task: A2ATask, after cursor: String?) -> ExchangeStep {
+        guard version == .legacy || !task.state.isTerminal else {
+            return refuse(.unsupportedOperation, "the task is \(task.state.rawValue); read it with GetTask")
+        }
+        return stream(task, after: cursor, endsAtQuestion: version == .legacy)
+    }
+
+    /// Sends a task, and then its updates until it is over.
+    private func stream(_ task: A2ATask, after cursor: String?, endsAtQuestion: Bool) -> ExchangeStep {
+        .send(request.result(task.response(historyLength: historyLength))) {
+            guard !task.state.isTerminal, !(endsAtQuestion && task.state.isResting) else { return .end(nil) }
+            return follow(task.id, after: cursor, task.state, task.output, endsAtQuestion: endsAtQuestion)
+        }
+    }
+
+    private func follow(
+        _ id: String, after cursor: String?, _ state: A2AVersion.State, _ sent: A2ATask.Output, endsAtQuestion: Bool
+    ) -> ExchangeStep {
+        .events(ofTask: id, after: cursor, waitMs: 60_000) { response in
+            guard response.isGood else { return refuse(response) }
+            let task = task(in: response)
+            var (updates, all, new) = ([JSONValue](), sent, task.output)
+            if !new.parts.isEmpty {
+                updates.append(
+                    task.artifactUpdate(task.artifact("output", new.parts), isAppended: new.token == sent.token))
+                if new.token != sent.token { all = A2ATask.Output(token: new.token) }
+                for part in new.parts { all.add(part.data ?? .optional(part.text)) }
+            }
+            updates += task.resultArtifacts(after: all.parts).map { task.artifactUpdate($0, isAppended: false) }
+            if task.state != state || task.state == .inputRequired && task.lastQuestionID != nil {
+                updates.insert(task.statusUpdate, at: task.state.isResting ? updates.count : 0)
+            }
+            return .send(each: updates.map(request.result)[...]) { [all] in
+                guard !task.state.isTerminal, !(endsAtQuestion && task.state.isResting) else { return .end(nil) }
+                return follow(
+                    id, after: response.body["cursor"]?.string, task.state, all, endsAtQuestion: endsAtQuestion)
+            }
+        }
+    }
+}

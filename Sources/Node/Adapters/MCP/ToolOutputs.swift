@@ -1,0 +1,154 @@
+import JSON
+import Kit
+import PartFormats
+
+/// As much of a text as fits into one result, and the cursor with which `read_more` continues it.
+///
+/// Clients refuse large results: Claude Code, for example, above 25,000 tokens. A result has each text twice, as content
+/// and as structured content, and the limit allows for that.
+struct Excerpt: ToolOutput {
+    /// The size limit of the texts in one result, in bytes.
+    static let maximumBytes = 30_000
+
+    /// The place where a whole text is stored. Its name and `id` are part of the cursor.
+    enum Source: String { case result, input, question, message, value }
+
+    let text: String
+    let cursor: String?
+
+    static let fields: [JSONField<Self>] = [
+        .computed("text", \.text, .text),
+        .computed("cursor", \.cursor, .optional(.text), "If the text is shortened, read_more continues with this.")
+            .omittingNull,
+    ]
+
+    init(_ whole: String, of source: Source, _ id: String, from offset: Int = 0, atMost limit: Int = Self.maximumBytes)
+    {
+        let bytes = Array(whole.utf8)
+        var end = min(bytes.count, offset + limit)
+        // Do not cut inside a UTF-8 sequence.
+        while end < bytes.count, end > offset, bytes[end] & 0xc0 == 0x80 { end -= 1 }
+        text = String(decoding: bytes[min(offset, end)..<end], as: UTF8.self)
+        cursor = end < bytes.count ? "\(source):\(end):\(id)" : nil
+    }
+
+    /// The text for a model.
+    var shown: String {
+        text + (cursor.map { "\n[Shortened. Call read_more with the cursor \"\($0)\" for the rest.]" } ?? "")
+    }
+}
+
+/// The texts and files of a task's input or result.
+struct TaskContent {
+    /// The size limit of the files that one result embeds, in bytes of Base64. The others are linked as resources.
+    private static let maximumEmbeddedBytes = 40_000
+
+    let text: String
+    let files: [JSONValue]
+
+    init(_ task: JSONValue, _ source: Excerpt.Source) {
+        let parts = Self.parts(of: task, source)
+        var remainingBytes = Self.maximumEmbeddedBytes
+        text = parts.filter { !$0.isFile }.input.plain
+        files = parts.enumerated().filter(\.element.isFile).map { index, file in
+            remainingBytes -= file.base64?.utf8.count ?? 0
+            let uri = "task://\((task["id"]?.plain ?? "").percentEncoded)/\(source)/\(index)"
+            return MCPContent.block(file, uri: uri, isEmbedded: remainingBytes >= 0)
+        }
+    }
+
+    static func parts(of task: JSONValue, _ source: Excerpt.Source) -> [TaskPart] {
+        guard source == .question else {
+            return source == .input ? [TaskPart](inputOf: task) : [TaskPart](resultOf: task)
+        }
+        let parts = TaskPart.all(in: task["question"]?["parts"])
+        return parts.isEmpty ? [TaskPart(task["question"] ?? "")] : parts
+    }
+}
+
+struct ClusterOverview: ToolOutput {
+    let agent: String, waitingMessages: Int, ownTasks: [String], agents: [String], openTasks: [String],
+        signals: [String]
+
+    static let fields: [JSONField<Self>] = [
+        .computed("agent_id", \.agent, .text, "Your name."), .computed("waiting_messages", \.waitingMessages, .count),
+        .computed("your_tasks", \.ownTasks, .list(of: .text)), .computed("agents", \.agents, .list(of: .text)),
+        .computed("open_tasks", \.openTasks, .list(of: .text)), .computed("signals", \.signals, .list(of: .text)),
+    ]
+}
+
+struct TaskProgress: ToolOutput {
+    let id: String, status: String
+    var result: Excerpt?, question: Excerpt?, metadata: JSONValue?
+
+    static let fields: [JSONField<Self>] = [
+        .computed("task_id", \.id, .text),
+        .computed("status", \.status, .oneOf(["working", "input_required", "completed", "failed"])),
+        .computed("result", \.result, .optional(.record)).omittingNull,
+        .computed("question", \.question, .optional(.record), "Answer it by calling delegate with task_id and answer.")
+            .omittingNull,
+        .computed("metadata", \.metadata, .optional(.object)).omittingNull,
+    ]
+}
+
+struct TakenTask: ToolOutput {
+    var id: String?, input: Excerpt?, deadline: String?, details: JSONValue?
+
+    static let fields: [JSONField<Self>] = [
+        .computed("task_id", \.id, .optional(.text), "Null if there is no task for you."),
+        .computed("input", \.input, .optional(.record)).omittingNull,
+        .computed("deadline_at", \.deadline, .optional(.text)).omittingNull,
+        .computed("details", \.details, .optional(.object), "Its description, conversation, metadata and checkpoint.")
+            .omittingNull,
+    ]
+}
+
+struct SentMessage: ToolOutput {
+    let id: String
+    static let fields: [JSONField<Self>] = [.computed("id", \.id, .text)]
+}
+
+struct Inbox: ToolOutput {
+    struct Message: JSONView {
+        let sender: String, type: String, content: Excerpt
+
+        static let fields: [JSONField<Self>] = [
+            .computed("sender", \.sender, .text), .computed("message_type", \.type, .text),
+            .inline(computed: \.content),
+        ]
+    }
+
+    let messages: [Message], remaining: Int, unreadChats: [String]
+
+    static let fields: [JSONField<Self>] = [
+        .computed("messages", \.messages, .list(of: .record)),
+        .computed("remaining", \.remaining, .count, "The number of messages that are still in the mailbox."),
+        .computed("unread_chats", \.unreadChats, .list(of: .text)),
+    ]
+}
+
+struct StoredKey: ToolOutput {
+    let space: String, key: String
+    static let fields: [JSONField<Self>] = [.computed("space", \.space, .text), .computed("key", \.key, .text)]
+}
+
+struct Recalled: ToolOutput {
+    struct Entry: JSONView {
+        let key: String, agent: String?, value: Excerpt
+
+        static let fields: [JSONField<Self>] = [
+            .computed("key", \.key, .text), .computed("agent_id", \.agent, .optional(.text)),
+            .inline(computed: \.value),
+        ]
+    }
+
+    let entries: [Entry]
+    static let fields: [JSONField<Self>] = [
+        .computed("entries", \.entries, .list(of: .record), "The best match first.")
+    ]
+}
+
+struct SignalStrength: ToolOutput {
+    let strength: Double
+    static let fields: [JSONField<Self>] = [.computed("strength", \.strength, .number)]
+}

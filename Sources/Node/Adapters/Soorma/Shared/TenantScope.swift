@@ -1,0 +1,72 @@
+import Access
+import Engine
+import JSON
+import Kit
+
+extension DocumentKind {
+    /// A user or service of a tenant, by id.
+    package static let principal = DocumentKind(rawValue: "principal")
+}
+
+/// The tenant of a caller whose token was issued by the identity service.
+///
+/// Soorma's examples run all agents of a tenant with the token of its administrator, and tenants reuse each other's agent
+/// names. Names in a cluster are global, though. So that token has the grant `act agent TENANT.>`, and the adapter puts
+/// `TENANT.` before the names of its agents, event types and schemas, and removes it in responses. The token can then use
+/// any name, and never acts as an agent outside its tenant.
+package struct TenantScope: Sendable {
+    /// Nil for other callers, who see all tenants and use names as they are.
+    package private(set) var tenant: Name?
+    /// The user for whom the caller works by default.
+    package private(set) var user: Name?
+    /// Whether the caller has the tenant's token, as opposed to the token of one agent.
+    private var qualifiesNames = false
+
+    package init() {}
+
+    package init(_ tx: borrowing Transaction) throws(NodeError) {
+        guard let principal = Access.principal(of: tx.caller, tx) else { return }
+        tenant = try Stored(.principal, "tenant", .anyName).value(of: principal, tx)
+        // A user's grant for its memory has the user's name.
+        let type = try Stored(.principal, "type", .anyName).value(of: principal, tx)
+        user = type?.text.lowercased() == "user" ? Name(tx.caller.rights.subject) : principal
+        qualifiesNames =
+            tenant.map { tx.caller.grants?.all.map(\.description).contains(Self.grant(of: $0)) == true } ?? false
+    }
+
+    /// The scope of a caller with these grants, as far as its names are concerned.
+    package init(grants: [String]) {
+        tenant = grants.lazy.compactMap { Self.tenant(of: Name($0.dropping(prefix: "act agent ") ?? "")) }.first {
+            grants.contains(Self.grant(of: $0))
+        }
+        qualifiesNames = tenant != nil
+    }
+
+    /// The grant to act as all agents of a tenant.
+    package static func grant(of tenant: Name) -> String { "act agent \(Grant.segment(tenant.text)).>" }
+
+    /// The tenant at the start of a qualified name. The ids of tenants are UUIDs.
+    package static func tenant(of name: Name) -> Name? {
+        let head = name.text.utf8.prefix(37)
+        return head.last == UInt8(ascii: ".") && UUID(String(decoding: head.dropLast(), as: UTF8.self)) != nil
+            ? Name(bytes: head.dropLast()) : nil
+    }
+
+    /// The cluster's name for a name in a request.
+    package func qualified(_ name: Name) -> Name {
+        guard qualifiesNames, let tenant, !name.isEmpty else { return name }
+        return "\(tenant).\(name)"
+    }
+
+    /// The name that the caller sees; nil if it belongs to another tenant.
+    package func shown(_ name: Name) -> Name? {
+        guard let tenant, let owner = Self.tenant(of: name) else { return name }
+        return owner == tenant ? Name(name.text.dropping(bytes: 37)) : nil
+    }
+
+    /// The names under which the caller looks for something: that in its tenant, and then the cluster-wide one.
+    package func candidates(_ name: Name) -> [Name] {
+        guard let tenant else { return [name] }
+        return ["\(tenant).\(name)"] + (Self.tenant(of: name) == nil ? [name] : [])
+    }
+}
