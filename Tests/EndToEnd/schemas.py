@@ -37,7 +37,7 @@ def check(method: str, path: str, status: int, content_type: str | None, body: b
         return
     try:
         validator = _validator(_template(path.partition("?")[0]), method.lower(), status)
-        problem = next(validator.iter_errors(json.loads(body)), None)
+        problem = validator and next(validator.iter_errors(json.loads(body)), None)
     except (LookupError, ValueError) as error:
         problem = error
     except RecursionError:
@@ -73,6 +73,9 @@ def _templates(first: str) -> list[tuple[str, list[str]]]:
 def _validator(template: str | None, method: str, status: int):
     operation = _document["paths"].get(template, {}).get(method, {})
     declared = operation.get("responses", {}).get(str(status))
+    if declared and "*/*" in declared.get("content", {}):
+        # The body is a client's own data, whatever its media type claims.
+        return None
     if declared:
         schema = declared["content"]["application/json"]["schema"]
     elif status >= 400:
