@@ -98,7 +98,7 @@ class Paths:
     @staticmethod
     def accepted(reply: requests.Response) -> requests.Response:
         if 400 <= reply.status_code < 500:
-            raise Refused(reply.json()["message"])
+            raise Refused(reply.text)
         assert reply.ok, reply.text
         return reply
 
@@ -162,7 +162,7 @@ class Paths:
         with self.last.get("/v1/events/stream", params=topic, stream=True) as stream:
             lines = stream.iter_lines(chunk_size=1)
             next(lines)
-            poll(lambda: any(topic["agent_id"] + "/" in group["name"] for group in self.first.get("/api/groups?limit=1000").json()), 10, "the group is known")
+            poll(lambda: any(topic["agent_id"] + "/" in group["group"] for group in self.first.get("/api/groups?limit=1000").json()), 10, "the group is known")
             self.accepted(self.first.post("/v1/events/publish", {"event": {"topic": "business-facts", "type": "t", "source": "s", "data": data}}))
             return json.loads(next(line for line in lines if b'"topic"' in line)[6:])["data"]
 

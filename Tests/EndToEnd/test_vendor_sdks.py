@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 import requests
-from hypha_cluster import Client, Part, agent
+from hypha_cluster import Client, agent
+from hypha_cluster.models import Part
 from hypha_cluster.testing import serving
 
 import environments
@@ -135,4 +136,4 @@ def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
         assert outcome(node, long)["result"] == "LONG" and get("/calls").count("long") == 1
     finally:
         folder.stop()
-        server.end()
+        server.kill()

@@ -86,6 +86,9 @@ package struct CloudEvents: Service {
             .get, path, summary, tag: tag, statuses: [200: "Success.", 404: "It does not exist."], input: input,
             output: output)
         operation.statuses[0].mediaType = mediaType
+        if mediaType == CloudEvent.structuredType {
+            operation.statuses.append(.alternative("*/*", "In binary mode: the event's data, with its own media type."))
+        }
         return operation
     }
 

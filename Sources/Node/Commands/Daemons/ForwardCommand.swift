@@ -1,9 +1,10 @@
 import CLISupport
 import HyphaClient
 import JSON
+import Synchronization
 import Transport
 
-struct ForwardCommand: AsyncCommand {
+struct ForwardCommand: Command, Sendable {
     var url = ""
     var nodes = [NodeURL.local]
     var topic = ""
@@ -36,7 +37,23 @@ struct ForwardCommand: AsyncCommand {
         guard !topic.isEmpty, !group.isEmpty else { throw Self.usageError("give both --topic and --group") }
     }
 
-    func execute() async throws {
+    func run() throws {
+        let stop = StopSignals()
+        let failure = Failure()
+        Task {
+            do { try await forward() } catch { failure.error.withLock { $0 = error } }
+        }
+        while !stop.wait(milliseconds: 200) {
+            if let error = failure.error.withLock({ $0 }) { throw error }
+        }
+    }
+
+    private final class Failure: Sendable {
+        let error = Mutex<(any Error)?>(nil)
+    }
+
+    /// Runs until it fails. An event that is in flight at the exit is delivered again later.
+    private func forward() async throws {
         let token = ProcessEnvironment.current.environment["HYPHA_FORWARD_TOKEN"]
         let receiver = try RemoteServer(url, headers: token.map { ["Authorization": "Bearer \($0)"] } ?? [:])
         var client = Client.forUser(nodes)
@@ -56,6 +73,7 @@ struct ForwardCommand: AsyncCommand {
                 try? await delivery.nack(delay: .seconds(1 << min(2 * (delivery.attempt - 1), 8)))
             }
         }
+        throw Problem("the node has ended the subscription of the group \(group)")
     }
 
     /// The node converts the event, so that its data keeps its exact bytes.

@@ -1,12 +1,12 @@
 import JSON
 
-/// The headers of a publish-subscribe message (NATS ADR-4).
+/// The headers of a publish-subscribe message.
 ///
-/// On the wire they are a block that starts with the line `NATS/1.0` and ends with an empty line. Parsing loses the exact
+/// On the wire they are a block of a version line, `name: value` lines and an empty line. Parsing loses the exact
 /// spacing and any bytes that are not UTF-8, so code that forwards a client's headers must keep the original block.
 package struct MessageHeaders: Sendable {
     /// The rest of the first line, such as `404 No Messages`. It is written, but not parsed.
-    private var status = ""
+    package var status = ""
     package var fields: [(name: String, value: String)] = []
 
     package init(status: String = "", _ fields: [(name: String, value: String)] = []) {
@@ -31,20 +31,5 @@ package struct MessageHeaders: Sendable {
     /// The values of a header, by its lower-case name.
     package func values(_ name: String) -> [String] {
         fields.filter { $0.name.utf8.count == name.utf8.count && $0.name.lowercased() == name }.map(\.value)
-    }
-
-    /// The block. A field whose name is not a token is left out, and control characters in values become spaces.
-    ///
-    /// - Parameter original: A block to which the fields are added. By default a new one is started.
-    package func encoded(after original: [UInt8] = []) -> [UInt8] {
-        var out = original
-        while out.last == 10 || out.last == 13 { out.removeLast() }
-        if out.isEmpty { out += "NATS/1.0\(status.isEmpty ? "" : " ")".utf8 + status.utf8.map { max($0, 0x20) } }
-        for (name, value) in fields
-        where !name.isEmpty && name.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && $0 != 0x3a }) {
-            out += "\r\n\(name): ".utf8
-            out += value.utf8.lazy.map { max($0, 0x20) }
-        }
-        return out + "\r\n\r\n".utf8
     }
 }

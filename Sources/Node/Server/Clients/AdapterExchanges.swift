@@ -3,6 +3,7 @@ import Engine
 import JSON
 import Kit
 import NodeCore
+import NATS
 import Transport
 
 /// Executes the steps of protocol adapters: sends their requests to the core on behalf of their clients, and sends the
