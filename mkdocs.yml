@@ -83,6 +83,7 @@ nav:
           - guides/mcp.md
           - guides/a2a.md
           - guides/nats.md
+          - guides/cloudevents.md
           - guides/soorma.md
           - guides/aethermind.md
       - Security:
@@ -134,6 +135,7 @@ nav:
       - Soorma:
           - reference/soorma-memory.md
           - reference/soorma-recall.md
+          - reference/soorma-events.md
           - reference/soorma-registry.md
           - reference/soorma-tracker.md
   - Explanation:

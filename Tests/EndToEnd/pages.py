@@ -20,12 +20,13 @@ from pathlib import Path
 import requests
 from websockets.sync.client import connect
 
+import environments
 from cluster import ROOT, clean_environment, hypha_binary, poll
 
 SANDBOX = ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-proc", "--kill-child",
            *([] if os.geteuid() == 0 else ["--map-root-user"])]
 ACTIONS = {"cluster", "type", "stop", "run"}
-MODIFIERS = {"background", "output", "fails", "retry", "on", "in", "needs"}
+MODIFIERS = {"background", "output", "fails", "retry", "on", "in", "needs", "installed"}
 ELEMENT = re.compile(r"^ *<!-- test: (\S+) ?([^\n]*?) -->$|^( *)```(\w*)([^\n]*)\n(.*?)^\3```$", re.MULTILINE | re.DOTALL)
 
 # A reader takes seconds between two commands, and replication takes milliseconds. These wrappers give a script the same
@@ -233,6 +234,12 @@ class Reader:
             assert step.options["needs"] in ("docker", "kubernetes", "systemd"), "only docker, kubernetes and systemd"
         elif path := step.options.get("in"):
             assert " ".join(step.text.split()) in " ".join((ROOT / path).read_text().split()), f"this is not in {path}"
+        elif name := step.options.get("installed"):
+            pinned = (environments.WANTED / f"{name}.txt").read_text()
+            assert step.text.startswith("pip install "), "expected pip install"
+            assert all(re.search(f"^{package}\\b", pinned, re.MULTILINE) for package in step.text.split()[2:]), f"not all in {name}.txt"
+            environment = self.machine(step).environment
+            environment["PATH"] = f"{Path(environments.make(name)).parent}:{environment['PATH']}"
         elif name := step.options.get("output"):
             self.terminals[name].expect(step)
         elif step.title.startswith("ws://"):
@@ -302,6 +309,10 @@ class Reader:
 
 def main(page: Path, directory: str | None = None):
     if directory is None:
+        # The sandbox cannot download anything.
+        for step in parse(page.read_text()):
+            if "installed" in step.options:
+                environments.make(step.options["installed"])
         with tempfile.TemporaryDirectory() as directory:
             sys.exit(subprocess.run([*SANDBOX, sys.executable, "-u", __file__, page, directory]).returncode)
     steps, reader = parse(page.read_text()), Reader(Path(directory))

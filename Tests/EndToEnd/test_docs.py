@@ -23,6 +23,7 @@ Any other block is an error. A directive is a line `<!-- test: WORDS -->`. These
 | `retry` | Repeated for up to 30 s until it passes. |
 | `on 10.0.0.5` | Runs on another machine of the same network. Files with a title can be put there, too. |
 | `in PATH` | The block's text is part of that file of the repository, which another test or a CI script runs. |
+| `installed NAME` | A `pip install` of packages in `requirements/NAME.txt`. That environment is activated instead. |
 | `needs docker` | Not run. Only `docker`, `kubernetes` and `systemd` are allowed. |
 
 These act by themselves, in place of something that the text tells the reader to do:
@@ -48,10 +49,7 @@ from cluster import ROOT, clean_environment, hypha_binary
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
                if ".build" not in path.parts)
-# The guides to the market and the adapters are being rewritten with their features.
-UNCHECKED = {f"docs/guides/{name}.md" for name in
-             ["market", "mcp", "a2a", "nats", "soorma", "aethermind"]}
-UNCHECKED |= {page for page in PAGES if page.startswith("docs/reference/soorma-")}
+UNCHECKED = {"docs/guides/market.md"}
 
 
 def run_page(path: Path) -> subprocess.CompletedProcess:

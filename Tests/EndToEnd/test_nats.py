@@ -383,3 +383,12 @@ def test_revoking_a_token_disconnects_a_passive_subscriber(guarded):
     id = next(line.split()[0] for line in guarded.operate("token", "list").splitlines() if "lisa" in line)
     guarded.operate("token", "revoke", id)
     assert b"-ERR 'Authorization Violation'" in lisa.rest()
+
+
+@pytest.mark.parametrize("subject", ["$HYPHA.mail.bob", "agents.prompt.hypha.cluster.bob"])
+def test_bytes_for_a_subject_that_takes_text_are_refused(cluster, subject):
+    wire = Wire(cluster[0].nats)
+    wire.exchange("SUB _INBOX.bytes 1\r\n")
+    assert b"not UTF-8" in b"".join(wire.request(subject, b"\xff", "_INBOX.bytes"))
+    errors = [wire.exchange(Wire.publication(subject, b"\xff"))]
+    poll(lambda: errors.append(wire.exchange("")) or b"not UTF-8" in b"".join(errors), 10, "a message without a reply subject gets -ERR")

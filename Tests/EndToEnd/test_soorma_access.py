@@ -121,9 +121,9 @@ def test_an_issued_token_has_no_more_rights_than_its_issuer(cluster):
     narrow = cluster.token("narrow", "--can", manage)
     assert tenant.issue("first", caller=narrow)[0] == 403
     assert status(node, "POST", "/v1/identity/tenant-admin-credentials/rotate", narrow | tenant.header, {}) == 403
-    grants = f"{manage},read memory {tenant.id}.>,write memory {tenant.id}.>,not read context pay"
+    grants = f"{manage},read memory {tenant.id}.>,write memory {tenant.id}.>,not read topic billing-events"
     code, second = tenant.issue("second", caller=cluster.token("wide", "--role", "agent", "--can", grants, "--for", "1h"))
-    assert code == 200 and status(node, "GET", "/api/context/pay", second) == 403
+    assert code == 200 and status(node, "GET", "/v1/events/stream?topics=billing-events&agent_id=second", second) == 403
     assert [one for one in node.get("/api/access/tokens").json() if one["subject"] == "second"][0]["expires_at"]
 
 
@@ -136,7 +136,7 @@ def test_a_tenant_cannot_take_the_name_of_another_agent(cluster):
     for name in ("tokenless", "diarist", "ada-0123abcd"):
         assert other.issue(name)[0] == 409, name
     code, worker = one.issue("worker")
-    assert code == 200 and status(node, "PUT", "/api/agents/worker", worker, {}) == 201
+    assert code == 200 and status(node, "POST", "/v1/agents", worker, {"agentId": "worker", "name": "worker"}) == 200
     assert status(node, "POST", f"/v1/identity/principals/{one.principal['principal_id']}/revoke", one.admin | one.header, {}) == 200
     assert other.issue("worker")[0] == 409
     assert one.issue("worker")[0] == 200

@@ -5,6 +5,8 @@ import json
 
 import jwt
 import pytest
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import connect
 
 from cluster import poll
 from test_access import Guarded, bearer, fetch
@@ -79,6 +81,18 @@ def test_a_tenant_token_acts_as_no_agent_outside_its_tenant(cluster):
         assert status(node, "POST", f"/api/bus/mailbox/{victim}/take", tenant.headers) == 403
         assert status(node, "POST", "/api/events", tenant.headers, {"topic": "a", "type": "t", "source": victim}) == 403
     assert status(node, "GET", "/v1/memory/plans", tenant.headers | {"X-Tenant-ID": other.id}) == 403
+
+
+def test_a_tenant_token_is_refused_outside_the_routes_that_keep_tenants_apart(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    Tenant(node).publish("client", "billing-events", "private")
+    call = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": "remember", "arguments": {"key": "a/b", "value": "c"}}}
+    for method, path, body in [("GET", "/api/events/topic/billing-events", None), ("GET", "/api/stream?topic=billing-events", None),
+                               ("PUT", "/api/context/shared/key", {"value": 1}), ("GET", "/compat/cloudevents/topics/billing-events", None),
+                               ("POST", "/v1/plans/execute", {"tasks": [{"name": "a"}]}), ("POST", "/mcp", call)]:
+        assert "valid only for the API of Soorma" in fetch(node, method, path, tenant.headers, None, body)[1], path
+    with pytest.raises(ConnectionClosed, match="valid only"), connect(node.url.replace("http", "ws") + "/ws", additional_headers=tenant.headers, proxy=None) as socket:
+        socket.recv(10)
 
 
 def test_a_task_reaches_the_worker_of_a_tenant(cluster):

@@ -25,13 +25,21 @@ extension ServiceSet {
         else { return }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
         let needs = endpoint.operation.needs.compactMap { $0.resolved(request.parameters) }
-        do throws(NodeError) { try engine.check(needs) } catch { throw denied(error, engine, reaction) }
+        do throws(NodeError) {
+            if !claim.isForStream {
+                try engine.currentRequest.caller.rights.checkAudience(endpoint.operation.tag.dialect.audience)
+            }
+            try engine.check(needs)
+        } catch { throw denied(error, engine, reaction) }
     }
 
     /// Authenticates a client that opens a connection, and checks that it has at least one permission.
     mutating func admit(_ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction) throws(NodeError) {
         try identify(claim, &engine, reaction)
-        do throws(NodeError) { try engine.checkIsKnown() } catch { throw denied(error, engine, reaction) }
+        do throws(NodeError) {
+            try engine.currentRequest.caller.rights.checkAudience(nil)
+            try engine.checkIsKnown()
+        } catch { throw denied(error, engine, reaction) }
     }
 
     private mutating func identify(

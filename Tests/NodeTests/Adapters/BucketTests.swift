@@ -50,6 +50,7 @@ private struct Watcher {
 struct BucketTests {
     private func cluster(config: String = "{}") -> NodeWorld {
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
+        world.hasNetwork = true
         for (a, b) in [(0, 1), (0, 2), (1, 2)] { world.link(a, b) }
         world.run(milliseconds: 3_000)
         #expect(world.call(0, .put("/compat/nats/buckets/b"), #"{"config":\#(config)}"#).status == 200)

@@ -76,7 +76,7 @@ struct SoormaRegistryTests {
         _ = register(0, Self.agent)
         let again = register(
             0, #"{"agent":{"agentId":"w","name":"V","description":"","capabilities":[],"consumedEvents":[]}}"#)
-        #expect(again.status == 200 && again.text.contains("anew"))
+        #expect(again.status == 200 && again.text.contains("Registered again"))
         let shown = agents(0).first ?? [:]
         #expect(shown["name"] as? String == "V" && (shown["capabilities"] as? [Any])?.isEmpty == true)
         #expect(shown["team"] == nil && (shown["consumedEvents"] as? [String])?.isEmpty == true)

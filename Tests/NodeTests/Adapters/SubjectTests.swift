@@ -98,7 +98,7 @@ struct SubjectTests {
             world.subscribe(session, "_INBOX.\(session)", at: 0)
             world.publish(session, "nobody", reply: "_INBOX.\(session)", "hi", at: 0)
         }
-        #expect(world.protocolLines(1, at: 0) == ["1: HMSG _INBOX.1  16 16/NATS/1.0 503///"])
+        #expect(world.protocolLines(1, at: 0) == ["1: HMSG _INBOX.1  38 38/NATS/1.0 503/Nats-Subject: nobody///"])
         #expect(world.protocolLines(2, at: 0) == [])
     }
 
@@ -123,7 +123,7 @@ struct SubjectTests {
         #expect((found[0]["data"] as? [String: Int]) == ["n": 1])
         #expect(world.protocolLines(0, at: 0).isEmpty, "it wants none of its own")
         let others = (1..<3).flatMap { world.protocolLines(UInt64($0), at: $0) }
-        #expect(others.count { $0.hasPrefix("1: HMSG jobs.a ") && $0.contains("/ce-type: message/") } == 2)
+        #expect(others.count { $0 == "1: MSG jobs.a  7/{\"n\":1}/" } == 2)
         #expect(others.count { $0.hasPrefix("2: ") } == 1, "\(others)")
         // Wildcards do not match subjects that begin with `$`.
         world.subscribe(0, ">", at: 0)

@@ -62,6 +62,7 @@ struct MetricsTests {
     /// A server status with at least one sample of every labelled metric.
     private func everything(_ links: [LinkID]) -> ServerStatus {
         var shell = ServerMetrics()
+        shell.certificateExpiryMs = 0
         shell.disk = DiskHealth()
         shell.disk?.usedBytes = 0
         shell.disk?.freeBytes = 0

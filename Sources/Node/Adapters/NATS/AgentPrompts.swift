@@ -3,8 +3,8 @@ import Engine
 import JSON
 import Kit
 
-/// All agents of the cluster for those who speak Synadia's agent protocol over NATS (core protocol 0.3): they are found as services, and a
-/// prompt to one of them becomes a task.
+/// Offers the cluster's agents to clients of Synadia's agent protocol over NATS (core protocol 0.3). Each agent is listed as
+/// a service, and a prompt to it becomes a task.
 enum AgentPrompts {
     static let subject = "agents.prompt.hypha.cluster."
     static let status = "agents.status.hypha.cluster."
@@ -22,16 +22,16 @@ enum AgentPrompts {
         return String(base64: segment.dropFirst(4)) ?? segment
     }
 
-    // MARK: - Being found
+    // MARK: - Discovery
 
-    /// Answers `$SRV.INFO.agents` and `$SRV.PING.agents` for each agent that speaks no NATS itself (NATS ADR-32).
-    static func introduce(_ question: String) -> ExchangeStep {
-        let words = question.split(separator: ".").map(String.init)
+    /// Responds to `$SRV.INFO.agents` and `$SRV.PING.agents` for each agent that is not a NATS client (NATS ADR-32).
+    static func discover(_ subject: String) -> ExchangeStep {
+        let words = subject.split(separator: ".").map(String.init)
         guard let verb = words.first, ["INFO", "PING"].contains(verb), words.count == 1 || words[1] == "agents" else {
             return .silence
         }
-        return .ask(.get("/api/agents?limit=1000")) { answer in
-            let agents = (answer.body.elements ?? []).filter { agent in
+        return .ask(.get("/api/agents?limit=1000")) { response in
+            let agents = (response.body.elements ?? []).filter { agent in
                 agent["agent_type"]?.string != NATSWorker.type
                     && (words.count < 3 || segment(agent["agent_id"]?.plain ?? "") == words[2])
             }
@@ -62,25 +62,30 @@ enum AgentPrompts {
 
     // MARK: - Prompts
 
-    /// The text of a prompt, which comes as JSON or as it is.
-    static func prompt(_ request: SubjectCall) -> String {
-        request.value["prompt"]?.string ?? request.value.plain
-    }
-
-    /// Lets an agent do what a prompt says, and sends what it says in pieces. An empty message ends the answer.
-    static func ask(_ request: SubjectCall, _ segment: String, by caller: String) -> ExchangeStep {
-        let agent = name(segment)
+    /// The text and the attachments of a prompt, which is a JSON envelope or plain text.
+    private static func parts(of request: SubjectCall) -> [TaskPart] {
+        guard let text = request.value["prompt"]?.string else {
+            return [TaskPart(.string(String(decoding: request.payload, as: UTF8.self)))]
+        }
         let files = (request.value["attachments"]?.elements ?? []).map { attachment in
             var file = TaskPart()
             (file.filename, file.base64) = (attachment["filename"]?.string, attachment["content"]?.string)
             return file
         }
-        let task = ([TaskPart(.string(prompt(request)))] + files).taskFields.overwritten(by: [
-            "created_by": .string(caller), "assigned_to": [.string(agent)],
+        return [TaskPart(.string(text))] + files
+    }
+
+    /// Creates a task from a prompt, and streams its output in chunks. An empty message ends the stream.
+    static func prompt(_ request: SubjectCall, _ segment: String, by caller: String) -> ExchangeStep {
+        guard request.isText else { return fail(400, NATSAdapter.notText.message, to: request.reply) }
+        let task = parts(of: request).taskFields.overwritten(by: [
+            "created_by": .string(caller), "assigned_to": [.string(name(segment))],
         ])
-        return .ask(.post("/api/tasks", task)) { answer in
-            guard answer.isGood, let id = answer.body["id"]?.string else { return fail(answer.status, answer.message) }
-            return .send(["type": "status", "data": "ack"]) { follow(id, nil, said: "") }
+        return .ask(.post("/api/tasks", task)) { response in
+            guard response.isGood, let id = response.body["id"]?.string else {
+                return fail(response.status, response.message, to: request.reply)
+            }
+            return .send(["type": "status", "data": "ack"]) { follow(id, nil, streamed: "", to: request.reply) }
         }
     }
 
@@ -92,63 +97,69 @@ enum AgentPrompts {
         return files.isEmpty ? nil : .array(files)
     }
 
-    private static func fail(_ status: Int, _ message: String) -> ExchangeStep {
+    private static func fail(_ status: Int, _ message: String, to reply: String) -> ExchangeStep {
+        guard !reply.isEmpty else { return .end(["message": .string(message)], status: status) }
         let text = String(decoding: message.utf8.prefix(400), as: UTF8.self)
-        return .end(
-            ExchangeStep.Ending(headers: [("Nats-Service-Error-Code", "\(status)"), ("Nats-Service-Error", text)]))
+        return JetStream.end(
+            status: "", [("Nats-Service-Error-Code", "\(status)"), ("Nats-Service-Error", text)], to: reply)
     }
 
-    private static func follow(_ id: String, _ cursor: String?, said: String) -> ExchangeStep {
-        .events(ofTask: id, after: cursor, waitMs: 20_000) { answer in
-            guard answer.isGood else { return fail(answer.status, answer.message) }
-            var (pieces, said) = ([JSONValue](), said)
-            for event in answer.body["events"]?.elements ?? [] {
+    private static func follow(_ id: String, _ cursor: String?, streamed: String, to reply: String) -> ExchangeStep {
+        .events(ofTask: id, after: cursor, waitMs: 20_000) { response in
+            guard response.isGood else { return fail(response.status, response.message, to: reply) }
+            var (chunks, streamed) = ([JSONValue](), streamed)
+            for event in response.body["events"]?.elements ?? [] {
                 switch event["type"]?.string {
                 case "chunk":
                     let text = event["data"]?["text"]?.string ?? event["data"]?["data"]?.plain ?? ""
-                    said += text
-                    pieces.append(["type": "response", "data": .string(text)])
+                    streamed += text
+                    chunks.append(["type": "response", "data": .string(text)])
                 case "question":
                     let question: JSONValue = [
                         "id": event["id"] ?? "", "prompt": .string(event["data"]?["question"]?.plain ?? ""),
                         "reply_subject": .string("$HYPHA.answer." + Base64URL.encode(Array(id.utf8))),
                     ]
-                    pieces.append(["type": "query", "data": question])
+                    chunks.append(["type": "query", "data": question])
                 default: break
                 }
             }
-            let (task, all) = (answer.body["task"] ?? .null, said)
+            let (task, all) = (response.body["task"] ?? .null, streamed)
             switch task["status"]?.string {
             case "completed":
                 let parts = [TaskPart](resultOf: task)
                 let (text, files) = (parts.filter { $0.base64 == nil }.input.plain, attachments(of: parts))
                 // The result may only repeat the streamed output.
-                let rest = text == said ? "" : text
+                let rest = text == streamed ? "" : text
                 if files != nil || !rest.isEmpty {
-                    pieces.append([
+                    chunks.append([
                         "type": "response",
                         "data": files.map { ["text": .string(rest), "attachments": $0] } ?? .string(rest),
                     ])
                 }
-                return .send(each: pieces[...]) { .end(nil) }
+                return .send(each: chunks[...]) { .end(nil) }
             case "open", "claimed", "waiting":
-                // Who hears nothing for long gives up.
-                if answer.body["events"]?.elements?.isEmpty ?? true {
-                    pieces = [["type": "status", "data": "working"]]
+                // Clients time out after a long silence.
+                if response.body["events"]?.elements?.isEmpty ?? true {
+                    chunks = [["type": "status", "data": "working"]]
                 }
-                return .send(each: pieces[...]) { follow(id, answer.body["cursor"]?.string, said: all) }
+                return .send(each: chunks[...]) {
+                    follow(id, response.body["cursor"]?.string, streamed: all, to: reply)
+                }
             default:
-                return .send(each: pieces[...]) {
-                    fail(500, task["reason"]?.string ?? "the task is \(task["status"]?.plain ?? "over")")
+                return .send(each: chunks[...]) {
+                    fail(500, task["reason"]?.string ?? "the task is \(task["status"]?.plain ?? "over")", to: reply)
                 }
             }
         }
     }
 
-    /// Takes the answer to a question of an agent.
+    /// Passes on a client's answer to the agent's question.
     static func answer(_ request: SubjectCall, to task: String) -> ExchangeStep {
-        .ask(.post("/api/tasks/\(String(base64: task) ?? "")/input", ["text": .string(prompt(request))])) { _ in
-            .silence
+        guard request.isText else { return fail(400, NATSAdapter.notText.message, to: request.reply) }
+        let parts = parts(of: request)
+        let input = JSONValue.members(["text": parts[0].text.map { .string($0) }, "parts": parts.taskFields["parts"]])
+        return .ask(.post("/api/tasks/\(String(base64: task) ?? "")/input", input)) {
+            $0.isGood ? .silence : fail($0.status, $0.message, to: request.reply)
         }
     }
 }

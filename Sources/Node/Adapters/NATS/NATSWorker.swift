@@ -2,14 +2,14 @@ import CRDT
 import JSON
 import Kit
 
-/// Agents that speak Synadia's agent protocol over NATS, as members of the cluster: their heartbeats introduce them, and tasks for them
-/// become prompts. What they answer comes on a subject that names the task, so any node can take it.
+/// Makes the agents of Synadia's agent protocol members of the cluster. A heartbeat registers an agent, and its tasks become
+/// prompts. The reply subject of a prompt names the task, so any node can receive the response.
 enum NATSWorker {
     static let heartbeat = "agents.hb."
     /// The `agent_type` of such agents.
     static let type = "nats"
 
-    /// Works in the name of an agent as long as it is connected here. `subject` is `agent.owner.session`, which is its name, too.
+    /// Claims tasks for an agent while it is connected to this node. `subject` is `AGENT.OWNER.SESSION`, and becomes its name.
     static func begin(_ subject: String) -> Exchange {
         let manifest: JSONValue = [
             "agent_type": .string(type), "description": .string("\(subject), over NATS"),
@@ -17,8 +17,8 @@ enum NATSWorker {
         ]
         let first = ExchangeStep.ask(.post("/api/agents/\(subject)/heartbeat", [:])) { known in
             // A known agent keeps the rest of its manifest, such as capabilities.
-            .ask(APIRequest(known.status == 404 ? .put : .patch, "/api/agents/\(subject)", manifest)) { answer in
-                answer.status == 403 ? ExchangeStep.silence : claim(subject)
+            .ask(APIRequest(known.status == 404 ? .put : .patch, "/api/agents/\(subject)", manifest)) { response in
+                response.status == 403 ? ExchangeStep.silence : claim(subject)
             }
         }
         return Exchange(subject, first)
@@ -47,36 +47,40 @@ enum NATSWorker {
             payload: JSONValue.members(["prompt": .string(prompt), "attachments": files]).encoded())
     }
 
-    /// One task after the other: a session has one conversation.
+    /// Waits for the end of a task before claiming the next, because a session holds only one conversation.
     private static func wait(for id: String, _ agent: String) -> ExchangeStep {
-        .ask(.get("/api/tasks/\(id)?wait_ms=60000")) { answer in
-            guard answer.isGood, answer.body["status"]?.string == "claimed" else { return claim(agent) }
+        .ask(.get("/api/tasks/\(id)?wait_ms=60000")) { response in
+            guard response.isGood, response.body["status"]?.string == "claimed" else { return claim(agent) }
             return .pause(milliseconds: 500) { wait(for: id, agent) }
         }
     }
 
-    // MARK: - Answers
+    // MARK: - Responses
 
-    /// Takes a piece of what an agent answers to a prompt.
-    static func take(_ request: SubjectCall, for task: String) -> Exchange {
+    /// Handles one chunk of an agent's response to a prompt.
+    static func receive(_ request: SubjectCall, for task: String) -> Exchange {
         let words = task.split(separator: ".").map { String(base64: $0) ?? "" }
         guard words.count == 3, let token = Int(words[2]) else { return Exchange(nil, .silence) }
-        return Exchange(words[0], isInOrder: true, take(request, from: words[0], for: words[1], token))
+        return Exchange(words[0], isInOrder: true, receive(request, from: words[0], for: words[1], token))
     }
 
-    private static func take(_ request: SubjectCall, from agent: String, for id: String, _ token: Int)
+    private static func receive(_ request: SubjectCall, from agent: String, for id: String, _ token: Int)
         -> ExchangeStep
     {
         @Sendable func report(_ verb: String, _ fields: JSONValue) -> APIRequest {
             let lease: JSONValue = ["agent_id": .string(agent), "token": .number(token)]
             return .post("/api/tasks/\(id)/\(verb)", lease.merging(fields))
         }
+        @Sendable func fail(_ reason: String) -> ExchangeStep {
+            .ask(report("fail", ["reason": .string(reason), "retry": .bool(false)])) { _ in .silence }
+        }
+        guard request.isText else { return fail("the agent's response is not UTF-8") }
         if let code = request.header("nats-service-error-code") {
             let reason = request.header("nats-service-error") ?? "error \(code)"
             return .ask(report("fail", ["reason": .string(reason)])) { _ in .silence }
         }
         if request.payload.isEmpty {
-            // What it has said is the result.
+            // Without a result, the task completes with its streamed output.
             return .ask(report("complete", [:])) { _ in .silence }
         }
         let (value, data) = (request.value, request.value["data"])
@@ -84,33 +88,35 @@ enum NATSWorker {
         case "response":
             // The result is joined from the output, which holds only text.
             guard data?["attachments"]?.elements?.isEmpty ?? true else {
-                let reason = "the agent's response has attachments, which a task cannot take from NATS; send a link"
-                return .ask(report("fail", ["reason": .string(reason), "retry": .bool(false)])) { _ in .silence }
+                return fail("the agent's response has attachments, which a task cannot take from NATS; send a link")
             }
             let text = data?.string ?? data?["text"]?.string ?? ""
-            return .ask(report("output", ["text": .string(text)])) { _ in .silence }
+            return .ask(report("output", ["text": .string(text)])) {
+                $0.isGood ? .silence : fail("the agent's response cannot be stored: \($0.message)")
+            }
         case "query":
             let (question, subject) = (data?["prompt"]?.string ?? "", data?["reply_subject"]?.string ?? "")
             return .events(ofTask: id, where: { _ in false }) { known in
                 .ask(report("ask", ["question": .string(question)])) { asked in
                     guard asked.isGood else { return .silence }
-                    return .beside(bring(known.body["cursor"]?.string, of: id, to: subject)) { .silence }
+                    return .beside(relayAnswer(known.body["cursor"]?.string, of: id, to: subject)) { .silence }
                 }
             }
         default: return .silence
         }
     }
 
-    /// Waits for the answer to a question, and brings it to the agent.
-    private static func bring(_ cursor: String?, of id: String, to subject: String) -> ExchangeStep {
-        .events(ofTask: id, after: cursor, waitMs: 60_000) { answer in
-            let told = answer.body["events"]?.elements?.first { $0["topic"]?.string?.hasSuffix(".input") ?? false }
-            guard let data = told?["data"] else {
-                let goesOn = answer.isGood && answer.body["task"]?["status"]?.string == "claimed"
-                return goesOn ? bring(answer.body["cursor"]?.string, of: id, to: subject) : .silence
+    /// Waits for the answer to a question, and sends it to the agent.
+    private static func relayAnswer(_ cursor: String?, of id: String, to subject: String) -> ExchangeStep {
+        .events(ofTask: id, after: cursor, waitMs: 60_000) { response in
+            let input = response.body["events"]?.elements?.first { $0["topic"]?.string?.hasSuffix(".input") ?? false }
+            guard let data = input?["data"] else {
+                let isRunning = response.isGood && response.body["task"]?["status"]?.string == "claimed"
+                return isRunning ? relayAnswer(response.body["cursor"]?.string, of: id, to: subject) : .silence
             }
             let text = data["text"]?.plain ?? data["data"]?.plain ?? data.plain
-            return .publish(message(text, to: subject)) { .silence }
+            let files = AgentPrompts.attachments(of: TaskPart.all(in: data["parts"]))
+            return .publish(message(text, to: subject, files: files)) { .silence }
         }
     }
 }

@@ -69,26 +69,36 @@ package final class Rights: Equatable, Sendable {
     package let limits: Limits
     /// The expiry, in milliseconds since the Unix epoch.
     package let untilMs: UInt64
+    /// The only API at which the credential is accepted, like the claim `aud` of RFC 7519, section 4.1.3; nil for all.
+    package let audience: String?
 
     /// The rights of the node itself, and of an operator without a credential.
     package static let unrestricted = Rights(operator: "", isAuthenticated: false)
     static let empty = Rights(subject: "", isAuthenticated: false, grants: Grants([]))
 
     package init(
-        subject: String, isAuthenticated: Bool, grants: Grants, limits: Limits = Limits(), untilMs: UInt64 = .max
+        subject: String, isAuthenticated: Bool, grants: Grants, limits: Limits = Limits(), untilMs: UInt64 = .max,
+        audience: String? = nil
     ) {
         (self.subject, self.isAuthenticated, self.limits, self.untilMs) = (subject, isAuthenticated, limits, untilMs)
-        (isOperator, self.grants, reading) = (false, grants, grants.reading)
+        (isOperator, self.grants, reading, self.audience) = (false, grants, grants.reading, audience)
     }
 
     package init(operator subject: String, isAuthenticated: Bool, untilMs: UInt64 = .max) {
         (self.subject, self.isAuthenticated, limits, self.untilMs) = (subject, isAuthenticated, Limits(), untilMs)
-        (isOperator, grants, reading) = (true, nil, nil)
+        (isOperator, grants, reading, audience) = (true, nil, nil, nil)
     }
 
     /// The name under which its usage is counted. Callers without a credential choose their names freely, so they
     /// share one account.
     package var account: String { isAuthenticated ? subject : "" }
+
+    /// Throws 403 if the credential is only for another API than `api`, which is nil for the native one.
+    package func checkAudience(_ api: String?) throws(NodeError) {
+        guard let audience, audience != api else { return }
+        throw .forbidden(
+            "this token is valid only for the API of \(audience); ask an operator for another (`hypha token create`)")
+    }
 
     /// The limits that a role sets. Nil means the default (docs/reference/limits.md).
     package struct Limits: Hashable, Sendable {

@@ -7,6 +7,9 @@ package struct Claim: Hashable, Sendable {
     /// The agent that the client wants to act as, from `Hypha-Agent` or `?agent=`.
     package var agent: Name?
     package var credential: Credential
+    /// Whether an adapter makes the request on behalf of a stream that was already admitted. The credential's audience was
+    /// checked then, and does not limit the adapter to its own routes.
+    package var isForStream = false
 
     /// A client on the node's own machine that names no agent and has no credential.
     package static var local: Claim { Claim(nil, .loopback) }

@@ -102,7 +102,7 @@ package indirect enum ExchangeStep: Sendable {
         package var body: JSONValue?
         /// Replaces `body` if the response is not JSON. `headers` must then name its `Content-Type`.
         package var bytes: [UInt8]?
-        /// Headers of the HTTP response, or of the final message to a publish-subscribe client.
+        /// Headers of the HTTP response.
         package var headers: [(name: String, value: String)] = []
         /// Whether a publish-subscribe client gets no final message.
         package var isSilent = false

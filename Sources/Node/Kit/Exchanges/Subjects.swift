@@ -76,6 +76,9 @@ package struct SubjectCall: Sendable {
     /// The value of a header, by its lower-case name.
     package func header(_ name: String) -> String? { headers.values(name).first }
 
+    /// Whether the payload is UTF-8. If it is not, `value` loses bytes.
+    package var isText: Bool { String(validating: payload, as: UTF8.self) != nil }
+
     /// The payload as JSON, or else as text.
     package var value: JSONValue { (try? JSONValue(payload)) ?? .string(String(decoding: payload, as: UTF8.self)) }
 

@@ -37,6 +37,8 @@ package struct Dialect: Sendable {
     package var streamsToBrowsers = true
     /// Whether the credential is an API key that may also name an agent and a task (`ModelKey`).
     package var readsModelKey = false
+    /// The name of this API, if it issues tokens that are valid nowhere else (`Rights.audience`).
+    package var audience: String?
 
     package init() {}
 

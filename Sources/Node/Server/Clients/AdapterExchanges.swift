@@ -3,7 +3,6 @@ import Engine
 import JSON
 import Kit
 import NodeCore
-import NATS
 import Transport
 
 /// Executes the steps of protocol adapters: sends their requests to the core on behalf of their clients, and sends the
@@ -16,6 +15,8 @@ final class AdapterExchanges: LoopObserver {
         let connection: ConnectionID
         /// The requesting NATS client and its reply subject.
         var inbox: (client: ConnectionID, subject: String)?
+        /// The subject of the NATS message that began the exchange.
+        var subject = ""
         let client: Client
         var claim: Claim
         /// The acknowledgement level of its writes.
@@ -103,8 +104,20 @@ final class AdapterExchanges: LoopObserver {
         go(on: new, exchange.first.guarded)
     }
 
+    /// Begins an exchange that runs for as long as a client's stream is open.
+    func begin(_ exchange: Exchange, besideStream client: ConnectionID, _ credential: Credential) {
+        var claim = Claim(exchange.agent.map { Name($0) }, credential)
+        claim.isForStream = true
+        begin(exchange, for: client, claim, subject: "", reply: "")
+    }
+
     /// Begins an exchange for a NATS client's message.
-    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, answeringTo subject: String) {
+    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, call: SubjectCall) {
+        let claim = Claim(exchange.agent.map { Name($0) }, credential)
+        begin(exchange, for: client, claim, subject: call.subject, reply: call.reply)
+    }
+
+    private func begin(_ exchange: Exchange, for client: ConnectionID, _ claim: Claim, subject: String, reply: String) {
         let asking = clients[client] ?? Client()
         clients[client] = asking
         // Refuse the request if the client has too many open ones. Exchanges that run in order are exempt: they finish
@@ -116,11 +129,12 @@ final class AdapterExchanges: LoopObserver {
                 "status": .number(503), "body": NodeError.unavailable(text).json,
                 "error": ["code": .number(503), "description": .string(text)],
             ]
+            guard !reply.isEmpty else { return side.nats.refuse(publishTo: subject, text, client) }
             return side.nats.respond(
-                ExchangeStep.Publication(subject: subject, payload: refusal.encoded()), to: client)
+                ExchangeStep.Publication(subject: reply, payload: refusal.encoded()), to: client)
         }
-        let new = Running(side.server.makeConnectionID(), Claim(exchange.agent.map { Name($0) }, credential), asking)
-        new.inbox = (client, subject)
+        let new = Running(side.server.makeConnectionID(), claim, asking)
+        (new.inbox, new.subject) = ((client, reply), subject)
         running[new.connection] = new
         asking.exchanges += 1
         guard exchange.isInOrder else { return go(on: new, exchange.first) }
@@ -362,11 +376,11 @@ final class AdapterExchanges: LoopObserver {
         forget(exchange)
         if let inbox = exchange.inbox {
             guard !ending.isSilent else { return }
+            if inbox.subject.isEmpty, ending.status >= 400 {
+                return side.nats.refuse(publishTo: exchange.subject, ending.body?["message"]?.plain ?? "", inbox.client)
+            }
             return side.nats.respond(
-                ExchangeStep.Publication(
-                    subject: inbox.subject,
-                    headers: ending.headers.isEmpty ? [] : MessageHeaders(ending.headers).encoded(),
-                    payload: ending.bytes ?? ending.body?.encoded() ?? []),
+                ExchangeStep.Publication(subject: inbox.subject, payload: ending.body?.encoded() ?? []),
                 to: inbox.client)
         }
         guard !exchange.isStream else {

@@ -466,7 +466,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
                 return feed(.sessionClosed(SessionID(request.rawValue)), RawSpan())
             }
             if let (exchange, credential) = companions[connection] {
-                exchanges.begin(exchange, for: connection, credential, answeringTo: "")
+                exchanges.begin(exchange, besideStream: connection, credential)
             }
         case .relay(let relayed): relay(relayed)
         case .notify(let session): server.notify(ConnectionID(session.rawValue))

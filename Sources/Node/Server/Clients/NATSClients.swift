@@ -126,6 +126,13 @@ final class NATSClients {
         side.server.send(connection, .text, Array("-ERR '\(why)'\r\n".utf8).span.bytes)
     }
 
+    /// Reports a failed message that has no reply subject. This is the only error after which clients keep their connection.
+    func refuse(publishTo subject: String, _ reason: String, _ connection: ConnectionID) {
+        guard has(connection) else { return }
+        let text = "Permissions Violation for Publish to \"\(subject)\" (\(reason))"
+        report(String(decoding: text.utf8.prefix(1_000).map { max($0, 0x20) }, as: UTF8.self), to: connection)
+    }
+
     func overran(_ connection: ConnectionID) { refuse(connection, "Slow Consumer") }
 
     // MARK: - In
@@ -304,7 +311,7 @@ final class NATSClients {
             subject: name, reply: bytes.text(reply), headers: bytes.extracting(headers).array,
             payload: bytes.extracting(payload).array, name: client.name,
             isAuthenticated: !client.credential.isAnonymous)
-        side.exchanges.begin(route.begin(call), for: connection, client.credential, answeringTo: bytes.text(reply))
+        side.exchanges.begin(route.begin(call), for: connection, client.credential, call: call)
     }
 
     /// Whether a client is subscribed to a subject.

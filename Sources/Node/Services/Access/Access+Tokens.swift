@@ -14,7 +14,7 @@ extension Access {
     /// `revoke(for:)` revokes the token together with that principal. Also deletes tokens that ended over a week ago.
     package func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
-        for principal: Name? = nil, _ tx: inout Transaction
+        for principal: Name? = nil, audience: String? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> String {
         guard let new else { throw .unavailable("tokens need OpenSSL 3 on this machine: apt-get install libssl3") }
         guard (1...LogEntry.maximumByBytes).contains(subject.text.utf8.count) else {
@@ -45,6 +45,7 @@ extension Access {
         ]
         if let untilMs { changes.append(Field.until.set(untilMs)) }
         if let principal { changes.append(Field.principal.set(principal)) }
+        if let audience { changes.append(Field.audience.set(audience)) }
         try tx.put(Token.document(Name(new.id)), changes)
         let data: JSONValue = [
             "id": .string(new.id), "subject": .string(subject.text), "roles": roles.json, "grants": .texts(grants),

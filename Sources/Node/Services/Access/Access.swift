@@ -114,7 +114,8 @@ package struct Access: Service {
             guard token.revokedMs == nil else { throw refusal("was revoked") }
             guard token.untilMs > now else { throw refusal("has expired; ask an operator for a new one") }
             found = try Self.rights(
-                token.subject, roles: token.roles, more: token.grants, untilMs: token.untilMs, tx.documents)
+                token.subject, roles: token.roles, more: token.grants, untilMs: token.untilMs, audience: token.audience,
+                tx.documents)
         case .statement(let statement):
             guard statement.untilMs > now else { throw refusal("has expired; get a new one from its issuer") }
             let trusted = tx.settings.signers.values.joined()
@@ -157,6 +158,7 @@ package struct Access: Service {
     /// The current rights of a subject with these roles and additional grants.
     static func rights(
         _ subject: Name, isAuthenticated: Bool = true, roles: [Name], more: [String] = [], untilMs: UInt64 = .max,
+        audience: String? = nil,
         _ documents: DocumentMap
     ) throws(NodeError) -> Rights {
         var grants: [Grant] = []
@@ -173,8 +175,7 @@ package struct Access: Service {
         for text in more { grants.append(try Grant(text, me: subject.text)) }
         return Rights(
             subject: subject.text, isAuthenticated: isAuthenticated, grants: Grants(grants),
-            limits: limits ?? Rights.Limits(),
-            untilMs: untilMs)
+            limits: limits ?? Rights.Limits(), untilMs: untilMs, audience: audience)
     }
 
     // MARK: - Ending access

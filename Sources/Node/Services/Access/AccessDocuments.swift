@@ -33,6 +33,7 @@ struct Token: JSONView {
         static let until = Stored<UInt64>(.access, "until", .count)
         static let revoked = Stored<UInt64>(.access, "revoked", .count)
         static let principal = Stored(.access, "principal", .anyName)
+        static let audience = Stored(.access, "audience", .text)
     }
 
     let id, subject: Name
@@ -43,11 +44,13 @@ struct Token: JSONView {
     let revokedMs: UInt64?
     /// The identity in another service for which the token was issued. Revoking that identity revokes the token.
     let principal: Name?
+    let audience: String?
 
     static let schemaName: String? = "Token"
     static let fields: [JSONField<Self>] = [
         .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName, "The token's holder."),
         .computed("roles", \.roles, .list(of: .anyName)), .computed("grants", \.grants, .list(of: .text)),
+        .computed("audience", \.audience, .optional(.text), "The only API that accepts the token.").omittingNull,
         .computed("created_at", \.createdMs, .time),
         .computed("expires_at", { $0.untilMs == .max ? nil : $0.untilMs }, .optional(.time)).omittingNull,
         .computed("revoked_at", \.revokedMs, .optional(.time)).omittingNull,
@@ -70,6 +73,7 @@ struct Token: JSONView {
         (roles, grants) = (try Field.roles.value(in: fields) ?? [], try Field.grants.value(in: fields) ?? [])
         (createdMs, untilMs) = (try Field.created.value(in: fields) ?? 0, try Field.until.value(in: fields) ?? .max)
         (revokedMs, principal) = (try Field.revoked.value(in: fields), try Field.principal.value(in: fields))
+        audience = try Field.audience.value(in: fields)
     }
 
     func isOver(atMs now: UInt64) -> Bool { revokedMs != nil || untilMs <= now }

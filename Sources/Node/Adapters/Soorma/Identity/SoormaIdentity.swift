@@ -125,7 +125,9 @@ package struct SoormaIdentity: Service {
     ) throws(NodeError) -> String {
         let new = tx.call.attachment as? NewToken
         return try tx.with(Access.self) {
-            try $0.issue(new, subject: subject, roles: [], grants: grants, untilMs: untilMs, for: principal, &$1)
+            try $0.issue(
+                new, subject: subject, roles: [], grants: grants, untilMs: untilMs, for: principal,
+                audience: Dialect.soorma.audience, &$1)
         }
     }
 

@@ -6,6 +6,8 @@ extension Dialect {
     package static let soorma = {
         var dialect = Dialect()
         (dialect.strictness, dialect.invalidStatus, dialect.streamsToBrowsers) = (.ignoringUnknownFields, 422, false)
+        // Only these routes keep tenants apart, so the tokens of tenants are accepted nowhere else.
+        dialect.audience = "Soorma"
         dialect.errorBody = { error in
             guard case .object(let fields) = error.json else { return .null }
             return .object(fields + [("detail", .string(error.message))])
