@@ -12,7 +12,7 @@ extension Aethermind {
     static let agentRoutes: [Route<Workflows>] = [
         Route(
             .get, "/api/agents", "List the agents that can be run",
-            about: "These are the introduced agents, those that take work, and those that are a model and a prompt.",
+            about: "Includes registered agents, workers, and agents defined by a model and a prompt.",
             tag: tag, needs: [.read(.agent)]
         ) { (workflows: inout Workflows, page: CompletePage, tx) -> Response<[RunnableAgent]> in
             try page.page.response(sorting: workflows.agentNames(tx), tx.meter) {
@@ -21,16 +21,16 @@ extension Aethermind {
         },
         Route(
             .post, "/api/agents", "Create an agent from a model and a prompt",
-            about: "A gateway runs it, unless a program takes work under its name.", tag: tag, needs: [],
-            statuses: [201: "The agent.", 200: "The agent existed, and is changed.", 507: "There are too many."]
+            about: "A gateway runs the agent, unless a worker claims tasks under its name.", tag: tag, needs: [],
+            statuses: [201: "The agent.", 200: "The existing agent was updated.", 507: "The agent limit is reached."]
         ) { try create($1, $0, &$2) },
         Route(.get, "/api/agents/{id}", "Get an agent", tag: tag, needs: [.read(.agent)], statuses: [404: unknown]) {
             (workflows: inout Workflows, agent: AgentPath, tx) -> Response<RunnableAgent> in
             .ok(RunnableAgent(try agent.name(to: .read, workflows, tx), workflows, tx))
         },
         Route(
-            .delete, "/api/agents/{id}", "Delete an agent that is a prompt", tag: tag, needs: [], traits: .end,
-            statuses: [404: unknown, 409: "The agent is a program."]
+            .delete, "/api/agents/{id}", "Delete a prompt-based agent", tag: tag, needs: [], traits: .end,
+            statuses: [404: unknown, 409: "The agent is not prompt-based."]
         ) { (workflows: inout Workflows, agent: AgentPath, tx) -> Response<NoContent> in
             let name = try agent.name(to: .act, workflows, tx)
             guard tx.documents.exists(DocumentKind.prompt.name(name)) else {
@@ -99,15 +99,16 @@ private struct NewAgent: JSONRecord {
         .ifSet("maxTokens", \.settings.maximumTokens, .integer(1...1 << 31)),
         .ifSet(
             "timeout", \.settings.timeoutMs, .integer(1...86_400_000),
-            "The default time for an attempt, in milliseconds."),
-        .ifSet("maxRetries", \.settings.retries, .integer(0...100), "The default number of further attempts."),
+            "The default timeout of an attempt, in milliseconds."),
+        .ifSet("maxRetries", \.settings.retries, .integer(0...100), "The default number of retries."),
     ]
 
     mutating func validate() { if let provider { settings.model = "\(provider)/\(settings.model)" } }
 }
 
 private struct RunnableAgent: JSONView {
-    /// It has all numbers for every agent, because the dashboard formats them without a check.
+    /// Unset temperature, timeout and retries are reported as defaults, because the dashboard formats them without a
+    /// null check.
     struct Configuration: JSONView {
         let name: Name
         let settings: Prompt

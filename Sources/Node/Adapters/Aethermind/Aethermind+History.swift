@@ -70,7 +70,7 @@ private struct CostRequest: JSONRecord {
         .inline(\.query.page),
     ]
 
-    /// A time, or a date that `time` completes. The dashboard sends an empty string for none.
+    /// Parses a timestamp, or a date to which `time` is appended. The dashboard sends an empty string for no value.
     private static func date(at time: String) -> JSONType<UInt64?> {
         JSONType<String>.text.converting(
             expecting: "a date such as 2026-01-31, or a time",

@@ -8,13 +8,13 @@ import Workflows
 /// Pushes executions and logs to dashboards.
 extension Aethermind {
     enum Watch: Equatable, Sendable {
-        /// WebSocket messages `{type, data, timestamp}` whose type is one of these channels. `*` stands for all.
+        /// WebSocket messages `{type, data, timestamp}` whose type is one of these channels. `*` matches every type.
         case channels(Set<String>)
         /// Server-Sent Events with log lines.
         case logs
     }
 
-    /// All watchers get the same messages, so each needs the grant for all of them.
+    /// Messages are not filtered per watcher, so every watcher needs the grant to read all tasks.
     static let watching: [Need] = [.all(.read, .task, ">")]
 
     private static let channels = [

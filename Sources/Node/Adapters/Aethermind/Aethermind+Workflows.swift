@@ -41,7 +41,7 @@ private struct EstimateRequest: JSONRecord {
     ]
 }
 
-/// A workflow whose steps name their successors. Native steps name their dependencies.
+/// A workflow in Aethermind's format, whose steps name their successors. Native steps name their dependencies.
 private struct LinkedWorkflow: JSONRecord {
     struct Step: JSONRecord {
         var id = "", agent = ""
@@ -55,7 +55,7 @@ private struct LinkedWorkflow: JSONRecord {
             .field("dependsOn", \.dependsOn, .list(of: .text, count: 0...1_000)),
             .ifSet("condition", \.condition, .text), .ifSet("input", \.input, .json),
             .field(
-                "parallel", \.isParallel, .bool, "Must be true: steps that do not depend on each other run at once."),
+                "parallel", \.isParallel, .bool, "Must be true: independent steps always run in parallel."),
         ]
 
         /// In Aethermind, `step.field` holds if that field exists and is truthy.
@@ -77,7 +77,8 @@ private struct LinkedWorkflow: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .required("name", \.name, .name), .ifSet("description", \.description, .text(bytes: 0...65_536)),
         .required("steps", \.steps, .list(of: .record, count: 1...1_000)),
-        .ifSet("entryPoint", \.entryPoint, .shortText, "The first step. Steps that it does not lead to are skipped."),
+        .ifSet(
+            "entryPoint", \.entryPoint, .shortText, "The first step. Steps that are unreachable from it are skipped."),
     ]
 
     func validate() throws(NodeError) {

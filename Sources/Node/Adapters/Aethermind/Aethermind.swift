@@ -7,8 +7,8 @@ import Workflows
 
 /// The API of Aethermind, an agent platform with a dashboard (docs/guides/aethermind.md).
 ///
-/// Its routes are native ones under a prefix, whose responses get Aethermind's field names. A route is declared again
-/// here only if its request or its structure differs.
+/// Most routes are native routes mounted under a prefix, with response fields renamed to Aethermind's. A route has its
+/// own declaration here only if its request or response structure differs.
 package struct Aethermind: Service {
     package static let prefix = "/compat/aethermind"
 
@@ -74,7 +74,7 @@ package struct Aethermind: Service {
         return cost.overwritten(by: ["tokens": tokens, "currency": "USD"])
     }
 
-    /// The clients that watch executions and logs, and the positions of the events that they have not received yet.
+    /// The clients that watch executions and logs.
     var watchers: [SessionID: Watch] = [:]
     var unsent: [Int] = []
 
@@ -84,7 +84,7 @@ package struct Aethermind: Service {
         Route<Self>(route, under: prefix, tag: tag, spelling: spelling).pagedByOffset
     }
 
-    /// The native routes that take the same requests as Aethermind's.
+    /// The native routes whose requests are the same as Aethermind's.
     private static func native<Native>(_ routes: [Route<Native>]) -> [Route<Native>] {
         let wanted: Set = [
             "GET /api/workflows/{name}", "POST /api/workflows/{name}/execute", "GET /api/executions",
@@ -94,7 +94,7 @@ package struct Aethermind: Service {
     }
 
     private static let ownRoutes: [Route<Self>] = [
-        Route(.get, prefix + "/api/health", "Check that the node takes writes", tag: tag, needs: []) {
+        Route(.get, prefix + "/api/health", "Check that the node accepts writes", tag: tag, needs: []) {
             (_, _: NoInput, tx) -> Response<Health> in
             try tx.cluster.checkWritable()
             return .ok(Health(nowMs: tx.nowMs))
@@ -111,7 +111,7 @@ package struct Aethermind: Service {
 
 }
 
-/// The dashboard follows no `Link`, so its lists have as many items as possible by default.
+/// The dashboard does not follow `Link` headers, so its lists default to the maximum page size.
 struct CompletePage: JSONRecord {
     var page = Page<Name>(limit: Paging.maximumLimit)
 

@@ -89,7 +89,7 @@ package struct Registry: Service {
         return try respond(&tx) { try $0.write(changes, by: $1.caller, &$1) }
     }
 
-    /// Runs an operation of the service `Agents`, and shows the resulting agent as a registration.
+    /// Runs an operation of the `Agents` service and returns the resulting agent as a registration.
     private static func respond(
         _ tx: inout Transaction, _ operation: (inout Agents, inout Transaction) throws -> (AgentView, Reply)
     ) throws -> Response<Registration> {
@@ -115,7 +115,7 @@ private struct Registration: JSONView {
         .computed("metadata", { $0.agent[.metadata] }, .members),
         .computed("registered_at", { $0.agent.number(.registered) ?? $0.agent.createdMs }, .time),
         .computed("last_heartbeat", \.agent.aliveMs, .time),
-        .computed("message_count", \.messages, .count, "The direct messages from and to it that this node has read."),
+        .computed("message_count", \.messages, .count, "Direct messages from and to it, as seen by this node."),
     ]
 
     init(_ agents: Agents, _ agent: AgentView, _ tx: inout Transaction) throws {
@@ -151,7 +151,8 @@ private struct RegistryQuery: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .field("type", \.filter.type, .optional(.anyName), "Only agents of this type."),
         .field(
-            "status", \.filter.status, .optional(.anyName), "Only agents with this status. Silent ones are `offline`."),
+            "status", \.filter.status, .optional(.anyName),
+            "Only agents with this status. Expired agents are `offline`."),
         .capability(\.filter.capability), .inline(\.filter.page),
     ]
 

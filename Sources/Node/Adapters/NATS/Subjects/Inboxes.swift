@@ -4,10 +4,11 @@ import JSON
 
 /// The owners of all inboxes that have a subscription at any node.
 ///
-/// A NATS client receives its replies on subjects below `_INBOX.NAME`, and every responder learns that name from the
-/// reply subject of a request. So the name is no secret. An inbox belongs to the caller who subscribed to it first, until
-/// its last subscription ends. Owners are callers and not connections, so a client keeps its inbox when it reconnects to
-/// another node. Both sides of a partition can give one inbox to different callers; afterwards it is foreign to both.
+/// A NATS client receives its replies on subjects below `_INBOX.NAME`. The name is not secret, because every responder
+/// sees it in the reply subject of a request. An inbox therefore belongs to its first subscriber until its last
+/// subscription ends. Owners are callers, not connections, so a client keeps its inbox when it reconnects to another
+/// node. If the two sides of a partition assign one inbox to different callers, neither owns it after the partition
+/// heals.
 struct InboxOwners: Sendable {
     private static let prefix = Array("_INBOX.".utf8)
 
@@ -22,7 +23,7 @@ struct InboxOwners: Sendable {
         return AddressPattern.isAddress(subject.extracting(name)) ? name : nil
     }
 
-    /// The name under which a caller owns inboxes. It is empty for all operators.
+    /// The key that identifies a caller as an inbox owner. All operators share the empty key.
     static func owner(_ caller: Caller) -> [UInt8] {
         guard !caller.isOperator else { return [] }
         let kind: UInt8 = caller.isAuthenticated ? 2 : 1
@@ -48,7 +49,8 @@ struct InboxOwners: Sendable {
     }
 }
 
-/// The reply subjects of the latest requests that one client has received. It may publish on these without a grant.
+/// The reply subjects of the latest requests that one client has received. The client may publish to these without a
+/// grant.
 struct ReceivedRequests: Sendable {
     /// At least this many subjects are kept, and at most twice as many.
     private static let generation = 2_048

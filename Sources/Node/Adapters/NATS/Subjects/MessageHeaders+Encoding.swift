@@ -1,7 +1,8 @@
 import Kit
 
 extension MessageHeaders {
-    /// The header block (NATS ADR-4). A field whose name is not a token is left out, and control characters in values become spaces.
+    /// Encodes the header block (NATS ADR-4). Fields with invalid names are omitted, and control characters in values
+    /// become spaces.
     ///
     /// - Parameter original: A block to which the fields are added. By default a new one is started.
     package func encoded(after original: [UInt8] = []) -> [UInt8] {

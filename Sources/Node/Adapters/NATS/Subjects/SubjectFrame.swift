@@ -1,7 +1,7 @@
 import CRDT
 import Gossip
 
-/// What the clients of a node want to hear: a pattern, and the name of a queue if only one of its members gets each message.
+/// A subscription as it is announced to peers: a subject pattern and a queue group, which is empty for none.
 struct Interest: Hashable, Sendable {
     let pattern: [UInt8]
     let queue: [UInt8]
@@ -9,18 +9,20 @@ struct Interest: Hashable, Sendable {
     var owner: [UInt8] = []
 }
 
-/// What nodes send each other about messages that are not stored.
+/// The peer frame for transient (unstored) messages. Its first byte selects one of two layouts.
 ///
-/// | frame | bytes |
-/// |---|---|
-/// | 0 interests | 1 for all, 0 for changes; the sender's address for NATS clients; then for each 1 for new or 0 for gone, pattern, queue, owner |
-/// | 1 message | the sum of 1 if it is for everybody, not for queues alone, 2 if another node had it first, and 4 for a dead letter; the names of queues that choose a member there; subject, reply, headers; the payload |
+/// 0, interests: 1 for the full state or 0 for a delta; the sender's address for NATS clients; a list of changes. Each
+/// change is 1 (added) or 0 (removed), followed by pattern, queue and owner.
 ///
-/// Texts have their length before them as a varint, lists their count.
+/// 1, message: a flags byte; a list of the queue groups that the receiving node must deliver to; subject, reply and
+/// headers; and the payload, which extends to the end of the frame. The flags are 1 (also deliver to subscriptions
+/// without a queue group), 2 (already relayed once) and 4 (dead letter).
+///
+/// Strings are prefixed with their length and lists with their count, both as varints.
 enum SubjectFrame {
     static let type = Frame.FrameType(rawValue: 24)
 
-    /// How many changes one frame holds. The rest follow in others.
+    /// Per frame. Longer lists are split across frames.
     static let maximumChanges = 1_000
 
     struct Change: Sendable {

@@ -1,13 +1,14 @@
 import CRDT
 import JSON
 
-/// Finds those whose patterns fit a subject, in a time that grows with the segments of the subject and with what is found.
+/// A trie of subject patterns, with one level per segment. The cost of a match depends on the subject's segments and
+/// the matching branches, not on the total number of patterns.
 struct SubjectTree<Value: Hashable & Sendable>: Sendable {
     private struct Node: Sendable {
         var words = ByteMap<Int32>()
-        /// The node behind `*`.
+        /// The child for `*`; -1 for none.
         var any: Int32 = -1
-        /// Whose patterns end here, and whose end with `>` behind this.
+        /// Values whose patterns end at this node. `tails` holds those whose patterns continue with `>`.
         var ends: [Value] = []
         var tails: [Value] = []
 
@@ -27,7 +28,7 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
     }
 
     private var nodes = [Node()]
-    /// The index of each value in its list, and how often it was inserted there. Removal needs no search.
+    /// Each value's index in its list and its reference count, so that removal takes constant time.
     private var slots: [Slot: (index: Int, count: Int)] = [:]
     private var free: [Int32] = []
     private(set) var count = 0
@@ -63,7 +64,7 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
         nodes[slot.node][isTail: slot.isTail].append(slot.value)
     }
 
-    /// Returns whether the value was there.
+    /// Returns whether the value was present.
     private mutating func take(_ slot: Slot) -> Bool {
         guard let (index, count) = slots[slot] else { return false }
         slots[slot] = count > 1 ? (index, count - 1) : nil
@@ -85,7 +86,7 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
         if remove(value, pattern.segments[...], from: 0) { count -= 1 }
     }
 
-    /// Returns whether the value was there.
+    /// Returns whether the value was present.
     private mutating func remove(_ value: Value, _ rest: ArraySlice<AddressPattern.Segment>, from at: Int) -> Bool {
         guard let segment = rest.first else { return take(Slot(node: at, isTail: false, value: value)) }
         let next: Int
@@ -109,7 +110,7 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
         return true
     }
 
-    /// Appends all whose patterns fit. Of the first `named` segments, no wildcard covers any.
+    /// Appends the values whose patterns match. Wildcards do not match the first `named` segments of the subject.
     func match(_ subject: RawSpan, named: Int = 0, into found: inout [Value]) {
         match(subject, from: 0, at: 0, named, &found)
     }

@@ -5,17 +5,17 @@ import Kit
 
 /// The grants that NATS clients need (docs/guides/nats.md). Subjects count as topics, except for inboxes and `$HYPHA.`.
 ///
-/// A subscription is checked for everything that its pattern can match, when it begins and whenever the client's rights
-/// change. So delivery needs no check, except for dead letters (`EnclosedEvent`).
+/// A subscription is checked against every subject that its pattern can match, both when it is created and whenever the
+/// client's rights change. Delivery therefore needs no check, except for dead letters (`EnclosedEvent`).
 extension Subjects {
     static let hypha = Array("$HYPHA".utf8)
     static let nodePrefix = Array("$HYPHA.".utf8)
 
     // MARK: - Publishing
 
-    /// Refuses a message that the engine's caller may not pass on.
+    /// Throws unless `tx.caller` may publish this transient message.
     ///
-    /// Responders publish on the reply subject with their own rights, so the requester needs the right to publish there,
+    /// Responders publish to the reply subject with their own rights, so the requester must be allowed to publish there
     /// too.
     func checkMayPublish(
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ tx: borrowing Transaction
@@ -46,8 +46,8 @@ extension Subjects {
 
     private static var reserved: NodeError { NodeError(.forbidden, "only nodes publish on this subject") }
 
-    /// Whether a subject is in the client's own inbox, or is the inbox of a request that the client has received. A
-    /// read-only caller may not reply: it could outrun the real responder.
+    /// Whether the client may publish without a grant: to its own inbox, or to the reply subject of a request that it
+    /// has received. A read-only caller may not reply to a request, because it could beat the real responder.
     private func mayReply(on subject: RawSpan, from session: SessionID, _ tx: borrowing Transaction) -> Bool {
         guard let grants = tx.caller.grants, let client = clients[session] else { return false }
         if inboxes.belongs(subject, to: client.owner) == true { return true }
@@ -62,7 +62,7 @@ extension Subjects {
 
     // MARK: - Subscribing
 
-    /// Refuses a subscription that could match a message that the engine's caller may not read.
+    /// Throws if the subscription could match a message that `tx.caller` may not read.
     func checkMaySubscribe(_ interest: Interest, _ pattern: AddressPattern, _ tx: borrowing Transaction)
         throws(NodeError)
     {
@@ -86,7 +86,8 @@ extension Subjects {
 }
 
 extension Subjects.Client {
-    /// Remembers the reply subject of a request for this client, if it is an inbox that the client's grants do not cover.
+    /// Records the reply subject of a request sent to this client, if it is an inbox that the client's grants do not
+    /// cover.
     mutating func noteRequest(reply: RawSpan) {
         if caller.may(.write, .topic, reply) { return }
         if InboxOwners.name(in: reply) != nil { requests.insert(reply) }

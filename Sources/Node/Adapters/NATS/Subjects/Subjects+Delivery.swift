@@ -4,14 +4,14 @@ import Gossip
 import JSON
 import Kit
 
-/// Where the parts of a message lie. What is left out is empty.
+/// The byte ranges of a message's parts. An absent part has an empty range.
 struct SubjectMessage {
     let subject: Range<Int>
     let reply: Range<Int>
-    /// From `NATS/1.0` to an empty line.
+    /// The header block, from `NATS/1.0` through the empty line.
     let headers: Range<Int>
     let payload: Range<Int>
-    /// The subject that receivers here see.
+    /// The subject that local subscribers see.
     var shown: Range<Int>
     /// The payload is the `data` of a dead letter, which not every subscriber may read.
     var isDeadLetter = false
@@ -24,28 +24,29 @@ struct SubjectMessage {
 
 /// The subscriptions and peers that match a subject.
 struct SubjectReceivers: Sendable {
-    /// Subscriptions here without a queue, and those of each queue.
+    /// Local subscriptions without a queue group.
     var everybody: [Int32] = []
     var queues: [(name: [UInt8], members: [Int32])] = []
-    /// The same at other nodes. Queues with members here are left out: these come first.
+    /// Peers that have a subscription without a queue group.
     var peers: [ReplicaID] = []
+    /// Queue groups that have only remote members. Local members take precedence.
     var peerQueues: [(name: [UInt8], nodes: [ReplicaID])] = []
 
     var isEmpty: Bool { everybody.isEmpty && queues.isEmpty && peers.isEmpty && peerQueues.isEmpty }
     var receiverCount: Int { everybody.count + queues.count + peers.count + peerQueues.count }
 }
 
-/// From those who publish to those who want it.
+/// Routing and delivery of messages.
 extension Subjects {
     private static let maximumRoutes = 1_024
-    /// How much may wait for a slow link. What comes then is lost, as it is for a slow client.
+    /// The limit of unsent bytes on a peer link. Further messages are dropped, as they are for a slow client.
     private static let maximumUnsent = 8 << 20
-    /// Only for this long are stamps compared with the node's start, so that a wrong clock cannot hide events for good.
+    /// How long after startup older events are filtered out. The limit keeps a wrong clock from hiding events forever.
     private static let startupMs: UInt64 = 30_000
     private static let inbox = Array("_INBOX.".utf8)
 
-    /// Finds out who wants what is said on a subject. No wildcard covers the names of inboxes, and what nodes say of themselves: that is
-    /// only for those who know the name, or may know it.
+    /// Returns the receivers of a subject, from the cache if possible. Wildcards do not match the first two segments of
+    /// `_INBOX.` and `$HYPHA.` subjects, so a subscriber has to name them explicitly.
     private mutating func route(_ subject: RawSpan, _ meter: Meter) -> SubjectReceivers {
         if let known = routes.index(of: subject) {
             meter.charge(steps: routes.values[known].receiverCount)
@@ -85,7 +86,7 @@ extension Subjects {
                 route.peerQueues.append((interest.queue, [interest.peer]))
             }
         }
-        // An inbox gets one answer under each name.
+        // A reply subject is normally used once, so it is not cached.
         if !isInbox {
             if routes.count >= Self.maximumRoutes { routes = ByteMap() }
             _ = routes.index(of: subject, default: route)
@@ -93,7 +94,7 @@ extension Subjects {
         return route
     }
 
-    /// Gives a message to all who want it, here and at other nodes. Returns whether anybody does.
+    /// Delivers a message to local subscribers and forwards it to interested peers. Returns whether it had a receiver.
     @discardableResult
     mutating func pass(
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID?, _ tx: inout Transaction
@@ -114,7 +115,7 @@ extension Subjects {
         return true
     }
 
-    /// Gives a message of the node to the matching subscriptions of one client.
+    /// Delivers a message from the node itself to the matching subscriptions of one client.
     mutating func respond(
         _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ tx: inout Transaction
     ) {
@@ -141,7 +142,8 @@ extension Subjects {
         }
     }
 
-    /// Gives a message to those here, and to one member of each queue. Returns whether somebody got it.
+    /// Delivers a message to the local subscriptions without a queue group, and to one member of each local queue
+    /// group. Returns whether there was a receiver.
     private mutating func deliver(
         _ message: inout WrittenMessage, _ bytes: RawSpan, to route: SubjectReceivers, except silent: SessionID?,
         _ tx: inout Transaction
@@ -158,7 +160,7 @@ extension Subjects {
         return hasSubscribers
     }
 
-    /// Chooses a node for each queue, where one of its members gets the message.
+    /// Picks a peer for each queue group, round-robin. Returns the queue names by peer.
     private mutating func choose(_ queues: [(name: [UInt8], nodes: [ReplicaID])]) -> [ReplicaID: [[UInt8]]] {
         var chosen: [ReplicaID: [[UInt8]]] = [:]
         for (name, nodes) in queues {
@@ -181,7 +183,7 @@ extension Subjects {
         if receiver.most > 0, receiver.received + 1 >= receiver.most { end(id) }
     }
 
-    /// Tells a client that nobody wants its request.
+    /// Sends the "no responders" status (503) to a client whose request has no subscriber.
     mutating func sayNobody(
         _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ tx: inout Transaction
     ) {
@@ -231,7 +233,8 @@ extension Subjects {
         let payload = headers.upperBound..<bytes.byteCount
         var route = route(bytes.extracting(subject), tx.meter)
         if kind & 1 == 0 { route.everybody = [] }
-        // The last member here may have left meanwhile: then another node gets the message, once.
+        // If a queue group's last local member has left in the meantime, relay the message to another node, at most
+        // once.
         let others = route.peerQueues.filter { queues.contains($0.name) }
         route.queues.removeAll { !queues.contains($0.name) }
         var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
@@ -280,8 +283,8 @@ extension Subjects {
 
     package var wake: Instant? { news.isEmpty ? nil : Instant(microseconds: 0) }
 
-    /// Shows an event to the clients who want it. Each node has it, so it is sent to others only for queues, by the one that has
-    /// accepted it.
+    /// Delivers an event to local subscribers. Every node has the event in its log, so it is forwarded only for queue
+    /// groups, and only the node that accepted the event serves those.
     private mutating func show(_ position: Int, _ tx: inout Transaction) {
         guard let event = tx.events.read(at: position, for: .node, { EventMessage($0) }) else { return }
         show(event, position, &tx)
@@ -306,7 +309,7 @@ extension Subjects {
         }
     }
 
-    /// Makes an event of a message.
+    /// Publishes a message as a bus event.
     mutating func store(
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
         _ tx: inout Transaction
@@ -321,7 +324,8 @@ extension Subjects {
 
 /// A message in its wire format. It is written to the output buffer when the first subscriber needs it.
 ///
-/// Two bytes say how long the part is that comes before the number of the subscription; then come that part and the rest.
+/// The frame starts with a two-byte length: the offset in the remaining bytes at which each subscription's id is
+/// inserted.
 private struct WrittenMessage {
     let parts: SubjectMessage
     private var plain: Connections.Frame?

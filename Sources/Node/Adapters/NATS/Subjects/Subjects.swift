@@ -6,30 +6,30 @@ import Kit
 
 /// Core NATS: subscriptions, queue groups and at-most-once delivery across the cluster (docs/guides/nats.md).
 ///
-/// A plain publish becomes a bus event, and each node delivers it from its own log. Requests and replies are not stored.
-/// For them, every node announces the subscriptions of its clients, and a message is forwarded only to the nodes that
-/// have a matching one.
+/// A plain publish becomes a bus event, and each node delivers it from its own log. Requests and replies are not
+/// stored. To route them, every node announces its clients' subscriptions, and a message is forwarded only to the nodes
+/// that have a matching one.
 ///
-/// NATS clients close their connection for good after an `-ERR` that they do not know, so every error here starts with a
-/// text that nats-server sends too.
+/// NATS clients close their connection permanently after an unknown `-ERR`, so every error here starts with a text that
+/// nats-server also sends.
 package struct Subjects: Service {
     static let maximumSubscriptions = 10_000
     static let maximumPeerInterests = 65_536
-    /// A message to a peer names each queue group that is to get it there. With these limits the names take about 1 MiB.
+    /// A forwarded message lists its target queue groups. These two limits keep that list to about 1 MiB.
     private static let maximumQueueInterests = 4_096
     private static let maximumQueueNameBytes = 256
     /// Each segment of a pattern is a node in the trees of this node and of every peer.
     private static let maximumSegments = 64
-    /// The most deliveries of messages that are not stored, for all commands of one input.
+    /// The limit on deliveries of transient messages, across all commands of one input.
     private static let maximumDeliveriesPerInput = 700_000
 
     struct Client: Sendable {
         let settings: SubjectClient
         var caller: Caller
-        /// The name under which it owns inboxes.
+        /// See `InboxOwners.owner`.
         let owner: [UInt8]
         var requests = ReceivedRequests()
-        /// By the client's number.
+        /// Maps the client's subscription numbers to subscription ids.
         var subscriptions: [UInt32: Int32] = [:]
     }
 
@@ -38,53 +38,54 @@ package struct Subjects: Service {
         let pattern: AddressPattern
     }
 
-    /// What giving somebody a message takes; apart from the rest, as that is done often.
+    /// The part of a subscription that delivery needs, kept separately because delivery is the hot path.
     struct Receiver: Sendable {
         let session: SessionID
         let number: UInt32
         let wantsHeaders: Bool
-        /// How many messages it has had, and after how many it ends; 0 for never.
         var received = 0
+        /// The subscription ends after this many messages; 0 for no limit.
         var most = 0
     }
 
-    /// What the clients of a peer want to hear.
+    /// A peer's interest in a pattern, as stored in `remote`.
     struct PeerInterest: Hashable, Sendable {
         let peer: ReplicaID
         let queue: [UInt8]
     }
 
     var clients: [SessionID: Client] = [:]
-    /// By number; the numbers of those that have ended are given again.
+    /// Indexed by subscription id. The ids of ended subscriptions are reused.
     var receivers: [Receiver] = []
     private var subscriptions: [Int32: Subscription] = [:]
     private var freeNumbers: [Int32] = []
-    /// Who gets what was published lately, by subject, until somebody subscribes or ends that.
+    /// A cache of receivers by subject. It is cleared whenever a local or remote subscription changes.
     var routes = ByteMap<SubjectReceivers>()
-    /// Patterns of clients here, and of peers.
+    /// The patterns of local subscriptions and of peers.
     var local = SubjectTree<Int32>()
     var remote = SubjectTree<PeerInterest>()
     private var remoteInterests: [ReplicaID: Set<Interest>] = [:]
-    /// How many clients here want the same.
+    /// The number of local subscriptions for each interest.
     private var interests: [Interest: Int] = [:]
     private(set) var inboxes = InboxOwners()
-    /// The errors of refused commands, until the audit takes them.
+    /// The errors of refused commands, until they are collected for the audit log.
     private var refusals: [NodeError] = []
-    /// How many of these interests have a queue.
+    /// The number of entries in `interests` that have a queue group.
     private var queueInterests = 0
     private var changes: [SubjectFrame.Change] = []
-    /// Whether peers were told where this node takes clients.
+    /// Whether this node's client address has been announced to peers.
     private var isKnown = false
-    /// Where each node takes clients of NATS, by what it says.
+    /// The address for NATS clients that each peer has announced.
     package private(set) var addresses: [ReplicaID: String] = [:]
-    /// Patterns, here and at peers, of what nodes themselves say on subjects that begin with `$HYPHA.`.
+    /// The number of local and remote patterns that begin with `$HYPHA`.
     var ownSubjects = 0
-    /// Events that clients have not been shown, and who has published them if it wants none of its own.
+    /// The log positions of events that are waiting for delivery.
     var news: [Int] = []
+    /// By log position: the publisher of a waiting event, if it has turned echo off.
     var silent: [Int: SessionID] = [:]
-    /// The work that the commands of the current input may take.
+    /// The work budget for the commands of the current input.
     private var slice = Meter.Slice.empty
-    /// Chooses the members of queues in turn.
+    /// The round-robin counter for queue groups.
     var turn = 0
     var counters = (published: 0, delivered: 0, forwarded: 0, dropped: 0, unheard: 0, stored: 0, refused: 0)
 
@@ -169,8 +170,8 @@ package struct Subjects: Service {
     private static let tooManySubscriptions = NodeError(.invalidRequest, "maximum subscriptions exceeded")
     static let invalidPublishSubject = NodeError(.invalidRequest, "Invalid Publish Subject")
 
-    /// The `-ERR` line for a refused command. A permissions violation is the only refusal after which all clients keep
-    /// their connection, so errors that NATS has no text for are reported as one, followed by their reason.
+    /// The `-ERR` line for a refused command. A permissions violation is the only error after which all clients keep
+    /// their connection, so errors without a NATS equivalent are reported as one, followed by their reason.
     private static func line(for error: NodeError, _ action: String, _ subject: String) -> String {
         var text = error.message
         if ![invalidSubject, tooManySubscriptions, invalidPublishSubject].contains(where: { $0.message == text }) {
@@ -261,7 +262,7 @@ package struct Subjects: Service {
         changes.append(SubjectFrame.Change(isNew: true, interest: interest))
     }
 
-    /// Whether it names what the node itself says.
+    /// Whether a pattern is in the node's own namespace, `$HYPHA`.
     private static func isOwn(_ pattern: AddressPattern) -> Bool { pattern.segments.first == .text(hypha) }
 
     private mutating func unsubscribe(_ session: SessionID, _ number: UInt32, after most: Int) {
@@ -291,7 +292,8 @@ package struct Subjects: Service {
 
     // MARK: - Peers
 
-    /// Tells all peers what has changed. A message that follows comes behind that.
+    /// Announces pending interest changes to all peers. Messages that are forwarded later arrive after the
+    /// announcement.
     mutating func tellPeers(_ tx: inout Transaction) {
         guard !changes.isEmpty else { return }
         let address = tx.settings.pubSubAddress
@@ -301,7 +303,7 @@ package struct Subjects: Service {
         changes.removeAll(keepingCapacity: true)
     }
 
-    /// The frames about all that clients here want to hear.
+    /// The frames that announce all local interests.
     private func everything(_ address: String) -> [[UInt8]] {
         let all = interests.keys.sorted {
             $0.pattern == $1.pattern
@@ -336,7 +338,7 @@ package struct Subjects: Service {
             do throws(DecodeError) { try receive(bytes.span.bytes, from: peer, &tx) } catch {
                 tx.cluster.closeLink(to: peer, "a bad frame about subjects (\(error))")
             }
-            // A subscription may have had its last message.
+            // The delivery may have ended a subscription that had a message limit.
             tellPeers(&tx)
         case .stopping:
             for session in clients.keys.sorted() { tx.clients.disconnect(session, code: 1_001, "") }

@@ -4,8 +4,8 @@ import JSON
 import Queues
 import Soorma
 
-/// Soorma's form of an event: CloudEvents 1.0 with further fields, in snake case. It is stored as a bus event that keeps
-/// the fields as they were sent, so this record only validates them.
+/// Soorma's event format: CloudEvents 1.0 with additional fields, in snake case. An envelope is stored as a bus event
+/// that keeps the fields as they were sent, so this record only validates them.
 struct Envelope: JSONRecord {
     struct Body: JSONRecord {
         var event = Envelope()
@@ -28,13 +28,13 @@ struct Envelope: JSONRecord {
         "subject", "specversion", "time", "trace_id", "parent_event_id", "response_schema_name", "payload_schema_name",
         "tenant_id", "user_id", "session_id", "goal_id", "plan_id",
     ]
-    /// The names of fields by their spelling in camel case, which clients may also use.
+    /// Maps the camel-case spellings, which clients may also use, to the field names.
     private static let snakeCase = Dictionary(
         uniqueKeysWithValues: (names + texts).map { (JSONValue.camelCase($0), $0) })
     /// Fields that only the service writes. `given_id` keeps a client's id that is not a UUID.
     private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id"]
 
-    /// Reads a `Body`. Returns the bus event, and the id that the client gave it.
+    /// Parses a `Body`. Returns the bus event and the client's id for it, if any.
     static func read(_ bytes: RawSpan, _ scope: TenantScope) throws(NodeError) -> (event: [UInt8], id: Name?) {
         guard case .object(let given)? = try JSONValue(request: bytes)["event"] else {
             throw .invalid(field: "event", "required, an event as in {\"event\": {\"type\": …, \"topic\": …}}")
@@ -48,7 +48,7 @@ struct Envelope: JSONRecord {
             fields.append(("platform_tenant_id", .name(tenant)))
         }
         if let id, UUID(id.text) == nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
-            // Equal ids have to give equal events, whatever they look like.
+            // Derive the UUID from the id, so that ids of any format are deduplicated.
             let name = scope.qualified(id).bytes
             let computed = UUID(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
             fields[at].value = .string(computed.text)
@@ -57,7 +57,7 @@ struct Envelope: JSONRecord {
         return (JSONValue.object(fields).encoded(), id)
     }
 
-    /// The tenant whose token has published an event; nil for the cluster's other clients.
+    /// The tenant whose token published the event; nil if the publisher has no tenant.
     static func tenant(_ fields: BusFields, _ json: RawSpan) -> Name? {
         if let tenant = fields[.source].flatMap({ TenantScope.tenant(of: Name(JSONText.text($0, json))) }) {
             return tenant
@@ -91,7 +91,7 @@ struct Envelope: JSONRecord {
         out.append(UInt8(ascii: "}"))
     }
 
-    /// An event with the agent names that a tenant's clients know. A workflow names its worker in `assigned_to`.
+    /// Removes the tenant prefix from the agent names in an event: `source`, and the `assigned_to` that workflows set.
     private static func unqualified(_ event: JSONValue, _ scope: TenantScope) -> JSONValue {
         func shown(_ name: JSONValue?) -> JSONValue? {
             name?.string.flatMap { scope.shown(Name($0)) }.map(JSONValue.name)
@@ -115,7 +115,7 @@ struct Envelope: JSONRecord {
 }
 
 extension InFlightEvents.Event {
-    /// What evidence may name of an event.
+    /// Hashes the fields of an event that `Evidence` can refer to.
     init(_ event: AssignedEvent, _ fields: BusFields, _ json: RawSpan) {
         self.init(group: event.group, key: event.key)
         func hash(_ name: BusField) -> UInt64 {
@@ -124,7 +124,7 @@ extension InFlightEvents.Event {
         }
         (correlation, response) = (hash(.correlationID), hash(.responseEvent))
         if let id = Envelope.taskID(fields, json) { task = Evidence.hash(id.span.bytes) }
-        // As a worker stores it in the context of its task.
+        // Hash the data in the encoding in which a worker stores it in its task context.
         guard let data = fields[.data], data.kind == .object, let value = try? JSONValue(json.extracting(data.range))
         else { return }
         self.data = Evidence.hash(value.encoded().span.bytes)

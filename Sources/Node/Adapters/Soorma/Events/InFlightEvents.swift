@@ -3,21 +3,22 @@ import Gossip
 import JSON
 import Queues
 
-/// What an agent has shown by publishing an event, or by asking the memory service: that it works on something.
+/// A sign that an agent is working on an event: it published an event or made a lookup in the memory service.
+///
+/// The numeric fields are hashes, and 0 means absent.
 struct Evidence: Equatable, Sendable {
-    /// The correlation id that it named. This and the following are hashes; 0 for none.
     var correlation: UInt64 = 0
-    /// The task for which it works.
+    /// The id of the task that the agent is working on.
     var task: UInt64 = 0
     /// That task's data.
     var data: UInt64 = 0
-    /// The type of the event that it published.
+    /// The type of the published event.
     var type: UInt64 = 0
-    /// No other client can have published the event. SDK 0.7 answers a task under an id that it made up, so such an
-    /// answer counts for the event that the client works on.
+    /// No other client can have published the event. SDK 0.7 responds to a task under a newly generated id, so such a
+    /// response is attributed to the event that the client is working on.
     var isOwn = false
-    /// It was published at another node. So it may come from another client of the agent, which was given the same event on
-    /// the other side of a partition, and it says nothing about the progress of clients here.
+    /// The event was published at another node. It may come from another client of the agent that received the same
+    /// event on the other side of a partition, so it does not show the progress of local clients.
     var isRemote = false
 
     func isAbout(_ event: InFlightEvents.Event) -> Bool {
@@ -30,24 +31,25 @@ struct Evidence: Equatable, Sendable {
     static func hash(_ name: Name) -> UInt64 { hash(name.canonical.span.bytes) }
 }
 
-/// The events that one client was sent and may not be done with. SDKs acknowledge nothing.
+/// The events that were sent to one client and may still be unfinished. SDKs send no acknowledgements, so completion is
+/// inferred.
 ///
-/// An SDK handles the events of its stream one after another, so evidence that it works on one of them shows that it is
-/// done with all earlier ones. An event is done
+/// An SDK handles the events of its stream sequentially, so evidence that it is working on one event shows that it has
+/// finished all earlier ones. An event is done when
 ///
-/// - when it is answered: any agent publishes the response that was asked for;
-/// - when there is evidence of a later one;
-/// - when there was no evidence for too long: for a minute, if the event asks for an answer or the client has ever
-///   given evidence; else for half a second;
-/// - when `window` later ones have reached the client.
+/// - any agent publishes the requested response;
+/// - there is evidence for a later event;
+/// - no evidence arrives within a timeout: `silenceMs` if the event requests a response or the client has ever given
+///   evidence, otherwise `listenMs`; or
+/// - `window` later events have been delivered to the client.
 ///
-/// If the client is lost, its other events go to another consumer of the group.
+/// If the client disconnects, its unfinished events are redelivered to another consumer of the group.
 struct InFlightEvents: Sendable {
-    /// The most events that have reached a client and are remembered.
+    /// The maximum number of delivered events that are tracked.
     static let window = 500
-    /// How long a client may give no evidence, in milliseconds.
+    /// The timeout for evidence.
     static let silenceMs: UInt64 = 60_000
-    /// The same for a client that never gave any, and events that ask for no answer.
+    /// The timeout for an event that requests no response, if the client has never given evidence.
     static let listenMs: UInt64 = 500
 
     struct Event: Equatable, Sendable {
@@ -57,15 +59,15 @@ struct InFlightEvents: Sendable {
         var correlation: UInt64 = 0
         var task: UInt64 = 0
         var data: UInt64 = 0
-        /// A hash of the type of the response that it asks for; 0 for none.
+        /// A hash of the requested response type; 0 for none.
         var response: UInt64 = 0
 
-        /// Names its answer; nil if it asks for none.
+        /// The key of the expected response; nil if none is requested.
         var answer: UInt64? {
             response == 0 || correlation == 0 ? nil : Self.answer(to: correlation, response)
         }
 
-        /// Names an event of this type with this correlation id.
+        /// The key of a response with this correlation id and type.
         static func answer(to correlation: UInt64, _ type: UInt64) -> UInt64 {
             XXH64.avalanche(correlation &+ XXH64.avalanche(type))
         }
@@ -77,14 +79,14 @@ struct InFlightEvents: Sendable {
         var isBegun = false
     }
 
-    /// In the order in which they were sent. The first `deliveredCount` have left this process.
+    /// In send order. The first `deliveredCount` entries have been flushed to the socket.
     private var entries: [Entry] = []
     private var deliveredCount = 0
-    /// How many were sent before the last `notify`; nil if none is pending.
+    /// The number of entries that the pending flush notification covers; nil if none is pending.
     private var notified: Int?
     private var lastEvidence: Instant?
-    /// The correlation ids of the last events that are done, as hashes. Others may have answered them, and the client
-    /// answers them all the same.
+    /// The hashed correlation ids of recently finished events. The client may still respond to an event that another
+    /// client's response has finished.
     private var past: [UInt64] = []
 
     /// Silence counts only from this time on, because a suspended node receives no evidence.
@@ -92,14 +94,14 @@ struct InFlightEvents: Sendable {
 
     var count: Int { entries.count }
     var all: [Event] { entries.map(\.event) }
-    /// Events that have left this process.
+    /// The events that have been flushed to the socket.
     var delivered: [Event] { entries.prefix(deliveredCount).map(\.event) }
 
     func contains(_ key: EntryKey, of group: String) -> Bool {
         entries.contains { $0.event.key == key && $0.event.group == group }
     }
 
-    /// Notes an event that was sent. Returns whether the shell has to say when it has left this process.
+    /// Records a sent event. Returns whether the caller must request a flush notification (`notifyWhenEmptied`).
     mutating func sent(_ event: Event, now: Instant) -> Bool {
         entries.append(Entry(event: event, sentAt: now))
         guard notified == nil else { return false }
@@ -107,21 +109,21 @@ struct InFlightEvents: Sendable {
         return true
     }
 
-    /// All that was sent before the last `notify` has left this process. Returns the events that are done, and whether
-    /// the shell has to say so again.
+    /// Handles a flush notification. Returns the events that dropped out of the window, and whether the caller must
+    /// request another notification.
     mutating func emptied() -> (done: [Event], notifiesAgain: Bool) {
         deliveredCount = max(deliveredCount, min(notified ?? 0, entries.count))
         notified = deliveredCount < entries.count ? entries.count : nil
         return (take(max(0, deliveredCount - Self.window)), notified != nil)
     }
 
-    /// Whether this client was sent an event that the evidence is about. A client can act on an event before the shell
-    /// reports that it has left.
+    /// Whether the evidence refers to an event that was sent to this client. Unflushed events count too, because a
+    /// client can act on an event before the flush notification arrives.
     func mayHaveGiven(_ evidence: Evidence) -> Bool {
         entries.contains { evidence.isAbout($0.event) } || past.contains(evidence.correlation)
     }
 
-    /// The client has given evidence. Returns the events that are done.
+    /// Applies evidence from this client. Returns the events that are done.
     mutating func note(_ evidence: Evidence, now: Instant) -> [Event] {
         let delivered = entries[..<deliveredCount]
         let answers = delivered.indices.filter { evidence.type != 0 && entries[$0].event.response == evidence.type }
@@ -139,10 +141,10 @@ struct InFlightEvents: Sendable {
         return take(begun)
     }
 
-    /// An answer was published. Returns the events that are done.
+    /// Removes and returns the events that this response finishes.
     mutating func answered(_ answer: UInt64) -> [Event] { takeAll { $0.event.answer == answer } }
 
-    /// Returns the events for which there was no evidence for too long.
+    /// Removes and returns the events whose timeout has passed.
     mutating func expire(now: Instant) -> [Event] {
         let (last, since) = (lastEvidence, listeningSince)
         return takeAll { Self.due(of: $0, last, since) <= now }
@@ -158,12 +160,12 @@ struct InFlightEvents: Sendable {
         return max(entry.sentAt, lastEvidence ?? entry.sentAt, listeningSince).advanced(milliseconds: silenceMs)
     }
 
-    /// Removes all events that have left this process and match.
-    private mutating func takeAll(_ isMeant: (Entry) -> Bool) -> [Event] {
-        let done = entries.prefix(deliveredCount).filter(isMeant).map(\.event)
+    /// Removes and returns the flushed events that match.
+    private mutating func takeAll(_ matches: (Entry) -> Bool) -> [Event] {
+        let done = entries.prefix(deliveredCount).filter(matches).map(\.event)
         guard !done.isEmpty else { return [] }
         let keys = Set(done.map(\.key))
-        // An event that was given back and sent again stands here twice. The later one stays until it has left, too.
+        // A redelivered event can appear twice. The later entry stays until it has been flushed too.
         let rest =
             entries.prefix(deliveredCount).filter { !keys.contains($0.event.key) } + entries.dropFirst(deliveredCount)
         remove(entries.count - rest.count)
@@ -172,7 +174,7 @@ struct InFlightEvents: Sendable {
         return done
     }
 
-    /// Removes the first events.
+    /// Removes and returns the oldest `count` events.
     private mutating func take(_ count: Int) -> [Event] {
         let done = entries.prefix(count).map(\.event)
         remove(done.count)

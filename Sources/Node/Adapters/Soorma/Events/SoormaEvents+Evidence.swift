@@ -5,20 +5,20 @@ import JSON
 import Queues
 import Soorma
 
-/// Infers from published events which events a client is done with, and which events belong together.
+/// Infers from published events which events a client has finished, and which events belong together.
 extension SoormaEvents {
-    /// An agent has published an event on one of Soorma's topics, or has asked the memory service for something.
+    /// An agent's activity: an event published on one of Soorma's topics, or a lookup in the memory service.
     struct Publication: Sendable {
         let agent: Name
-        /// The node at which it did.
+        /// The node that the agent used.
         let node: ReplicaID
-        /// The time of its stamp.
+        /// The time of the event's stamp; 0 for a lookup.
         var time: UInt64 = 0
         let isRequest: Bool
         let evidence: Evidence
     }
 
-    /// The agents that made the last requests, by the hash of the correlation id.
+    /// The senders of recent requests, by the hash of the correlation id.
     struct Requesters: Sendable {
         private static let most = 65_536
         /// `time` is that of the request's stamp, or nil if the requester is known to have had no stream yet.
@@ -39,20 +39,21 @@ extension SoormaEvents {
         }
     }
 
-    /// The ids that were sent last in a group, each with its entry.
+    /// Deduplicates the events of a queue group by id. An id that is published at two nodes concurrently has two log
+    /// entries, and only one of them is sent.
     struct RecentIDs: Sendable {
         private static let most = 1_024
         private var keys: [UUID: EntryKey] = [:]
         private var order: [UUID] = []
-        /// Copies of events that clients have, by the entry that was sent. They are done when that one is.
+        /// Duplicates of in-flight events, by the entry that was sent. A duplicate is acknowledged with that entry.
         var copies: [EntryKey: AssignedEvent] = [:]
 
-        /// Notes an id. Returns the entry of another copy of the event, if that was sent.
+        /// Records an id. Returns the entry that was already sent with this id, if it is a different one.
         mutating func note(_ id: UUID, _ key: EntryKey) -> EntryKey? {
             if let known = keys[id] { return known == key ? nil : known }
             keys[id] = key
             order.append(id)
-            // Many at once, because removing from the front moves the rest.
+            // Evict in batches, because removing from the front of an array takes linear time.
             if order.count >= Self.most + 256 {
                 for old in order.prefix(256) { keys[old] = nil }
                 order.removeFirst(256)
@@ -60,14 +61,14 @@ extension SoormaEvents {
             return nil
         }
 
-        /// The client that had an entry is lost: the copy of the event counts from now on. Returns the copy.
+        /// Promotes and returns the duplicate of an entry whose client has disconnected.
         mutating func giveBack(_ key: EntryKey) -> AssignedEvent? {
             guard let copy = copies.removeValue(forKey: key) else { return nil }
             keys[copy.id] = copy.key
             return copy
         }
 
-        /// No client has an entry or its copy any more, so whichever of them is assigned next has to be sent.
+        /// Forgets an entry that no client holds, so that it or its duplicate is sent when it is next assigned.
         mutating func forget(_ key: EntryKey) {
             if let at = keys.firstIndex(where: { $0.value == key }) { keys.remove(at: at) }
         }
@@ -77,7 +78,7 @@ extension SoormaEvents {
 
     /// Reads an event that was published; nil if it is on none of Soorma's topics.
     func publication(_ event: AppliedEvent, _ tx: borrowing Transaction) -> Publication? {
-        // The log may have dropped it since.
+        // The log may have dropped the entry in the meantime.
         guard tx.events.holds(event.position) else { return nil }
         let stamp = tx.events.stamp(at: event.position)
         let node = tx.cluster.node(of: stamp.replica)
@@ -90,8 +91,8 @@ extension SoormaEvents {
             evidence.isRemote = node != tx.cluster.me
             if !view.correlation.isEmpty { evidence.correlation = Evidence.hash(json.extracting(view.correlation)) }
             if let here = sessions[agent]?.count, let fields = try? BusFields(json, isStored: true) {
-                // Clients publish where they listen. Of several clients with one name, it is unknown which one
-                // published.
+                // Clients publish at the node that serves their stream. If several share a name, the publisher is
+                // unknown.
                 evidence.isOwn = node == tx.cluster.me && here == 1
                 if let task = task(of: json.extracting(view.correlation), tx) {
                     (evidence.task, evidence.data) = task
@@ -150,9 +151,9 @@ extension SoormaEvents {
 // MARK: - Delivering
 
 extension SoormaEvents: ConsumerAdapter {
-    /// Results of one task's sub-tasks go to one client, which collects them one after another. They go to the node at
-    /// which the agent asked for them: an SDK publishes a request first and stores what it needs for the result then,
-    /// and reads no result meanwhile.
+    /// Routes the results of one task's sub-tasks to one client, which collects them sequentially. The node at which
+    /// the agent made the request is preferred: an SDK publishes a request before it stores the context for the result,
+    /// and only the requesting client is certain not to read the result in between.
     package func affinity(
         of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction
     ) -> Affinity {
@@ -168,10 +169,11 @@ extension SoormaEvents: ConsumerAdapter {
         return affinity
     }
 
-    /// Whether an event is not for a stream: it belongs to another tenant, or is a response to an earlier connection.
+    /// Whether to withhold an event from a stream, because it belongs to another tenant or responds to an earlier
+    /// connection.
     ///
-    /// A client that has not registered as an agent usually takes the first response that it sees, and its next run has the
-    /// same name. An agent, in contrast, stores its pending requests, and needs their responses after a restart.
+    /// A client that has not registered as an agent usually accepts the first response that it sees, and reuses its
+    /// name in the next run. A registered agent stores its pending requests and needs their responses after a restart.
     private func skips(_ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, _ tx: borrowing Transaction)
         -> Bool
     {
@@ -186,21 +188,21 @@ extension SoormaEvents: ConsumerAdapter {
     }
 
     package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
-        // A copy of an event that was under way may have waited for longer than the log keeps it.
+        // The duplicate of an in-flight event may have outlived its log entry.
         guard let stored = tx.event(event.key, orCopy: event.copy)?.event else { return .isDone }
         if let stream = streams[event.session],
             tx.events.read(stored, for: .node, { skips($0, at: stored.stamp, for: stream, tx) }) == true
         {
             return .isDone
         }
-        // An id that was published at two nodes at once is sent once.
+        // An id that was published at two nodes concurrently is sent only once.
         if let other = recentIDs[event.group, default: RecentIDs()].note(event.id, event.key) {
             let isUnderWay = streams.values.contains { $0.inFlight.contains(other, of: event.group) }
             if isUnderWay { recentIDs[event.group]?.copies[other] = event }
             return isUnderWay ? .sent : .isDone
         }
         let session = event.session
-        // Only the coordinator has changed.
+        // The client already has the event; only the group's coordinator has changed.
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         var sent: InFlightEvents.Event?
         let scope = streams[session]?.scope ?? TenantScope()

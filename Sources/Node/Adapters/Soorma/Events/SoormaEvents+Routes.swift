@@ -10,17 +10,17 @@ extension SoormaEvents {
         Route(
             .post, "/v1/events/publish", "Publish an event",
             about: """
-                The event becomes a bus event on one of Soorma's eight topics. Fields may be written in camel case, and \
-                null fields are left out. An event with a known id is not published again.
+                The event becomes a bus event on one of Soorma's eight topics. Fields may be in camel case, and \
+                null fields are omitted. Events are deduplicated by id.
                 """, tag: tag, needs: [], traits: RequestTraits(.write, needsState: false, needsWritable: false),
             rawBody: Envelope.Body.self
         ) { (events, _: NoInput, body, tx) in .ok(try events.publish(body, &tx)) },
         Route(
-            .get, "/v1/events/stream", "Take part in an agent's events",
+            .get, "/v1/events/stream", "Stream an agent's events",
             about: """
                 Server-Sent Events: `connected`, then each event as `message`, `heartbeat` every 15 seconds, and \
-                `disconnected` when the node leaves. Of all streams of one agent name in the cluster, one gets each \
-                event.
+                `disconnected` when the node leaves. Each event goes to one of the streams that share an agent \
+                name, across the cluster.
                 """, tag: tag, needs: []
         ) { try $0.openStream($1, &$2) }.with { operation in
             let layout = RequestLayout<StreamQuery>(.get, operation.path)

@@ -9,44 +9,42 @@ import Soorma
 /// Soorma's event service (docs/guides/soorma.md): publishing, and streams on which the clients of one agent name share
 /// events.
 ///
-/// A stream consumes one queue group for each of its topics. SDKs do not acknowledge events, so the service finds out
-/// which events they are done with (`InFlightEvents`). `apply` and `notice` only collect changes; `advance`
-/// does all the work, that of the queue groups included.
+/// A stream consumes one queue group for each of its topics. SDKs do not acknowledge events, so the service infers
+/// which events they have finished (`InFlightEvents`). `apply` and `notice` only collect changes; `advance` does all
+/// the work, including that of the queue groups.
 package struct SoormaEvents: Service {
-    /// The prefix of its queue groups.
     static let groupPrefix = "soorma/"
     /// Delivery to a client pauses while it has this many unread bytes.
     static let maximumOwedBytes = 1 << 20
-    /// The interval of `heartbeat` frames, in milliseconds.
     private static let heartbeatMs: UInt64 = 15_000
-    /// How long a leaving node waits for clients with events in flight, in milliseconds. SDKs do not retry a publish.
+    /// How long a leaving node waits for clients with events in flight. SDKs do not retry a failed publish.
     private static let finishMs: UInt64 = 2_000
 
     struct Stream: Sendable {
         /// The agent name whose queue groups the client consumes.
         let name: Name
         let topics: [SoormaTopic]
-        /// The client's id. An agent has registered under it, unlike a client that only makes requests.
+        /// The client's id. Agents register under it; clients that only make requests do not.
         let agent: Name
         let scope: TenantScope
         /// The time of the hybrid logical clock at which the stream was opened.
         let openedAt: UInt64
-        /// The client's name for its connection.
+        /// The `connection_id` that is reported to the client.
         let connection: UUID
         var inFlight = InFlightEvents()
-        /// Bytes sent since the last moment at which all had left this process.
+        /// Bytes sent since the connection was last fully flushed.
         var owedBytes = 0
-        /// The agent has deregistered, and will end the stream. It handles what it was sent.
+        /// The agent has deregistered and will close the stream. Events delivered to it count as handled.
         var isStopping = false
     }
 
     struct Counters: Sendable {
         var published = 0
         var delivered = 0
-        /// Events that are done by evidence, and for lack of it.
+        /// Events acknowledged because of evidence (`proven`) or without any (`presumed`).
         var proven = 0
         var presumed = 0
-        /// Events that clients were not done with when they were lost.
+        /// Events that were unfinished when their client disconnected.
         var returned = 0
         /// Queue groups that were deleted because they had no consumer.
         var idleGroups = 0
@@ -55,24 +53,24 @@ package struct SoormaEvents: Service {
     var streams: [SessionID: Stream] = [:]
     /// The streams of each agent name.
     var sessions: [Name: Set<SessionID>] = [:]
-    /// Streams that were sent an event with this answer (`InFlightEvents.Event.answer`).
+    /// The streams that have an in-flight event awaiting each response, by `InFlightEvents.Event.answer`.
     var awaiting: [UInt64: Set<SessionID>] = [:]
     var requesters = Requesters()
     /// Finds the task that a correlation id belongs to.
     var taskContexts = DocumentIndex.taskContexts()
-    /// The ids that were sent last in each group.
+    /// By queue group.
     var recentIDs: [String: RecentIDs] = [:]
 
     /// The events and occurrences since the last `advance`.
     var published: [Publication] = []
     private var noticed: [Occurrence] = []
-    /// There are queue groups, of this or another service.
+    /// Whether any queue group exists, including those of other services.
     private var areGroupsUsed = false
     private var seenDrops = 0
-    /// No event is presumed to be done before this moment.
+    /// The earliest time at which an in-flight event can time out.
     private var presumeDue: Instant?
     private var heartbeatDue: Instant?
-    /// The node is to leave: clients get no more events.
+    /// The node is leaving the cluster, so delivery is paused.
     private var isLeaving = false
     var counters = Counters()
 
@@ -91,7 +89,7 @@ package struct SoormaEvents: Service {
         try tx.check([.act(as: Tenancy.agent(of: agent))] + (name.isEmpty ? [] : [.act(as: name)]))
         guard let request = tx.call.request else { throw .invalid("a stream needs an HTTP connection of its own") }
         try tx.clients.checkOpen()
-        // SDKs do not retry what their handlers publish, so a node that refuses writes opens no stream.
+        // SDKs do not retry the publishes of their handlers, so a node that refuses writes must not open a stream.
         try tx.cluster.checkWritable()
         let stream = Stream(
             name: name.isEmpty ? agent : name, topics: SoormaTopic.matching(query.patterns), agent: agent, scope: scope,
@@ -124,11 +122,11 @@ package struct SoormaEvents: Service {
 
     private static func options(_ topic: SoormaTopic) -> GroupOptions.Overrides {
         var options = GroupOptions.Overrides()
-        // The service acknowledges events long before.
+        // The service's own timeouts acknowledge events long before this deadline.
         options.ackDeadlineMs = 3_600_000
         options.deadLetterTopic = Name(SystemTopic.deadLetters(of: "soorma"))
         options.maxInFlight = 1_000
-        // Any stream may get a request. Other events belong to what the agent did before.
+        // Any stream can handle a request. Other events follow up on earlier work, so they stick to one stream.
         options.sharing = topic == .actionRequests ? .even : .sticky
         return options
     }
@@ -188,7 +186,7 @@ package struct SoormaEvents: Service {
         if !streams.isEmpty { noticed.append(occurrence) }
     }
 
-    /// Does the work that is due, including that of the queue groups, whose events for SDKs are sent here.
+    /// Does all pending work. It also advances the queue groups, so that their events are delivered to SDKs here.
     package mutating func advance(_ tx: inout Transaction) {
         try? tx.with(Queues.self) { advance(&$0, &$1) }
     }
@@ -227,7 +225,7 @@ package struct SoormaEvents: Service {
         case .closed(let session, _): close(session, &queues, &tx)
         case .emptied(let session): emptied(session, &queues, &tx)
         case .leaving:
-            // A second request does not wait.
+            // A second request to leave does not extend the wait.
             guard !isLeaving else { return }
             isLeaving = true
             for session in streams.keys.sorted() { queues.setFull(session, true, &tx) }
@@ -237,7 +235,7 @@ package struct SoormaEvents: Service {
             for session in streams.keys.sorted() where tx.clients.sessions[session] != nil {
                 send("disconnected", to: session, [("reason", .string("this node is leaving the cluster"))], &tx)
                 close(session, &queues, &tx)
-                // An SDK whose stream ends properly connects again at once, for ever. After a lost connection it waits.
+                // After a clean end of stream, an SDK reconnects in a tight loop. After an aborted one, it backs off.
                 tx.clients.end(session, code: 1_006, "connect again")
             }
             isLeaving = false
@@ -245,7 +243,7 @@ package struct SoormaEvents: Service {
         }
     }
 
-    /// A stream has ended. Events that its client is not done with go to other clients.
+    /// Removes a closed stream. Its unfinished events are redelivered to other clients.
     private mutating func close(_ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction) {
         guard let stream = streams.removeValue(forKey: session) else { return }
         sessions[stream.name]?.remove(session)
@@ -264,7 +262,7 @@ package struct SoormaEvents: Service {
         }
     }
 
-    /// All that a client was sent before the last `notify` has left this process.
+    /// Handles a flush notification, and resumes delivery once the connection has drained.
     private mutating func emptied(_ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction) {
         guard let (done, notifiesAgain) = streams[session]?.inFlight.emptied() else { return }
         if let due = streams[session]?.inFlight.wake { presumeDue = min(presumeDue ?? due, due) }
@@ -276,7 +274,7 @@ package struct SoormaEvents: Service {
         if wasFull, !isLeaving { queues.setFull(session, false, &tx) }
     }
 
-    /// Acknowledges the events for which there has been no evidence for too long.
+    /// Acknowledges the events whose evidence timeout has passed.
     private mutating func presume(_ queues: inout Queues, _ tx: inout Transaction) {
         presumeDue = nil
         for session in streams.keys.sorted() {
@@ -288,7 +286,7 @@ package struct SoormaEvents: Service {
         }
     }
 
-    /// A client is done with events.
+    /// Acknowledges events that a client has finished, and their duplicates.
     mutating func finish(
         _ events: [InFlightEvents.Event], of session: SessionID, _ queues: inout Queues, _ tx: inout Transaction
     ) {
@@ -306,7 +304,7 @@ package struct SoormaEvents: Service {
         if awaiting[answer]?.isEmpty ?? false { awaiting[answer] = nil }
     }
 
-    /// Sends a frame about the stream itself.
+    /// Sends a control event: `connected`, `heartbeat` or `disconnected`.
     private func send(
         _ event: StaticString, to session: SessionID, _ fields: [(key: String, value: JSONValue)],
         _ tx: inout Transaction

@@ -2,8 +2,8 @@ import JSON
 import Kit
 import Soorma
 
-/// Gives tasks to workers of Soorma's SDK, which know only events. A task becomes an event of a type that the worker
-/// consumes, and the worker's response becomes its result.
+/// Runs tasks on workers of Soorma's SDK, which only handle events. A task becomes an event of a type that the worker
+/// consumes, and the worker's response becomes the task's result.
 package enum SoormaWorker {
     /// The topic that workers consume.
     package static let topic = "action-requests"
@@ -53,12 +53,12 @@ package enum SoormaWorker {
         }
     }
 
-    /// The task's files, conversation and metadata, which a worker finds in `task.data` too.
+    /// The task's parts, conversation and metadata, which are also passed to the worker in `task.data`.
     private static func context(of task: JSONValue) -> JSONValue {
         .members(["parts": task["parts"], "conversation_id": task["conversation_id"], "metadata": task["metadata"]])
     }
 
-    /// A worker finds the fields of an object in `task.data`, and any other input in `task.data["text"]`.
+    /// The worker receives the fields of an object in `task.data`, and any other input in `task.data["text"]`.
     private static func input(of task: JSONValue) -> JSONValue {
         let input = task["input"] ?? .null
         if case .object = input { return input }
@@ -73,8 +73,8 @@ package enum SoormaWorker {
         let id: String
         var token: JSONValue
 
-        func report(_ verb: String, _ what: (key: String, value: JSONValue)) -> ExchangeStep {
-            let body = JSONValue.object([("agent_id", .string(agent)), ("token", token), what])
+        func report(_ verb: String, _ field: (key: String, value: JSONValue)) -> ExchangeStep {
+            let body = JSONValue.object([("agent_id", .string(agent)), ("token", token), field])
             return .ask(.post("/api/tasks/\(id)/\(verb)", body)) { _ in claim(agent) }
         }
 

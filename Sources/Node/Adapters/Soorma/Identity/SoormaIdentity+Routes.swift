@@ -30,7 +30,7 @@ extension SoormaIdentity {
         Route(
             .post, "/v1/identity/tokens/issue", "Issue a token",
             about:
-                "It is valid for all protocols and for its tenant's memory; a `user` reaches only its own. "
+                "It is valid for all protocols and for its tenant's memory; a `user` can access only its own. "
                 + "It inherits the caller's denials and expiry.", tag: tag, needs: [],
             statuses: [
                 403: "The caller lacks a grant that the token would have, or may not claim the name.", 404: unknown,

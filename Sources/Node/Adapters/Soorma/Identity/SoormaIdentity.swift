@@ -7,19 +7,19 @@ import Soorma
 
 extension DocumentKind {
 
-    /// An agent's name for which a tenant has issued a token. The field `tenant` keeps the name for that tenant.
+    /// Reserves an agent name for the tenant that first issued a token for it. The field `tenant` holds the owner.
     static let principalName = DocumentKind(rawValue: "principal-name")
 }
 
-/// Soorma's identity service, as its SDK 0.9.1 calls it: tenants, their principals, and tokens for these. The tokens are the
-/// cluster's own (`Access`), so they count for every protocol.
+/// Soorma's identity service, as used by SDK 0.9.1: tenants, principals and tokens. The tokens are ordinary cluster
+/// tokens (`Access`), so they are valid for every protocol.
 ///
 /// A tenant's administrator delegates its own access: its key holds the grants that it hands out, and a new token
 /// inherits the issuer's denials and expiry. Only the grants for the new agent's own name are added.
 package struct SoormaIdentity: Service {
     package static let declarations = Declarations(reportedFields: [.principal: .all, .principalName: .all])
     private static let maximumPrincipals = 10_000
-    /// The lifetime of a tenant's token. Soorma's clients request one in every process, and expired ones are deleted.
+    /// The lifetime of a tenant token. Soorma's clients request one in every process, and expired tokens are deleted.
     private static let tenantTokenMs: UInt64 = 86_400_000
     private static let nameOwner = Stored(.principalName, "tenant", .anyName)
 
@@ -27,9 +27,9 @@ package struct SoormaIdentity: Service {
 
     static func onboard(_ request: Onboarding, _ tx: inout Transaction) throws(NodeError) -> NewTenant {
         let (tenant, admin) = (Name(tx.newID().text), Name(tx.newID().text))
-        // The name is qualified, because other tenants may use the same.
+        // Qualify the name, because other tenants may use the same one.
         let name: Name = "\(tenant).\(request.name ?? admin)"
-        // The key comes first, because only it can be refused.
+        // Issue the key first, because that is the only step that can be refused.
         let key = try issue(administration(tenant), to: name, untilMs: nil, for: admin, &tx)
         try Principal(id: admin, tenant: tenant, type: "admin", state: "active", name: name).save(&tx)
         return NewTenant(tenant: tenant, admin: admin, key: key)
@@ -68,7 +68,7 @@ package struct SoormaIdentity: Service {
         let (id, tenant) = (request.principal, try managedTenant(request.tenancy, tx))
         let known = try principal(id, tenant, tx)
         guard known.state == "active" else { throw .conflict("principal \(id.shown) is \(known.state.shown)") }
-        // A user reaches its own memory. Services work for every user of the tenant.
+        // A user can access only its own memory. Other principals can access that of every user in the tenant.
         let isTenantToken = known.type == "admin"
         let wanted =
             grants(tenant, users: known.type.text.lowercased() == "user" ? "{me}" : ">")
@@ -171,8 +171,8 @@ package struct SoormaIdentity: Service {
         caller.rights.untilMs == .max ? nil : caller.rights.untilMs
     }
 
-    /// Whether a tenant may issue a token for an agent's name. Names belong to the whole cluster, and the token opens
-    /// the agent's mailbox and namespace. So the name must be the tenant's already, or show no sign of use.
+    /// Whether a tenant may issue a token for an agent name. Names are cluster-wide, and the token gives access to the
+    /// agent's mailbox and namespace, so the name must either belong to the tenant already or be unused.
     private static func isAvailable(_ name: Name, to tenant: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
         if let owner = TenantScope.tenant(of: name) { return owner == tenant }
         guard name != "operator", Tenancy.agent(of: name) == name else { return false }

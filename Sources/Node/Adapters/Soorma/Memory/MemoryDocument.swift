@@ -3,9 +3,9 @@ import Engine
 import JSON
 import Soorma
 
-/// The kinds of documents that the memory service stores, besides `taskContext`. Their keys are the tenant and an id.
+/// The document kinds of the memory service, in addition to `taskContext`. Every key starts with the tenant.
 extension DocumentKind {
-    /// What a planner stores about a plan.
+    /// A planner's stored state for a plan.
     package static let planContext = DocumentKind(rawValue: "plan-context")
     package static let plan = DocumentKind(rawValue: "plan")
     static let session = DocumentKind(rawValue: "session")
@@ -13,13 +13,13 @@ extension DocumentKind {
     static let working = DocumentKind(rawValue: "working")
     static let knowledge = DocumentKind(rawValue: "knowledge")
     static let procedure = DocumentKind(rawValue: "procedure")
-    /// What an agent and a user have said to each other.
+    /// The conversation between an agent and a user.
     static let episodes = DocumentKind(rawValue: "episodes")
 }
 
 /// A document of the memory service. The values of its fields are JSON.
 package struct MemoryDocument: Sendable {
-    /// By the bytes of their names.
+    /// Sorted bytewise by name.
     let fields: [DocumentMap.Field]
     package let created: HybridTimestamp
     /// When a field was last written.
@@ -30,7 +30,7 @@ package struct MemoryDocument: Sendable {
     /// The wall time of a stamp, in milliseconds since the Unix epoch.
     package func wallMs(_ stamp: HybridTimestamp) -> UInt64 { leads.wallMs(of: stamp) }
 
-    /// Reads the document of a name; nil if it does not exist.
+    /// Returns nil if the document does not exist.
     package init?(_ name: String, _ documents: borrowing DocumentMap) {
         guard let created = documents.created(name) else { return nil }
         (self.name, self.created, leads) = (name, created, documents.leads)
@@ -49,27 +49,26 @@ package struct MemoryDocument: Sendable {
 
     /// The value of a field; nil if the document has no such field.
     ///
-    /// - Throws: `NodeError.unreadable` for a value of another shape.
+    /// - Throws: `NodeError.unreadable` if the value does not have this type.
     package func value<Value>(_ field: String, _ type: JSONType<Value>) throws(NodeError) -> Value? {
         guard let bytes = self[field] else { return nil }
         return try type.read(stored: bytes, at: "\(field) of \(name)")
     }
 
-    /// The fields whose names begin with a prefix, by the rest of their names.
+    /// The fields whose names begin with a prefix, keyed by the rest of the name.
     func entries(_ prefix: StaticString) -> [(key: Name, value: [UInt8])] {
         fields.filter { $0.name.utf8.starts(with: "\(prefix)".utf8) }
             .map { (Name($0.name.dropping(bytes: prefix.utf8CodeUnitCount)), $0.value) }
     }
 }
 
-/// What a request writes to a document of the memory service: only what differs from what is there.
+/// Collects a request's changes to a memory document. It skips unchanged values and enforces the size limits.
 struct MemoryChanges {
-    /// The most bytes of one value.
     static let maximumValueBytes = 512 << 10
-    /// The most bytes of a document that is shown as a whole: SDKs send it back whole, and a request may have 1 MiB.
+    /// The size limit of a document that is returned whole. SDKs send it back whole, and requests are limited to 1 MiB.
     static let maximumBytes = 896 << 10
 
-    /// The document as it is; nil if it does not exist.
+    /// The current document; nil if it does not exist.
     let old: MemoryDocument?
     private var list: [DocumentMap.Change] = []
     private var byteCount: Int
@@ -80,7 +79,7 @@ struct MemoryChanges {
         byteCount = old?.byteCount ?? 0
     }
 
-    /// Sets a field. The same value is written again only with `always`.
+    /// Sets a field. An unchanged value is written only if `always` is true.
     mutating func set(_ name: String, _ value: [UInt8], always: Bool = false) throws(NodeError) {
         let before = old?[name]
         guard always || before != value else { return }
@@ -109,7 +108,7 @@ struct MemoryChanges {
         if let value { try set(name, value.encoded()) }
     }
 
-    /// The same for a field that a new document has even if the value is nil.
+    /// Sets a field. If the value is nil, a new document gets `initially` and an existing one is left unchanged.
     mutating func set<Value: JSONRepresentable>(_ name: String, to value: Value?, initially: Value) throws(NodeError) {
         try set(name, to: value ?? (old == nil ? initially : nil))
     }
@@ -120,15 +119,15 @@ struct MemoryChanges {
         list.append(.unset(field: name))
     }
 
-    /// The changes for one write; none if nothing differs. A removed field leaves no time, so if fields are only
-    /// removed, `touched` is written to show when.
+    /// The changes for one write; empty if nothing differs. Removing a field leaves no timestamp, so a write that only
+    /// removes fields also sets `touched` to advance the document's update time.
     var finished: [DocumentMap.Change] {
         guard old != nil, !list.isEmpty, onlyRemoves else { return list }
         return list + [.set(field: "touched", value: Array("true".utf8))]
     }
 }
 
-/// A response that shows a document. The values of its fields are copied, not parsed.
+/// A response that is built from a document. Field values are copied without parsing.
 protocol DocumentView: JSONView {
     /// The tenant and the id.
     var key: Name { get }

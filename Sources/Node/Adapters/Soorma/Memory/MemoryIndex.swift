@@ -3,19 +3,19 @@ import Engine
 import JSON
 import Soorma
 
-/// Finds the documents of the memory service by more than their names, and keeps to their bounds.
+/// Secondary indexes and size limits for the documents of the memory service.
 struct MemoryIndex: Sendable {
-    /// The most documents of one kind.
+    /// Per document kind.
     var maximumDocuments = 100_000
-    /// The most sub-tasks of a task, keys of its state, and correlation ids of a plan.
+    /// The limit on a task's sub-tasks, on the keys of its state, and on a plan's correlation ids.
     static let maximumParts = 1_000
-    /// The most keys of a plan's working memory.
+    /// The limit on keys in a plan's working memory.
     var maximumKeys = 10_000
-    /// Writes refused at one of these bounds.
+    /// The number of writes refused because of these limits.
     var refused = 0
 
-    /// Finds tasks by their sub-tasks, plan contexts by their correlation ids, and plans and sessions by their tenants.
-    /// Plans are found by the keys of their sessions, too.
+    /// Indexes task contexts by sub-task, plan contexts by correlation id, plans by tenant and session, and sessions by
+    /// tenant. Working memories are only counted.
     private var indexes = [
         DocumentIndex.taskContexts(),
         DocumentIndex(.planContext) { _, field, value, terms in

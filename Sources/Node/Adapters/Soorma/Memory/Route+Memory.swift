@@ -4,10 +4,10 @@ import JSON
 import Kit
 import Soorma
 
-/// Whose data a route is about, which determines the grants that it needs.
+/// The owner of a route's data, which determines the required grants.
 enum MemoryScope {
     case user, tenant
-    /// A write to a document of the tenant, whose response includes data that others have stored.
+    /// A write to a tenant's document whose response includes data from other writers, so it also needs read access.
     case merged
 }
 
@@ -43,12 +43,12 @@ extension Route<SoormaMemory> {
     }
 }
 
-/// Descriptions of statuses that many routes have.
+/// Status descriptions that several routes share.
 enum MemoryStatus {
     static let tooLong =
-        "A value is longer than \(MemoryChanges.maximumValueBytes >> 10) KiB, or the whole document than "
+        "A value exceeds \(MemoryChanges.maximumValueBytes >> 10) KiB, or the whole document exceeds "
         + "\(MemoryChanges.maximumBytes >> 10) KiB."
-    static let contentTooLong = "The content or the metadata is longer than 64 KiB."
+    static let contentTooLong = "The content or the metadata exceeds 64 KiB."
     static let full = "A limit is reached; `message` says which."
     static let noContext = "There is no such context."
 }
@@ -59,13 +59,13 @@ extension JSONType<Name?> {
 }
 
 extension Response {
-    /// Shows a document that the request has just written.
+    /// The response for a document that the request has just written.
     static func written(_ body: Body?, stamp: HybridTimestamp?) throws(NodeError) -> Self {
         guard let body else { throw NodeError(.internalError, "the document is missing after it was written") }
         return .ok(body, stamp: stamp)
     }
 
-    /// A list that is cut only by its size.
+    /// An unpaged list that is truncated once it reaches `Paging.maximumBytes`. Nil items are skipped.
     static func bulk<Item>(_ items: some Sequence<Item?>) -> Self where Body == [Item] {
         var (out, type) = ([UInt8(ascii: "[")], Item.jsonType)
         for case let item? in items {

@@ -14,7 +14,7 @@ private struct PlanProgress: JSONRecord {
     var state: JSONValue?, currentState: Name?, correlations: [Name]?
 
     static let fields: [JSONField<Self>] = [
-        .field("state", \.state, .optional(.object), "Its `status` becomes that of the plan."),
+        .field("state", \.state, .optional(.object), "Its `status` becomes the plan's status."),
         .field("currentState", \.currentState, .short),
         .field(
             "correlationIds", \.correlations,
@@ -25,7 +25,7 @@ private struct PlanProgress: JSONRecord {
         if let state = state ?? (changes.old == nil ? .object([]) : nil), changes.old?["state"] != state.encoded() {
             try changes.set("state", state.encoded())
             if let status = state["status"]?.string, status.utf8.count <= Name.maximumBytes {
-                // Always, so that state and status have one stamp.
+                // Write the status even if it is unchanged, so that it has the same stamp as the state.
                 try changes.set("status", Name(status).encoded(), always: true)
             } else {
                 changes.unset("status")
@@ -72,8 +72,8 @@ private struct PlanContext: DocumentView {
     }
 }
 
-/// The data that planners store about plans. The document `plan-context/<tenant>/<plan>` has the fields of the request,
-/// and a copy of the state's own `status`.
+/// Plan contexts hold a planner's state. The document `plan-context/<tenant>/<plan>` has the fields of the request and
+/// a copy of the state's `status`.
 extension SoormaMemory {
     static let planContextRoutes: [Route<Self>] = [
         .memory(
@@ -92,11 +92,11 @@ extension SoormaMemory {
             .get, "plan-context/{plan_id}", "Read the context of a plan", of: .tenant,
             statuses: [404: MemoryStatus.noContext]
         ) { (_, plan: PlanPath, tenancy, tx) in .ok(try PlanContext(plan.id, of: tenancy, tx)) },
-        // SDKs send this for every result of an action, and most of those belong to no plan.
+        // SDKs send this for every action result, and most results belong to no plan.
         .memory(
             .get, "plan-context/by-correlation/{correlation_id}", "Find the plan that a correlation id belongs to",
-            about: "If several contexts name the id, returns the newest.", of: .tenant,
-            statuses: [404: "No context names it."]
+            about: "If several contexts contain the id, returns the newest.", of: .tenant,
+            statuses: [404: "No context contains the id."]
         ) { (memory, correlation: CorrelationPath, tenancy, tx) -> Response<PlanContext> in
             try noteLookup(correlation.id, &tx)
             guard let plan = memory.index.newest(.planContext, correlation.id, of: tenancy) else {

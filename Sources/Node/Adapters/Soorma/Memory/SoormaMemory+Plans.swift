@@ -10,7 +10,7 @@ struct PlanPath: JSONRecord {
     static let fields: [JSONField<Self>] = [.required("plan_id", \.id, .anyName, "The plan.")]
 }
 
-/// The fields that plans and their contexts both have.
+/// The fields that plans and plan contexts share.
 struct PlanGoal: JSONRecord {
     var plan: Name = "", event: Name = "", session: Name?, data: JSONValue?
 
@@ -40,7 +40,7 @@ private struct PlanUpdate: JSONRecord {
     static let requestSchemaName: String? = "PlanUpdate"
     static let fields: [JSONField<Self>] = [
         .inline(\.plan),
-        .required("status", \.status, .name, "`running`, `completed`, `failed`, `paused`, or any other word."),
+        .required("status", \.status, .name, "`running`, `completed`, `failed`, `paused`, or a custom status."),
     ]
 }
 
@@ -108,10 +108,10 @@ private struct MemorySession: DocumentView {
 
 /// Plans and the sessions that they belong to: the documents `plan/<tenant>/<plan>` and `session/<tenant>/<session>`.
 extension SoormaMemory {
-    private static let listed = "Lists those of the user, or of all users if the request names none; at most 16 MiB."
+    private static let listed = "Filtered by user if the request specifies one. The response is limited to 16 MiB."
 
     static let planRoutes: [Route<Self>] = [
-        // A goal that is delivered again creates its plan again.
+        // A redelivered goal creates its plan again, so this must be idempotent.
         .memory(
             .post, "plans", "Create a plan", about: "If the plan exists, updates its fields.", of: .merged,
             statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
@@ -119,12 +119,12 @@ extension SoormaMemory {
             let stamp = try memory.write(new, of: tenancy, &tx)
             return try memory.plan(Tenancy.key(tenancy.tenant, new.goal.plan), stamp: stamp, tx)
         },
-        .memory(.get, "plans", "List plans, the newest first", about: listed, of: .tenant) {
+        .memory(.get, "plans", "List plans, newest first", about: listed, of: .tenant) {
             $0.plans($1, of: $2, $3)
         },
         .memory(
             .put, "plans/{plan_id}", "Set the status of a plan",
-            about: "The status applies until the plan's context gets another one.", of: .merged,
+            about: "The status applies until the plan's context sets a new one.", of: .merged,
             statuses: [404: "Unknown plan."]
         ) { (memory, update: PlanUpdate, tenancy, tx) -> Response<Plan> in
             let (key, status) = (Tenancy.key(tenancy.tenant, update.plan.id), update.status.encoded())
@@ -133,7 +133,7 @@ extension SoormaMemory {
                     "no plan \(update.plan.id.shown) of this tenant; POST /v1/memory/plans makes one")
             }
             var changes = MemoryChanges(old)
-            // It is written again if the plan's context has had another status since.
+            // Rewrite even an unchanged field if the plan's context has set a different status since.
             if tx.documents.planStatus(key) != status { try changes.set("status", status, always: true) }
             let stamp = try memory.write(.plan, key, changes, &tx)
             return try memory.plan(key, stamp: stamp, tx)
@@ -148,7 +148,7 @@ extension SoormaMemory {
             .post, "sessions", "Create a session", about: "If the session exists, updates its fields.", of: .merged,
             statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
         ) { try $0.writeSession($1, of: $2, &$3) },
-        .memory(.get, "sessions", "List sessions, the most recently used first", about: listed, of: .tenant) {
+        .memory(.get, "sessions", "List sessions, most recently used first", about: listed, of: .tenant) {
             $0.sessions($1, of: $2, $3)
         },
     ]
@@ -192,7 +192,7 @@ extension SoormaMemory {
         return .bulk(wanted.prefix(query.page.limit).map { [index] in Plan($0, index, documents) })
     }
 
-    /// The plans of a session, the newest first.
+    /// The plans of a session, newest first.
     package mutating func plans(
         ofSession session: Name, _ tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> some Sequence<Name> {
@@ -229,7 +229,7 @@ extension SoormaMemory {
 }
 
 extension DocumentMap {
-    /// The status of a plan, as JSON: the last one that the plan or its context was given.
+    /// The status of a plan, as JSON: the one most recently written to the plan or its context.
     package func planStatus(_ key: Name) -> [UInt8]? {
         // Lists call this for every plan, so it builds no strings.
         var latest: (stamp: HybridTimestamp, value: [UInt8])?
@@ -244,7 +244,7 @@ extension DocumentMap {
         return latest?.value
     }
 
-    /// Whether a list shows a document: a request that names no user sees those of all users.
+    /// Whether a document is listed for a request. A request without a user sees the documents of all users.
     fileprivate func isShown(_ document: String, to tenancy: Tenancy) -> Bool {
         tenancy.user == Tenancy.defaultUser || value(of: "userId", in: document) == tenancy.user.encoded()
     }

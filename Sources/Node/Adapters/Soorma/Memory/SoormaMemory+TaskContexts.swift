@@ -64,8 +64,8 @@ private struct NewTaskContext: JSONRecord {
     ]
 }
 
-/// The data that workers store about tasks while other agents work on sub-tasks. Several replicas of a worker write all
-/// of it at once, so their writes about different sub-tasks, and to different keys of the state, are all kept.
+/// Task contexts hold a worker's state while other agents work on its sub-tasks. Replicas of a worker write the whole
+/// context concurrently, so writes are merged per sub-task and per state key.
 extension SoormaMemory {
     static let taskContextRoutes: [Route<Self>] = [
         .memory(
@@ -81,8 +81,8 @@ extension SoormaMemory {
         ) { (_, task: TaskPath, tenancy, tx) in .ok(try taskContext(task.id, of: tenancy, tx)) },
         .memory(
             .get, "task-context/by-subtask/{sub_task_id}", "Find the task that a sub-task belongs to",
-            about: "If several contexts name the sub-task, returns the newest.", of: .tenant,
-            statuses: [404: "No context names it."]
+            about: "If several contexts contain the sub-task, returns the newest.", of: .tenant,
+            statuses: [404: "No context contains the sub-task."]
         ) { (memory, subTask: SubTaskPath, tenancy, tx) -> Response<TaskContextView> in
             try noteLookup(subTask.id, &tx)
             guard let task = memory.index.newest(.taskContext, subTask.id, of: tenancy) else {
@@ -94,7 +94,7 @@ extension SoormaMemory {
         },
         .memory(
             .put, "task-context/{task_id}", "Change the context of a task",
-            about: "Merges like `POST`. A key of the state that is null is removed.", of: .merged,
+            about: "Merges like `POST`. A null value removes a key from the state.", of: .merged,
             statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong, 507: MemoryStatus.full]
         ) { (memory, update: TaskContextUpdate, tenancy, tx) -> Response<TaskContextView> in
             let old = try taskContext(update.task.id, of: tenancy, tx)
@@ -137,7 +137,7 @@ extension SoormaMemory {
             try changes.set("\(TaskContextView.state)\(TaskContextView.subTasks)", Array("{}".utf8))
             for (id, info) in described { try subTasks.add(id, info, into: &changes) }
         }
-        // Two sides of a partition may together have stored more, and all of that can still end.
+        // After a partition, the merged context may exceed the limit. Its existing sub-tasks can still be updated.
         guard subTasks.count <= max(most, known.count) else {
             throw .noRoom(
                 &index.refused,

@@ -58,7 +58,8 @@ private struct WorkingDeletion: JSONView {
     ]
 }
 
-/// The data that the agents of a plan share: the document `working/<tenant>/<plan>` has a field `key/<key>` for each key.
+/// Working memory is shared by the agents of a plan. The document `working/<tenant>/<plan>` has a field `key/<key>` for
+/// each key.
 extension SoormaMemory {
     static let workingRoutes: [Route<Self>] = [
         .memory(
@@ -101,7 +102,7 @@ extension SoormaMemory {
             try changes.set(path.field, value)
             stamp = try write(.working, Tenancy.key(tenancy.tenant, path.plan.id), changes, &tx)
         } else if old != value {
-            // Without `MemoryChanges`: working memory is never shown as a whole, and may be of any length.
+            // Bypass `MemoryChanges`: working memory is never returned whole, so its total size is not limited.
             let count = old == nil ? tx.documents.keyCount(document) : 0
             guard count < index.maximumKeys else {
                 throw .noRoom(
@@ -123,7 +124,7 @@ extension PlanPath {
 }
 
 extension DocumentMap {
-    /// How many keys a working memory has.
+    /// The number of keys in a working memory.
     fileprivate func keyCount(_ document: String) -> Int {
         let name = Array(document.utf8)
         var count = 0

@@ -6,8 +6,8 @@ import Kit
 import Soorma
 import SoormaEvents
 
-/// Soorma's memory service: documents by tenant and name (docs/reference/soorma-memory.md), and texts that are searched
-/// (docs/reference/soorma-recall.md).
+/// Soorma's memory service: documents addressed by tenant and id (docs/reference/soorma-memory.md), and searchable
+/// texts (docs/reference/soorma-recall.md).
 package struct SoormaMemory: Service {
     package static let routes =
         taskContextRoutes + planContextRoutes + planRoutes + workingRoutes + knowledgeRoutes + interactionRoutes
@@ -21,10 +21,10 @@ package struct SoormaMemory: Service {
         }
     ]
 
-    /// The context of a task is not named: what two workers write to it at once is merged.
+    /// Task contexts are omitted, because concurrent writes to them are merged and are not conflicts.
     package static let declarations = Declarations(reportedFields: [
         .plan: .all, .session: .all, .working: .all, .knowledge: .all, .procedure: .all,
-        // The status is written with the state that it is a part of.
+        // The status is a copy of a part of the state, whose conflicts are already reported.
         .planContext: .except(["status"]),
     ])
 
@@ -66,15 +66,14 @@ package struct SoormaMemory: Service {
             embeddings.counters.missed)
     }
 
-    /// Tells the event service that an SDK has received the response to its request `id`: it then looks up what it has
-    /// stored under that id.
+    /// Notifies the event service of a lookup. An SDK looks up a request's id after it has received the response.
     static func noteLookup(_ id: Name, _ tx: inout Transaction) throws(NodeError) {
         try tx.with(SoormaEvents.self) { events, _ in events.noteLookup(id) }
     }
 
     // MARK: - Writing
 
-    /// Writes what changes of a document, which is created if it does not exist. Returns the stamp of the write, if any.
+    /// Creates or updates a document. Returns the stamp of the write; nil if nothing changed.
     mutating func write(
         _ kind: DocumentKind, _ key: Name, _ changes: MemoryChanges, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
@@ -91,7 +90,7 @@ package struct SoormaMemory: Service {
         return try tx.create(kind.name(key), list)
     }
 
-    /// Removes the documents of these kinds that have one id.
+    /// Removes the documents of these kinds that have this id. Throws 404 if none exists.
     func delete(
         _ kinds: [DocumentKind], _ id: Name, of tenancy: Tenancy, _ tx: inout Transaction
     ) throws(NodeError) -> Response<NoContent> {

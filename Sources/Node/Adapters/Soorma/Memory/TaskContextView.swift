@@ -3,16 +3,16 @@ import Engine
 import JSON
 import Soorma
 
-/// What a worker stores about a task while other agents work on its sub-tasks: the document
+/// A worker's stored state for a task while other agents work on its sub-tasks: the document
 /// `task-context/<tenant>/<task>`. Values are JSON.
 ///
 /// | field | value |
 /// |---|---|
-/// | `planId`, `eventType`, `responseEvent`, `responseTopic`, `userId` | texts |
+/// | `planId`, `eventType`, `responseEvent`, `responseTopic`, `userId` | strings |
 /// | `data` | an object |
-/// | `state/<key>` | a field of the worker's state; for `_sub_tasks` it is `{}`, as the fields below hold the rest |
-/// | `sub/<id>` | a sub-task: `[its position, what the worker stored about it while it was pending, or null]` |
-/// | `done/<id>` | what the worker stored about a sub-task whose status is no longer `pending`; replaces `sub/<id>` |
+/// | `state/<key>` | a field of the worker's state; `_sub_tasks` is `{}`, because the fields below hold its content |
+/// | `sub/<id>` | a sub-task: `[position, data]`, with the worker's data while it was pending, or null |
+/// | `done/<id>` | the worker's data for a sub-task that is no longer `pending`; overrides `sub/<id>` |
 package struct TaskContextView: DocumentView {
     static let state: StaticString = "state/"
     /// The field of a state that describes the sub-tasks.
@@ -21,9 +21,9 @@ package struct TaskContextView: DocumentView {
 
     package struct SubTask: Sendable {
         package let id: Name
-        /// Orders the sub-tasks. Those that were added at different nodes at once may share a position.
+        /// The sort key. Sub-tasks that were added concurrently at different nodes may share a position.
         var position: Int
-        /// What the worker stored while it was pending, and since, as JSON.
+        /// The worker's data as JSON, from before (`pending`) and after (`done`) the sub-task finished.
         package fileprivate(set) var pending: [UInt8]?
         package fileprivate(set) var done: [UInt8]?
 
@@ -49,10 +49,10 @@ package struct TaskContextView: DocumentView {
 
     let key: Name
     package let document: MemoryDocument
-    /// In order.
+    /// Sorted by position, then by id.
     package let subTasks: [SubTask]
 
-    /// Reads the context of a key; nil if it does not exist.
+    /// Returns nil if the context does not exist.
     package init?(_ key: Name, _ documents: borrowing DocumentMap) throws(NodeError) {
         guard let document = MemoryDocument(DocumentKind.taskContext.name(key), documents) else { return nil }
         (self.key, self.document) = (key, document)
@@ -85,7 +85,7 @@ package struct TaskContextView: DocumentView {
     ]
 }
 
-/// The sub-tasks of a task together with those that a request describes: none is lost, and none that is over begins
+/// Merges a request's sub-tasks into the stored ones. No sub-task is removed, and a finished one never becomes pending
 /// again.
 struct SubTaskMerge {
     private var known: [Name: TaskContextView.SubTask] = [:]
@@ -99,7 +99,7 @@ struct SubTaskMerge {
         }
     }
 
-    /// Adds a sub-task. `info` is what the request says about it, if anything.
+    /// Adds or updates a sub-task. `info` is the request's data for it, or null.
     mutating func add(_ id: Name, _ info: JSONValue = .null, into changes: inout MemoryChanges) throws(NodeError) {
         var subTask = known[id] ?? TaskContextView.SubTask(id: id, position: next)
         var isChanged = known[id] == nil
@@ -110,7 +110,7 @@ struct SubTaskMerge {
                 subTask.done = encoded
                 try changes.set("\(DocumentIndex.subTaskPrefixes.done)\(id)", encoded)
             } else if subTask.done == nil, subTask.pending != encoded {
-                // A worker that calls a finished sub-task pending has not read that it is over.
+                // Only while unfinished: a worker that reports a finished sub-task as pending has stale state.
                 subTask.pending = encoded
                 isChanged = true
             }

@@ -37,7 +37,8 @@ private struct Plan: JSONRecord {
     ]
 }
 
-/// A task of a plan. Its agent gets an event of the task's name, with the task's data and the results that it needs.
+/// A task of a plan. Its agent receives an event whose type is the task's name, with the task's data and the results of
+/// its dependencies.
 private struct PlannedTask: JSONRecord {
     var name = ""
     var dependsOn: [String] = []

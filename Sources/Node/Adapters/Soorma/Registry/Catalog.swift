@@ -6,13 +6,12 @@ import Soorma
 extension DocumentKind {
     /// An event type, by name, with a definition for each topic.
     static let eventType = DocumentKind(rawValue: "event-type")
-    /// A schema of payloads, by name, with a definition for each version.
+    /// A payload schema, by name, with a definition for each version.
     static let schema = DocumentKind(rawValue: "schema")
 }
 
-/// The event types or the schemas that agents registered, by name: one document each, with a field for each of its
-/// variants. Variants are topics of event types, or versions of schemas. Nothing is ever removed, so the limits hold
-/// for good.
+/// An index of the registered event types or schemas. Each name has one document, with a field for each variant: a
+/// topic of an event type, or a version of a schema. Nothing is ever removed, so a limit that is reached stays reached.
 struct Catalog: Sendable {
     struct Variant: Sendable {
         /// The document and the field that hold the definition, as JSON.
@@ -31,12 +30,12 @@ struct Catalog: Sendable {
     private let kind: DocumentKind
     /// The prefix of the fields that hold variants.
     let prefix: String
-    /// The most names, and the most variants of one.
+    /// The limit on names. `maximumVariants` applies to each name.
     var maximum = 10_000
     var maximumVariants = 100
     var stale = StaleDocuments()
     private var entries: [Name: [Variant]] = [:]
-    /// The enforced variants, so that finding them takes no walk over all entries.
+    /// The enforced variants, kept separately to avoid scanning all entries.
     private var enforcedEntries: [Name: [Variant]] = [:]
 
     init(_ kind: DocumentKind, prefix: String) { (self.kind, self.prefix) = (kind, prefix) }
@@ -45,13 +44,13 @@ struct Catalog: Sendable {
     var variantCount: Int { entries.values.reduce(0) { $0 + $1.count } }
     /// The enforced variants, in no particular order.
     var enforced: [Variant] { enforcedEntries.values.flatMap { $0 } }
-    /// Of event types the definition that was written last comes first, of schemas the highest version.
+    /// Event types are ordered newest first, and schemas highest version first.
     func variants(of name: Name) -> [Variant] { entries[name] ?? [] }
     /// The variants that a tenant has registered under a name, or else the cluster-wide ones.
     func variants(of name: Name, in scope: TenantScope) -> [Variant] {
         scope.candidates(name).lazy.compactMap { entries[$0] }.first ?? []
     }
-    /// The variants of all names that a tenant sees, in the order of the names.
+    /// All variants that are visible to a tenant, ordered by name.
     func all(in scope: TenantScope) -> [Variant] {
         Set(entries.keys.compactMap(scope.shown)).sorted().flatMap { variants(of: $0, in: scope) }
     }

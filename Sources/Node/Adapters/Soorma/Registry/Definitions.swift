@@ -3,15 +3,15 @@ import JSON
 import Kit
 import Soorma
 
-/// Something that SDKs register. Unknown fields are kept.
+/// An agent, event type or schema that an SDK registers. Unknown fields are kept.
 protocol Definition: JSONRecord {
     /// The field of the request body that contains it.
     static var wrapper: String { get }
 }
 
 extension Definition {
-    /// Reads a body that is the definition, or contains it in `wrapper`. `sent` is the definition as it came, with the
-    /// known fields in camel case.
+    /// Parses a body that either is the definition or contains it in `wrapper`. `sent` is the original JSON, with the
+    /// known fields renamed to camel case.
     static func read(_ body: RawSpan) throws(NodeError) -> (draft: Self, sent: JSONValue) {
         let sent = try JSONValue(request: body).unwrapping(wrapper).camelCased(known: fieldNames)
         return (try Self(json: sent), sent)
@@ -84,15 +84,15 @@ struct EventType: Definition, Listed {
         .required("eventName", \.name, .name), .required("topic", \.topic, .name),
         .field("description", \.description, .text),
         .field("payloadSchemaName", \.schemaName, .optional(.anyName)).omittingNull,
-        .field("payloadSchema", \.schema, .optional(.object), "In place of a name.").omittingNull,
+        .field("payloadSchema", \.schema, .optional(.object), "An inline schema.").omittingNull,
         .field("responseSchemaName", \.responseSchemaName, .optional(.json)),
         .field("responseSchema", \.responseSchema, .optional(.json)),
-        .field("enforced", \.isEnforced, .optional(.bool), "All nodes refuse events whose `data` do not fit.")
+        .field("enforced", \.isEnforced, .optional(.bool), "All nodes reject events with invalid `data`.")
             .omittingNull, .rest(\.others),
     ]
 }
 
-/// One version of a schema. It is stored as it was sent, with the two times.
+/// One version of a schema. It is stored as it was sent, plus `createdAt` and `updatedAt`.
 struct SchemaVersion: Definition, Listed {
     var name: Name = "", version: Name = "", schema: JSONValue = [:], description: String?, owner: Name?
     var others: AgentChanges.Fields = []

@@ -1,10 +1,10 @@
-/// A version, ordered by Semantic Versioning 2.0.0, section 11: by its numbers, and a pre-release before its release.
-/// Texts that are no versions come before all versions. Texts that tie are ordered by their bytes.
+/// A version, ordered by Semantic Versioning 2.0.0, section 11: by its numbers, with a pre-release before its release.
+/// Invalid versions sort before valid ones, and ties are broken bytewise.
 struct SemanticVersion: Comparable, Sendable {
     let text: [UInt8]
-    /// Major, minor and patch; nil if the text is no version. Missing numbers are 0, so `1.2` is `1.2.0`.
+    /// Major, minor and patch; nil for an invalid version. Missing numbers are 0, so `1.2` is `1.2.0`.
     private let numbers: [UInt64]?
-    /// Identifiers of a pre-release; none for a release.
+    /// The pre-release identifiers; empty for a release.
     private let preRelease: [[UInt8]]
 
     init(_ text: [UInt8]) {
@@ -41,7 +41,7 @@ struct SemanticVersion: Comparable, Sendable {
         return a.text.lexicographicallyPrecedes(b.text)
     }
 
-    /// Numbers by size and before words, words by their bytes.
+    /// Numeric identifiers compare by value and precede the others, which compare bytewise.
     private static func precedes(_ a: [UInt8], _ b: [UInt8]) -> Bool {
         switch (number(a), number(b)) {
         case (let mine?, let theirs?): mine < theirs

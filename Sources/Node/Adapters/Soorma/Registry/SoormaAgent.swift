@@ -1,14 +1,14 @@
 import Agents
 import JSON
 
-/// An agent as Soorma's registry shows it: what its SDK sent, unless another protocol has changed it since. An agent
-/// that no SDK registered gets the fields that SDKs require.
+/// An agent as Soorma's registry returns it: the SDK's definition, with any later changes made through other protocols.
+/// An agent that no SDK registered gets defaults for the fields that SDKs require.
 struct SoormaAgent: Listed {
     var id: Name
     let name: Name
     private let description: String, capabilities: [JSONValue], shownConsumed: [Name], shownProduced: [Name]
     private var others: AgentChanges.Fields
-    /// The events that it states, and those of its capabilities.
+    /// The events that the agent declares directly or through its capabilities.
     private let consumed: [Name], produced: [Name]
 
     static let listName = "agents"
@@ -19,9 +19,9 @@ struct SoormaAgent: Listed {
         .computed("description", \.description, .text),
         .computed(
             "capabilities", \.capabilities, .list(of: .object),
-            "As they were sent. Plain names, and those of other protocols, get the fields that SDKs require."),
-        .computed("consumedEvents", \.shownConsumed, .list(of: .anyName), "As stated, or those of the capabilities."),
-        .computed("producedEvents", \.shownProduced, .list(of: .anyName), "As stated, or those of the capabilities."),
+            "As registered. Plain names and capabilities from other protocols get the fields that SDKs require."),
+        .computed("consumedEvents", \.shownConsumed, .list(of: .anyName), "As declared, or from the capabilities."),
+        .computed("producedEvents", \.shownProduced, .list(of: .anyName), "As declared, or from the capabilities."),
         .rest(\.others),
     ]
     private static let ownFields = fieldNames
@@ -43,14 +43,14 @@ struct SoormaAgent: Listed {
         others = sent.fields(except: Self.ownFields).map { (Name($0.key), $0.value) }
     }
 
-    /// The number of JSON values in it, for the meter.
+    /// The number of JSON values in the response, used to charge the meter.
     var valueCount: Int {
         (capabilities + others.map(\.value)).reduce(7 + shownConsumed.count + shownProduced.count) {
             $0 + $1.valueCount
         }
     }
 
-    /// Whether a search finds the agent. Its name may leave out the version.
+    /// Whether the agent matches a query. The name in the query may omit the version.
     func matches(_ query: AgentQuery) -> Bool {
         func has(_ names: [Name], _ wanted: Name?) -> Bool { wanted.map(names.contains) ?? true }
         return has([name, AgentEvents.unversioned(name)], query.name) && has(consumed, query.discovery.consumed)
@@ -59,8 +59,8 @@ struct SoormaAgent: Listed {
 
     // MARK: - Capabilities
 
-    /// The agent's capabilities, in the order in which the SDK sent them; those that other protocols added follow. One
-    /// that was changed since is shown as it is now.
+    /// The agent's capabilities in the order in which the SDK sent them, followed by those added through other
+    /// protocols. A capability that has changed since registration is returned in its current form.
     private static func capabilities(
         of view: AgentView, _ sent: [JSONValue]
     ) -> [(value: JSONValue, shown: JSONValue)] {
@@ -87,8 +87,7 @@ struct SoormaAgent: Listed {
         return found
     }
 
-    /// A capability with all fields that an SDK's model requires. The SDK fills in the same for capabilities that are
-    /// mere names.
+    /// Adds the fields that the SDK's model requires, with the defaults that the SDK uses for a plain capability name.
     private static func completed(_ value: JSONValue, _ name: Name) -> JSONValue {
         var fields = value.fields(except: [])
         let task = take("taskName", "task_name", from: &fields)?.string ?? name.text
@@ -112,7 +111,7 @@ struct SoormaAgent: Listed {
                 + event.fields(except: ["eventName", "event_name", "topic", "description"]))
     }
 
-    /// Removes the fields of these names, and returns the last one's value.
+    /// Removes the fields with these names, and returns the value of the last one.
     private static func take(_ names: String..., from fields: inout [(key: String, value: JSONValue)]) -> JSONValue? {
         defer { fields.removeAll { names.contains($0.key) } }
         return fields.last { names.contains($0.key) }?.value

@@ -16,13 +16,13 @@ extension SoormaRegistry {
             about: """
                 This replaces an earlier registration. The same agent appears under `/api/agents`. Field names may \
                 also be written like `agent_id`, and the body may be the agent itself.
-                """, tag: tag, needs: [], statuses: [507: "The limit of agents is reached."],
+                """, tag: tag, needs: [], statuses: [507: "The agent limit is reached."],
             rawBody: Either<Wrapped<AgentDraft>, FlatAgent>.self
         ) { (_, _: NoInput, body, tx) in try register(AgentDraft.read(body).draft, &tx) },
         Route(
             .get, "/v1/agents", "Find agents",
             about: """
-                At most 10,000 agents that meet all conditions, ordered by id. They include those of other protocols.
+                At most 10,000 agents that meet all conditions, ordered by id. Includes agents of other protocols.
                 """, tag: tag, needs: [.read(.agent)], traits: .list
         ) { .ok(try find($1, &$2)) },
         Route(
@@ -50,32 +50,32 @@ extension SoormaRegistry {
         Route(
             .post, "/v1/events", "Register an event type",
             about: """
-                An event type has one definition for each topic, which a later one replaces. The body may be the \
+                An event type has one definition per topic. Registering again replaces it. The body may be the \
                 definition itself.
                 """, tag: tag, needs: [.write(.cluster, "registry")],
-            statuses: [507: "The limit of event types, or of topics of this one, is reached."],
+            statuses: [507: "The limit on event types, or on topics per event type, is reached."],
             rawBody: Either<Wrapped<EventType>, EventType>.self
         ) { (registry, _: NoInput, body, tx) in try registry.registerEvent(body, &tx) },
         Route(
             .get, "/v1/events", "Find event types",
-            about: "The definitions that meet all conditions, ordered by name. Of one name, the newest comes first.",
+            about: "The definitions that meet all conditions, ordered by name and then newest first.",
             tag: tag, needs: [.read(.cluster, "registry")], traits: .list
         ) { .ok(try $0.findEvents($1, $2)) },
         Route(
             .post, "/v1/schemas", "Register a version of a schema",
             about: "This replaces the same version. The body may be the schema's definition itself.", tag: tag,
             needs: [.write(.cluster, "registry")],
-            statuses: [507: "The limit of schemas, or of versions of this one, is reached."],
+            statuses: [507: "The limit on schemas, or on versions per schema, is reached."],
             rawBody: Either<Wrapped<SchemaVersion>, SchemaVersion>.self
         ) { (registry, _: NoInput, body, tx) in try registry.registerSchema(body, &tx) },
         Route(
             .get, "/v1/schemas", "List schemas",
-            about: "All versions of all schemas, ordered by name. Of one name, the highest version comes first.",
+            about: "All versions of all schemas, ordered by name and then highest version first.",
             tag: tag, needs: [.read(.cluster, "registry")], traits: .list
         ) { .ok(try $0.findSchemas($1, $2)) },
         Route(
             .get, "/v1/schemas/{schema_name}", "Get the latest version of a schema",
-            about: "The highest by Semantic Versioning 2.0.0. Texts that are not versions rank lowest.", tag: tag,
+            about: "The highest by Semantic Versioning 2.0.0. Invalid versions rank lowest.", tag: tag,
             needs: [.read(.cluster, "registry")], statuses: [404: "No schema has this name."]
         ) { (registry, path: SchemaPath, tx) in .ok(try registry.schema(path.name, version: nil, tx)) },
         Route(
@@ -101,7 +101,7 @@ struct AgentQuery: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .field("agent_id", \.id, .optional(.anyName), "Only this agent."),
         .field(
-            "name", \.name, .optional(.anyName), "Only agents with this name. The version after the colon is optional."),
+            "name", \.name, .optional(.anyName), "Only agents with this name. The `:VERSION` suffix is optional."),
         .inline(\.discovery),
         .field("produced_event", \.produced, .optional(.anyName), "Only agents that produce this event."),
         .field(

@@ -6,16 +6,16 @@ import JSON
 import Kit
 import Soorma
 
-/// Soorma's registry (docs/reference/soorma-registry.md). Its agents are the agents of every protocol; event types and schemas
-/// are documents of its own.
+/// Soorma's registry (docs/reference/soorma-registry.md). Agents are shared with all other protocols; event types and
+/// schemas are stored in the registry's own documents.
 package struct SoormaRegistry: Service {
     package static let declarations = Declarations(reportedFields: [.eventType: .all, .schema: .all])
 
     var eventTypes = Catalog(.eventType, prefix: "definition/")
     var schemas = Catalog(.schema, prefix: "version/")
-    /// The schemas that events have to fit may have changed.
+    /// Whether the enforced payload schemas may have changed.
     private var areRulesStale = false
-    /// Event types and schemas refused at a bound.
+    /// The number of event types and schemas refused because of a limit.
     var refused = 0
 
     package init() {}
@@ -47,11 +47,11 @@ package struct SoormaRegistry: Service {
 
     // MARK: - Agents
 
-    /// The most agents of one response, since SDKs know no pages.
+    /// The limit on agents in one response. SDKs do not paginate.
     private static let maximumAgents = 10_000
 
-    /// Registers an agent. The SDK's definition becomes one field, and is kept as it was sent. The parts that other
-    /// protocols know are also written in their form.
+    /// Registers an agent. The SDK's definition is stored in one field, as it was sent. The parts that other protocols
+    /// use are also written to their native fields.
     static func register(
         _ draft: AgentDraft, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Confirmation<RegisteredAgent>> {
@@ -160,7 +160,7 @@ package struct SoormaRegistry: Service {
         return Encoded(bytes: schema)
     }
 
-    /// An agent may register one event type for several topics: each has a definition of its own.
+    /// Registers an event type for one topic. The same type can have a separate definition for each topic.
     mutating func registerEvent(
         _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Confirmation<RegisteredEvent>> {
@@ -189,7 +189,7 @@ package struct SoormaRegistry: Service {
             Confirmation(subject: RegisteredEvent(name: type.name), message: "The event is registered."), stamp: stamp)
     }
 
-    /// The schema in the definition of an event type, or the highest version of the one that it names.
+    /// The inline schema of an event type, or else the highest version of the schema that it names.
     private func payloadSchema(of type: EventType, _ tx: borrowing Transaction) throws(NodeError) -> PayloadSchema {
         if let schema = type.schema { return try PayloadSchema(schema) }
         guard let name = type.schemaName, let stored = schemas.variants(of: name).first?.definition(tx) else {
@@ -253,7 +253,7 @@ package struct SoormaRegistry: Service {
             try tx.check(.write, .cluster, "schemas")
         }
         if let owner { try tx.check(.act, .agent, Tenancy.agent(of: owner)) }
-        // Agents that share a schema all register it, and the SDK takes 409 for "already registered".
+        // Agents that share a schema all register it, and the SDK treats 409 as "already registered".
         if let oldOwner, !tx.may(.act, .agent, Tenancy.agent(of: oldOwner)) {
             throw .conflict("this version of \(name.shown) belongs to \(oldOwner.shown); register another version")
         }
@@ -271,12 +271,12 @@ package struct SoormaRegistry: Service {
         for name: Name, in catalog: Catalog, _ names: String, _ variants: String
     ) throws(NodeError) {
         let count = catalog.variants(of: name).count
-        let (known, most, what) =
+        let (known, most, noun) =
             count == 0
             ? (catalog.count, catalog.maximum, names)
             : (count, catalog.maximumVariants, "\(variants) of \(name.shown)")
         guard known < most else {
-            throw .noRoom(&refused, "there are \(most) \(what) already, which is the most; use one of them")
+            throw .noRoom(&refused, "there are \(most) \(noun) already, which is the most; use one of them")
         }
     }
 }

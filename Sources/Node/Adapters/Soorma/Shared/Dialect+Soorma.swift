@@ -16,8 +16,8 @@ extension Dialect {
     }()
 }
 
-/// A request body as Soorma's SDKs send it. Their models have one name for JSON (`agentId`) and one for Python
-/// (`agent_id`). Both are accepted, but not together. Declare the first.
+/// A request body from Soorma's SDKs, whose models have a JSON name (`agentId`) and a Python name (`agent_id`) for each
+/// field. Either is accepted, but not both at once. Declare fields with the JSON name.
 package protocol SoormaBody: JSONRecord {}
 
 extension SoormaBody {
@@ -25,7 +25,8 @@ extension SoormaBody {
 }
 
 extension JSONValue {
-    /// Renames the fields of an object from `agent_id` to `agentId`; with `known`, only those that get one of these names.
+    /// Renames the fields of an object from `agent_id` to `agentId`. With `known`, a field is renamed only if its new
+    /// name is in that list.
     package func camelCased(known: [String]? = nil) -> JSONValue {
         guard case .object(let fields) = self else { return self }
         return .object(
@@ -45,7 +46,7 @@ extension JSONValue {
 }
 
 extension NodeError {
-    /// A write would exceed a limit of its service, which counts such refusals.
+    /// The error for a write that would exceed a limit. Increments the service's `refused` counter.
     package static func noRoom(_ refused: inout Int, _ message: String) -> NodeError {
         refused += 1
         return NodeError(.limitReached, message)

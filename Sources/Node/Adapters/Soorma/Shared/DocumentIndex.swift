@@ -3,12 +3,12 @@ import Engine
 import JSON
 import Kit
 
-/// Finds the documents of one kind by terms, which are taken from their fields: for each term the documents that have
-/// it, in the order of their creation. Made from documents alone, so nodes that have read the same documents find the
-/// same.
+/// An inverted index over the documents of one kind. It maps each term, which a `Reader` extracts from the fields, to
+/// its documents in creation order. It is derived only from documents, so nodes that have indexed the same documents
+/// return the same results.
 package struct DocumentIndex: Sendable {
-    /// Adds the terms that one field of a document gives. `key` names the document among its kind. An
-    /// error is logged and counted, and the document is indexed by its other fields.
+    /// Adds the terms of one field. `key` identifies the document within its kind. If the reader throws, the error is
+    /// logged and counted, and the document is indexed by its other fields.
     package typealias Reader =
         @Sendable (
             _ key: Name, _ field: RawSpan, _ value: RawSpan, _ terms: inout Set<Name>
@@ -30,7 +30,7 @@ package struct DocumentIndex: Sendable {
     package let kind: DocumentKind
     private let read: Reader?
     private var stale = StaleDocuments()
-    /// The keys that `refresh` has still to read, the next one last.
+    /// A stack of the keys that `refresh` still has to read.
     private var waiting: [Name] = []
     private var entries: [Name: Entry] = [:]
     private var positions: [Name: [Position]] = [:]
@@ -38,9 +38,8 @@ package struct DocumentIndex: Sendable {
     /// Without a reader it only counts the documents.
     package init(_ kind: DocumentKind, _ read: Reader? = nil) { (self.kind, self.read) = (kind, read) }
 
-    /// How many documents there were when they were last read.
+    /// The number of documents as of the last `refresh`.
     package var count: Int { entries.count }
-    /// How many terms have a document.
     package var termCount: Int { positions.count }
 
     // MARK: - Following documents
@@ -51,7 +50,7 @@ package struct DocumentIndex: Sendable {
     /// Whether changed documents are still to be read.
     package var isRefreshDue: Bool { !waiting.isEmpty || !stale.isEmpty }
 
-    /// Reads changed documents. With a meter, it stops when that is exhausted, and the next call continues.
+    /// Reads changed documents. If a meter is given, stops when it is exhausted; the next call resumes.
     package mutating func refresh(_ tx: borrowing Transaction, within meter: Meter? = nil) {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
@@ -118,7 +117,7 @@ package struct DocumentIndex: Sendable {
         }
     }
 
-    /// Where a position stands among those of a term, or would.
+    /// The index of a position in a term's list, or its insertion point.
     private func index(of position: Position, _ term: Name) -> Int {
         positions[term]?.partitionPoint { $0 >= position } ?? 0
     }
@@ -128,10 +127,10 @@ package struct DocumentIndex: Sendable {
     /// When a document was last written; nil if it does not exist.
     package func updated(_ key: Name) -> HybridTimestamp? { entries[key]?.updated }
 
-    /// The documents that have a term, the newest first.
+    /// The documents that have a term, newest first.
     package func keys(_ term: Name) -> some Sequence<Name> { (positions[term] ?? []).reversed().lazy.map(\.key) }
 
-    /// The newest document that has a term, of one tenant or of any.
+    /// The newest document that has a term, optionally restricted to one tenant.
     package func newest(_ term: Name, of tenancy: Tenancy? = nil) -> Name? {
         let prefix = tenancy.map { Tenancy.key($0.tenant, "") } ?? ""
         return keys(term).first { $0.text.utf8.starts(with: prefix.text.utf8) }
@@ -148,7 +147,7 @@ extension StaleDocuments {
         }
     }
 
-    /// So many documents have changed that reading them should not wait for the next request.
+    /// Whether the backlog is large enough to read in the background instead of in the next request.
     package var areMany: Bool { isEverything || keys.count >= 256 }
 }
 

@@ -1,7 +1,7 @@
 import CRDT
 import JSON
 
-/// The topics of Soorma's event service: these and no others. On the bus they are topics like any other.
+/// The fixed set of topics in Soorma's event service. On the bus they are ordinary topics.
 package enum SoormaTopic: String, CaseIterable, Sendable {
     case businessFacts = "business-facts"
     case actionRequests = "action-requests"
@@ -12,8 +12,8 @@ package enum SoormaTopic: String, CaseIterable, Sendable {
     case planEvents = "plan-events"
     case taskEvents = "task-events"
 
-    /// The topics that match any of the patterns. A pattern without a match is no mistake: SDKs ask for topics that
-    /// never existed.
+    /// The topics that match any of the patterns. A pattern without a match is not an error, because SDKs subscribe to
+    /// topics that do not exist.
     package static func matching(_ patterns: [String]) -> [SoormaTopic] {
         let patterns = patterns.compactMap { AddressPattern(Array($0.utf8)) }
         return allCases.filter { topic in

@@ -1,18 +1,18 @@
 import Engine
 import JSON
 
-/// The contexts of tasks belong to the memory service. The event service reads them, too: it keeps the events of one
-/// task's sub-tasks together.
+/// Task contexts belong to the memory service. The event service also reads them, to route the events of one task's
+/// sub-tasks to the same client.
 extension DocumentKind {
-    /// What a worker stores about a task while other agents work on its sub-tasks.
+    /// A worker's stored state for a task while other agents work on its sub-tasks.
     package static let taskContext = DocumentKind(rawValue: "task-context")
 }
 
 extension DocumentIndex {
-    /// Prefixes of the fields of a task's context that name its sub-tasks: a pending one and a finished one.
+    /// The field name prefixes of pending and finished sub-tasks in a task context.
     package static let subTaskPrefixes: (pending: StaticString, done: StaticString) = ("sub/", "done/")
 
-    /// Finds the contexts of tasks by the ids of their sub-tasks.
+    /// An index of task contexts by sub-task id.
     package static func taskContexts() -> DocumentIndex {
         DocumentIndex(.taskContext) { _, field, _, terms in
             for prefix in [subTaskPrefixes.pending, subTaskPrefixes.done] where field.starts(with: prefix) {

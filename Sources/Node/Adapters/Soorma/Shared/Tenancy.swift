@@ -1,8 +1,8 @@
 import Engine
 import JSON
 
-/// The tenant and user that a request is for. Inline it in the input of a route. The caller needs a grant for them, which
-/// the handler checks with `need`.
+/// The tenant and user of a request. Inline it in the input of a route. The handler must check the caller's grant for
+/// them with `need`.
 package struct Tenancy: JSONRecord, Hashable {
     private var tenantHeader: Name = "", userHeader: Name = "", userParameter: Name = ""
 
@@ -34,8 +34,8 @@ package struct Tenancy: JSONRecord, Hashable {
     package var tenant: Name { tenantHeader.isEmpty ? Self.defaultTenant : tenantHeader }
     package var user: Name { [userHeader, userParameter].first { !$0.isEmpty } ?? Self.defaultUser }
 
-    /// The grant for the user's data, `memory TENANT.USER`, or for that of the whole tenant, whose users share the names
-    /// of plans and sessions. Dots in the names are written `%2E`.
+    /// The grant for the user's data, `memory TENANT.USER`, or for the whole tenant's, since plans and sessions are
+    /// shared by all its users. Dots in the names are escaped as `%2E`.
     package func need(writes: Bool, wholeTenant: Bool) -> Need {
         let tenant = Grant.segment(tenant.text)
         if wholeTenant { return .all(writes ? .write : .read, .memory, "\(tenant).>") }
@@ -43,7 +43,7 @@ package struct Tenancy: JSONRecord, Hashable {
         return writes ? .write(.memory, name) : .read(.memory, name)
     }
 
-    /// The agent to which an id belongs: SDKs call each of their processes `NAME-` and 8 digits.
+    /// The agent that an id belongs to. SDKs name each process `NAME-` followed by 8 hexadecimal digits.
     package static func agent(of id: Name) -> Name {
         let end = id.text.utf8.suffix(9)
         let isProcess =
@@ -54,8 +54,7 @@ package struct Tenancy: JSONRecord, Hashable {
 
     // MARK: - Keys of documents
 
-    /// Joins parts to the key of a document. Slashes in them are escaped, so that different parts never give the same
-    /// key.
+    /// Joins parts into a document key. `/` and `%` are escaped, so different parts never produce the same key.
     package static func key(_ parts: Name...) -> Name {
         var key: [UInt8] = []
         for (i, part) in parts.enumerated() {
@@ -71,7 +70,7 @@ package struct Tenancy: JSONRecord, Hashable {
         return Name(bytes: key)
     }
 
-    /// The key of another document, of the same tenant as `other`.
+    /// The key for `id` in the same tenant as the key `other`.
     package static func key(_ id: Name, besides other: Name) -> Name { "\(tenantKey(of: other))/\(key(id))" }
 
     /// The first part of a key, still escaped.
@@ -79,7 +78,7 @@ package struct Tenancy: JSONRecord, Hashable {
         Name(bytes: key.text.utf8.prefix { $0 != UInt8(ascii: "/") })
     }
 
-    /// Takes the key of a document apart.
+    /// Splits a document key into its unescaped parts.
     package static func parts(_ key: Name) -> [Name] {
         key.bytes.split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { part in
             var plain: [UInt8] = []

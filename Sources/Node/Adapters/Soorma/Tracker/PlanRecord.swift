@@ -4,8 +4,8 @@ import JSON
 import Soorma
 import SoormaMemory
 
-/// A plan as the documents `plan/<tenant>/<plan>` and `plan-context/<tenant>/<plan>` describe it. The planner keeps its
-/// state in the second.
+/// A plan, read from the documents `plan/<tenant>/<plan>` and `plan-context/<tenant>/<plan>`. The planner keeps its
+/// state in the latter.
 struct PlanRecord: JSONView {
     static let endings = ["completed", "failed", "cancelled"]
 
@@ -16,9 +16,9 @@ struct PlanRecord: JSONView {
     let status: String
     let currentState: String?
     let correlationIDs: [Name]
-    /// How many tasks SDK 0.7 said that it has.
+    /// The number of tasks that SDK 0.7 declared when it started the plan.
     let declaredTasks: Int
-    /// The planner itself reports how far the plan is.
+    /// Whether the plan has a context, in which the planner reports its own progress.
     let hasContext: Bool
     let createdMs: UInt64
     let updatedMs: UInt64
@@ -58,10 +58,10 @@ struct PlanRecord: JSONView {
         .computed("started_at", \.createdMs, .time),
         .computed("completed_at", { endings.contains($0.status) ? $0.updatedMs : nil }, .optional(.time)),
     ]
-    static let aboutStatus = "`pending`, `running`, `paused`, `completed`, `failed`, or a word of the planner's own."
+    static let aboutStatus = "`pending`, `running`, `paused`, `completed`, `failed`, or a planner's custom status."
 }
 
-/// A task that waits for others, as its context describes it. The context exists for as long as the task is delegated.
+/// A task that is waiting for sub-tasks, read from its context. The context exists as long as the task is delegated.
 struct TaskRecord {
     let taskID: Name
     let planID: Name?
@@ -86,7 +86,7 @@ struct TaskRecord {
         }
     }
 
-    /// The group of a sub-task, from what the worker has stored about it.
+    /// The delegation group named in the worker's data for a sub-task.
     static func group(of info: JSONValue) -> Name? { info["parallel_group_id"]?.asName }
 }
 

@@ -3,24 +3,24 @@ import Engine
 import JSON
 import Soorma
 
-/// What is known of a plan: its documents, its delegated tasks, and what has happened in it.
+/// The history of a plan, assembled from its documents, delegated tasks and events.
 struct PlanStory: JSONView {
-    /// The most events of a plan that are looked at, the newest; the most ids that lead to them.
+    /// The limits on the events collected for one plan, and on the correlation ids followed to find them.
     private static let maximumEvents = 2_000
     private static let maximumCorrelations = 256
-    /// So many of the newest entries are searched for events that name the plan and carry another correlation id.
+    /// The number of recent log entries that are scanned for events that name the plan but have another correlation id.
     private static let window = 8_192
-    /// The most steps of that search, so that large events of other plans leave work for this plan's own.
+    /// The work budget of that scan, so that large events of other plans cannot use up the request's budget.
     private static let windowSteps = Meter.stepsPerUnit / 2
 
     private let planID: Name
     private let record: PlanRecord?
-    /// The oldest first.
+    /// Oldest first.
     private let events: [TrackedEvent]
     let actions: TrackedActions
 
-    /// Collects events that have one of the plan's correlation ids, and recent ones that name the plan. From those on,
-    /// it follows requests to their answers. Nil if nothing is known of the plan.
+    /// Collects the events that have one of the plan's correlation ids and recent events that name the plan, then
+    /// follows their requests to the responses. Returns nil if the plan is unknown.
     ///
     /// - Throws: 422 if the plan's own events and tasks take more work than one request may use.
     init?(_ plan: Name, _ tenancy: Tenancy, tasks: [TaskRecord], _ tx: borrowing Transaction) throws(NodeError) {
@@ -35,7 +35,7 @@ struct PlanStory: JSONView {
             else { return }
             seen.insert(position)
             events.append(event)
-            // The answer to a request has the request's correlation id.
+            // A response has the correlation id of its request.
             if event.isRequest, !event.correlation.isEmpty { ids.append(event.correlation) }
         }
         // A few bytes of the name rule out most events without parsing them, and keep the naive search linear.
@@ -83,7 +83,7 @@ struct PlanStory: JSONView {
     private var status: String {
         guard let record else { return actions.outcome ?? "running" }
         if PlanRecord.endings.contains(record.status) { return record.status }
-        // SDK 0.7 reports the tasks of a plan, but never that the plan is over.
+        // SDK 0.7 reports a plan's tasks, but never the end of the plan.
         if !record.hasContext, record.declaredTasks > 0, count(.completed) + count(.failed) >= record.declaredTasks {
             return count(.failed) > 0 ? "failed" : "completed"
         }
@@ -110,7 +110,7 @@ struct PlanStory: JSONView {
 }
 
 extension RawSpan {
-    /// Whether other bytes stand somewhere in these.
+    /// Whether `other` occurs as a contiguous subsequence.
     fileprivate func contains(_ other: [UInt8]) -> Bool {
         withUnsafeBytes { bytes in
             guard let first = other.first, bytes.count >= other.count else { return other.isEmpty }

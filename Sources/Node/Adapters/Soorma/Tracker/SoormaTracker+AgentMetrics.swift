@@ -4,11 +4,11 @@ import JSON
 import Kit
 import Soorma
 
-/// How agents fare, from the events that they have published lately.
+/// Agent metrics, computed from recently published events.
 extension SoormaTracker {
-    /// So many of the newest entries are looked at.
+    /// The number of recent log entries that are scanned.
     private static let metricsWindow = 16_384
-    /// The most events with one correlation id among which a request is looked for.
+    /// The number of events with one correlation id that are searched for a request.
     private static let maximumAnswered = 64
 
     struct MetricsQuery: TrackerInput {
@@ -16,7 +16,7 @@ extension SoormaTracker {
 
         static let fields: [JSONField<Self>] = [
             .required(
-                "agent_id", \.agent, .name(bytes: 1...Int.max), "The agent's id, or the name under which it publishes."),
+                "agent_id", \.agent, .name(bytes: 1...Int.max), "The agent's id, or the `source` of its events."),
             .field("period", \.period, periodType, "How far to look back: `15m`, `1h`, `7d`."), .inline(\.tenancy),
         ]
 
@@ -51,7 +51,8 @@ extension SoormaTracker {
             let name = try Stored(.agent, "definition", .json).value(of: agent, tx)?["name"]?.asName ?? agent
             names.append(scope.qualified(Name(bytes: name.bytes.prefix { $0 != UInt8(ascii: ":") })))
         }
-        let (states, tookMs) = fates(of: names, since: tx.nowMs - min(query.period.ms, tx.nowMs), query.tenancy, tx)
+        let (states, tookMs) = taskOutcomes(
+            of: names, since: tx.nowMs - min(query.period.ms, tx.nowMs), query.tenancy, tx)
         guard names.count > 1 || !states.isEmpty else {
             throw .notFound(
                 "nobody introduced an agent \(agent.shown), and no event of its is among those that are looked at")
@@ -61,15 +62,16 @@ extension SoormaTracker {
             failed: states.count { $0 == .failed }, averageMs: tookMs)
     }
 
-    /// The states of the tasks that an agent has answered or reported on under one of these names, and how long they
-    /// took on average where the request is known.
-    private static func fates(
+    /// The states of the tasks that an agent has responded to or reported on under any of these names, and the average
+    /// duration of those whose request is known.
+    private static func taskOutcomes(
         of names: [Name], since: UInt64, _ tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> (states: [TaskState], tookMs: UInt64) {
-        // By task: its newest report, or its answer. An answer that names no task counts as a task of its own.
+        // For each task: the state from its result, or else from its latest report. A result without a task id counts
+        // as a separate task.
         var states: [Name: TaskState] = [:]
         var (totalMs, timed) = (UInt64(0), UInt64(0))
-        // Many answers may share one correlation id: its requests are read once.
+        // Many results may share one correlation id, so its requests are cached.
         var requests: [Name: [TrackedEvent]] = [:]
         for position in TrackedEvent.positions(within: metricsWindow, tx) where !tx.meter.isExhausted {
             guard let event = TrackedEvent(at: position, tx), event.ms >= since,

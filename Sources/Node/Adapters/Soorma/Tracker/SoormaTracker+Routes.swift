@@ -31,13 +31,13 @@ extension SoormaTracker {
         ) { .ok(try metrics($1, $2)) },
         route(
             .get, "tracker/delegation-groups/{group_id}", "Get the progress of a group of sub-tasks",
-            about: "A group is known while the task that waits for it exists.",
+            about: "A group exists as long as its parent task has a context.",
             statuses: [404: "No task has such a group."]
         ) { .ok(try $0.delegationGroup($1, $2)) },
         route(
             .post, "plans", "Start a plan (SDK 0.7)",
             about: "The memory service stores the plan. Starting it again replaces its goal.",
-            statuses: [507: "The limit of plans is reached."]
+            statuses: [507: "The plan limit is reached."]
         ) { try start($1, &$2) },
         route(
             .get, "plans/{plan_id}", "Get the progress of a plan (SDK 0.7)",

@@ -4,7 +4,7 @@ import Kit
 import Soorma
 import SoormaMemory
 
-/// The reports of SDK 0.7. Its plans become plans of the memory service, and its reports on tasks become events.
+/// The write API of SDK 0.7. Its plans are stored in the memory service, and its progress reports become events.
 extension SoormaTracker {
     struct NewPlan: TrackerInput {
         var plan: Name = "", goal = Goal(), tenancy = Tenancy()
@@ -14,7 +14,7 @@ extension SoormaTracker {
         ]
     }
 
-    /// It is stored as the plan's `goalData`.
+    /// Stored as the plan's `goalData`.
     struct Goal: JSONRecord {
         var text = "", agent: Name?, tasks: [JSONValue] = [], metadata: JSONValue = [:]
 
@@ -24,7 +24,7 @@ extension SoormaTracker {
         ]
     }
 
-    /// It is read from the request, and written as the data of the event.
+    /// Both the request and the `data` of the resulting event.
     struct Progress: TrackerInput {
         var task: Name = "", plan: Name = "", status = "", progress: Double?, message: String?, data = JSONValue.null
         var agent: Name?, others: [(key: Name, value: JSONValue)] = [], tenancy = Tenancy()

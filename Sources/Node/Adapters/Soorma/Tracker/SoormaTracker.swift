@@ -4,15 +4,15 @@ import Kit
 import Soorma
 import SoormaMemory
 
-/// Soorma's tracker (docs/reference/soorma-tracker.md). It stores nothing of its own: it reports on plans from their documents,
-/// from the contexts of tasks, and from events.
+/// Soorma's tracker (docs/reference/soorma-tracker.md). It stores nothing: plan reports are computed from plan
+/// documents, task contexts and events.
 package struct SoormaTracker: Service {
-    /// Finds plans by the plan that they are a part of.
+    /// Plans by parent plan.
     private var plans = DocumentIndex(.plan) { key, field, value, terms in
         guard field.isEqual(to: "parentPlanId") else { return }
         terms.insert(Tenancy.key(try JSONType.anyName.read(value, of: field), besides: key))
     }
-    /// Finds the contexts of tasks by plan, and by the groups of their sub-tasks.
+    /// Task contexts by plan, and by the delegation groups of their sub-tasks.
     private var tasks = DocumentIndex(.taskContext) { key, field, value, terms in
         if field.isEqual(to: "planId") {
             terms.insert("plan/\(Tenancy.key(try JSONType.anyName.read(value, of: field), besides: key))")
@@ -54,7 +54,7 @@ package struct SoormaTracker: Service {
         try tx.with(SoormaMemory.self) { try $0.prepare($1) }
     }
 
-    /// The most delegated tasks of a plan that are looked at.
+    /// The limit on delegated tasks that are read for one plan.
     static let maximumTasks = 256
 
     func story(of path: PlanPath, _ tx: borrowing Transaction) throws(NodeError) -> PlanStory {
@@ -80,10 +80,10 @@ package struct SoormaTracker: Service {
         try tx.with(SoormaMemory.self) { try list($0.plans(ofSession: path.session, path.tenancy, $1), $1) }
     }
 
-    /// The most plans of one response.
+    /// The limit on plans in one response.
     private static let maximumPlans = 1_000
 
-    /// Plans, the oldest first.
+    /// Reads the plans with these keys, sorted oldest first.
     private static func list(_ keys: some Sequence<Name>, _ tx: borrowing Transaction) throws(NodeError) -> [PlanRecord]
     {
         var records: [PlanRecord] = []
@@ -93,7 +93,7 @@ package struct SoormaTracker: Service {
         return records.sorted { ($0.createdMs, $0.planID) < ($1.createdMs, $1.planID) }
     }
 
-    /// A group of sub-tasks is known for as long as its task has a context.
+    /// A delegation group exists as long as its parent task has a context.
     func delegationGroup(_ path: GroupPath, _ tx: borrowing Transaction) throws(NodeError) -> DelegationGroup {
         guard let key = tasks.newest("group/\(Tenancy.key(path.tenancy.tenant, path.group))"),
             let task = try TaskRecord(key, tx.documents, tx.meter)

@@ -3,7 +3,7 @@ import Engine
 import JSON
 import Soorma
 
-/// What the tracker reads of a bus event.
+/// The fields of a bus event that the tracker uses.
 struct TrackedEvent: JSONView {
     let id: Name
     let topic: String
@@ -19,7 +19,8 @@ struct TrackedEvent: JSONView {
     let stamp: HybridTimestamp
     let ms: UInt64
 
-    /// Reads the entry at a position; nil if that holds no bus event, or a copy of one, or if the caller may not see it.
+    /// Reads the entry at a log position. Returns nil if it is not a bus event, is a duplicate, or is not readable by
+    /// the caller.
     init?(at position: Int, _ tx: borrowing Transaction) {
         guard tx.events.index.kind(at: position) == .bus, tx.events.index.isCanonical(position),
             let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse),
@@ -38,7 +39,7 @@ struct TrackedEvent: JSONView {
         tenantID = event["tenant_id"]?.asName
     }
 
-    /// The positions of events on Soorma's topics among so many of the newest entries, the newest first.
+    /// The positions of events on Soorma's topics among the latest `window` entries, newest first.
     static func positions(within window: Int, _ tx: borrowing Transaction) -> [Int] {
         var found: [Int] = []
         for topic in SoormaTopic.allCases {
@@ -48,19 +49,19 @@ struct TrackedEvent: JSONView {
         return found.sorted(by: >)
     }
 
-    /// Events of other protocols name no tenant, and all tenants see them. A request without a tenant sees the events
-    /// of all: SDK 0.9 names a tenant in its events and, without a token, none in its requests.
+    /// Events of other protocols have no tenant and are visible to all tenants. A request without a tenant sees all
+    /// events, because SDK 0.9 without a token sets a tenant in its events but not in its requests.
     func isShown(to tenancy: Tenancy) -> Bool {
         guard let tenantID, tenancy.tenant != Tenancy.defaultTenant else { return true }
         return tenantID == tenancy.tenant
     }
     var isRequest: Bool { topic == SoormaTopic.actionRequests.rawValue }
     var isResult: Bool { topic == SoormaTopic.actionResults.rawValue }
-    /// Workers and planners copy it from a request to its answer.
+    /// Workers and planners copy this id from a request to its response.
     var actionID: Name? { data["action_id"]?.asName }
     var taskID: Name? { data["task_id"]?.asName }
 
-    /// The bytes by which its ids and types are longer than usual ones.
+    /// The total length of its ids and types beyond 128 bytes each, used to meter comparisons.
     var longIDBytes: Int {
         let ids: [Name?] = [actionID, taskID, correlation, type, responseEvent]
         return ids.reduce(0) { $0 + max(0, ($1?.text.utf8.count ?? 0) - 128) }
@@ -71,7 +72,7 @@ struct TrackedEvent: JSONView {
         data["success"] == .bool(false) || data["status"]?.string == "failed" || type.text.hasSuffix(".failed")
     }
 
-    /// The state that a report on a task names; nil for other events.
+    /// The state in a task progress report; nil for other events.
     var reported: TaskState? {
         guard type == "task.progress" || type == "task.state_changed" else { return nil }
         let word = (data["state"] ?? data["new_state"] ?? data["status"])?.string ?? ""
@@ -82,7 +83,7 @@ struct TrackedEvent: JSONView {
         "done": .completed, "success": .completed, "error": .failed, "canceled": .cancelled,
     ]
 
-    /// Its entry in a timeline.
+    /// The event's entry in a timeline.
     static let fields: [JSONField<Self>] = [
         .computed("event_id", \.id, .anyName), .computed("event_type", \.type, .anyName),
         .computed("timestamp", \.ms, .time), .computed("parent_event_id", \.parentID, .optional(.anyName)),
@@ -91,7 +92,7 @@ struct TrackedEvent: JSONView {
 
 enum TaskState: String, CaseIterable { case pending, running, delegated, waiting, completed, failed, cancelled }
 
-/// One thing that a plan asked others to do.
+/// A request that a plan made to another agent.
 struct TrackedAction: JSONView {
     let id: Name
     let eventType: Name
@@ -101,7 +102,7 @@ struct TrackedAction: JSONView {
     let startedMs: UInt64
     var state = TaskState.pending
     var endedMs: UInt64?
-    /// From 0 to 1; nil if nobody reported it.
+    /// From 0 to 1; nil if it was never reported.
     var progress: Double?
 
     var isOver: Bool { state == .completed || state == .failed || state == .cancelled }
@@ -118,13 +119,13 @@ struct TrackedAction: JSONView {
     private var durationMs: UInt64? { endedMs.map { $0 - min(startedMs, $0) } }
 }
 
-/// The actions of a plan, from its events in the order of their stamps.
+/// The actions of a plan, reconstructed from its events in stamp order.
 struct TrackedActions {
     private(set) var list: [TrackedAction] = []
-    /// How the plan has ended, if the planner reported it.
+    /// The plan's final status, if the planner reported one.
     private(set) var outcome: String?
 
-    /// The goal is requested just like an action: the first event of its type is no action.
+    /// The goal is requested like an action, so the first request of type `goalEvent` is skipped.
     init(_ events: [TrackedEvent], goalEvent: Name?) {
         var goal = goalEvent
         for event in events {
@@ -150,15 +151,15 @@ struct TrackedActions {
                 responseEvent: event.responseEvent, startedMs: event.ms))
     }
 
-    /// An answer belongs to the action that it names, or else to the first one that waits for such an answer.
+    /// Finishes the action that a response names, or else the first open action that expects such a response.
     private mutating func end(_ event: TrackedEvent) {
         let open = list.indices.filter { !list[$0].isOver }
         let named = open.first { i in
             event.actionID.map { list[i].id == $0 } ?? event.taskID.map { list[i].taskID == $0 } ?? false
         }
-        let asked = open.filter { list[$0].correlation == event.correlation }
-        let awaited = asked.first { list[$0].responseEvent == event.type }
-        let any = event.isResult ? asked.first { list[$0].responseEvent == nil } : nil
+        let correlated = open.filter { list[$0].correlation == event.correlation }
+        let awaited = correlated.first { list[$0].responseEvent == event.type }
+        let any = event.isResult ? correlated.first { list[$0].responseEvent == nil } : nil
         guard let i = named ?? awaited ?? any else { return }
         list[i].state = event.isFailure ? .failed : .completed
         list[i].endedMs = event.ms
@@ -179,7 +180,7 @@ struct TrackedActions {
         if list[i].isOver { list[i].endedMs = event.ms }
     }
 
-    /// A worker has delegated a task: its context exists.
+    /// Marks a task that has a context as delegated, unless it has already ended.
     mutating func noteDelegated(_ task: TaskRecord) {
         guard let i = list.firstIndex(where: { $0.id == task.taskID || $0.taskID == task.taskID }) else {
             let action = TrackedAction(

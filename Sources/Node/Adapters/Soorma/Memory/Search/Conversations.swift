@@ -4,10 +4,10 @@ import JSON
 import Search
 import Soorma
 
-/// Conversations of agents and users. For those that were asked about lately the order of the interactions is kept at
-/// hand, and for those that were searched an index of their words.
+/// Conversations between agents and users. A recently used conversation is "open": the order of its interactions is
+/// cached, and so is a text index once it has been searched.
 ///
-/// A document `episodes/<tenant>/<user>/<agent>` has for each interaction
+/// The document `episodes/<tenant>/<user>/<agent>` has these fields for each interaction:
 ///
 /// | field | value |
 /// |---|---|
@@ -18,33 +18,32 @@ struct Conversations: Sendable {
     static let vectorPrefix = "v/"
     private typealias Stored = (stamp: HybridTimestamp, bytes: Int)
 
-    /// The most conversations.
     var maximumDocuments = 100_000
-    /// The most interactions of one conversation, and their most bytes. Beyond that the oldest are dropped.
+    /// The limits of one conversation. When either is exceeded, the oldest interactions are dropped.
     var maximumInteractions = 10_000
     var maximumBytes = 16 << 20
-    /// The most interactions that one new interaction drops. Two sides of a partition may each have filled a
-    /// conversation.
+    /// The limit on interactions dropped by one write. A conversation can be far over its limits if both sides of a
+    /// partition have filled it.
     private static let mostDropped = 64
-    /// The most interactions whose order is kept at hand, and the most bytes of indexes. Beyond that, the conversations
-    /// that were asked about least lately are closed.
+    /// The cache limits: interactions in open conversations, and index bytes. When either is exceeded, the least
+    /// recently used conversations are closed.
     var maximumOpen = 500_000
     var maximumIndexBytes = 256 << 20
 
-    /// One conversation whose order is at hand.
+    /// The cached state of an open conversation.
     private struct Conversation: Sendable {
-        /// By rising stamp. `number` is that of the index.
+        /// Sorted by stamp. `number` identifies the interaction in `index`.
         var entries: [(stamp: HybridTimestamp, bytes: Int, number: UInt32, isIndexed: Bool)] = []
         var bytes = 0
         /// Filled when the conversation is searched.
         var index = SearchIndex()
-        /// By number.
+        /// Indexed by `number`.
         var stamps: [HybridTimestamp] = []
         var free: [UInt32] = []
         var usedAt = 0
-        /// The document may have other interactions by now.
+        /// The document may have changed since it was read.
         var isStale = true
-        /// Writes of this node that are in here, and that the engine has still to list.
+        /// The number of local writes that are already applied here, but whose change notification is still pending.
         var ownWrites = 0
 
         private func position(of stamp: HybridTimestamp) -> Int { entries.partitionPoint { $0.stamp >= stamp } }
@@ -74,10 +73,10 @@ struct Conversations: Sendable {
     private var open: [Name: Conversation] = [:]
     private var uses = 0
     private var openInteractions = 0
-    /// About the memory that the indexes take, in bytes.
+    /// The approximate memory use of the indexes.
     private(set) var indexBytes = 0
 
-    /// How many conversations there were when they were last counted.
+    /// The number of conversations as of the last `refresh`.
     var count: Int { known.count }
     var openCount: Int { open.count }
 
@@ -98,7 +97,7 @@ struct Conversations: Sendable {
 
     // MARK: - Writing
 
-    /// The oldest interactions that have to go for a new one of so many bytes.
+    /// The oldest interactions that must be dropped to fit a new one of this size.
     mutating func surplus(_ key: Name, adding bytes: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
         refresh(key, tx)
         guard let conversation = open[key] else { return [] }
@@ -112,7 +111,7 @@ struct Conversations: Sendable {
         return dropped
     }
 
-    /// Notes what this node has just written, so that the conversation need not be read again for it.
+    /// Applies a local write to the cache, so that the conversation need not be read again.
     mutating func note(_ key: Name, added stamp: HybridTimestamp, bytes: Int, dropped: [HybridTimestamp]) {
         guard open[key] != nil else { return }
         change(key) { conversation in
@@ -123,7 +122,7 @@ struct Conversations: Sendable {
     }
 
     private mutating func change(_ key: Name, _ body: (inout Conversation) -> Void) {
-        // Taken out of the dictionary, so that nothing is copied.
+        // Remove the value from the dictionary to avoid copy-on-write.
         var conversation = open.removeValue(forKey: key) ?? Conversation()
         openInteractions -= conversation.entries.count
         indexBytes -= conversation.index.byteCount
@@ -136,7 +135,7 @@ struct Conversations: Sendable {
 
     // MARK: - Reading
 
-    /// The stamps of the newest interactions, the newest first.
+    /// The stamps of the latest interactions, newest first.
     mutating func newest(_ key: Name, most: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
         refresh(key, tx)
         return open[key]?.entries.suffix(most).reversed().map(\.stamp) ?? []
@@ -169,7 +168,7 @@ struct Conversations: Sendable {
         return remaining
     }
 
-    /// The best interactions of an indexed conversation, at most so many; of equal ones the newest first.
+    /// Returns up to `most` best matches in an indexed conversation. Ties go to the newer interaction.
     mutating func search(_ key: Name, _ query: String, most: Int) -> [(stamp: HybridTimestamp, score: Double)] {
         let stamps = open[key]?.stamps ?? []
         let hits = open[key]?.index.search(
@@ -178,7 +177,7 @@ struct Conversations: Sendable {
         return (hits ?? []).map { (stamps[Int($0.number)], $0.score) }
     }
 
-    /// Opens a conversation, or indexes its changes.
+    /// Opens a conversation, or updates its cached entries if they are stale.
     private mutating func refresh(_ key: Name, _ tx: borrowing Transaction) {
         uses += 1
         let (name, use) = (DocumentKind.episodes.name(key), uses)
@@ -194,7 +193,7 @@ struct Conversations: Sendable {
         closeOthers(than: key)
     }
 
-    /// The interactions of a document and their bytes, by rising stamp.
+    /// The stamps and sizes of a document's interactions, sorted by stamp.
     private static func interactions(_ name: String, _ tx: borrowing Transaction) -> [Stored] {
         var found: [Stored] = []
         let name = Array(name.utf8)
@@ -206,7 +205,8 @@ struct Conversations: Sendable {
         return found.sorted { $0.stamp < $1.stamp }
     }
 
-    /// Closes the conversations that were asked about least lately, except one, until half of what may be open is left.
+    /// If a cache limit is exceeded, closes the least recently used conversations other than `key` until usage is down
+    /// to half of both limits.
     private mutating func closeOthers(than key: Name) {
         guard openInteractions > maximumOpen || indexBytes > maximumIndexBytes else { return }
         let others = open.filter { $0.key != key }.map { (key: $0.key, usedAt: $0.value.usedAt) }

@@ -5,13 +5,13 @@ import JSON
 import Models
 import Search
 
-/// Gets vectors from the model `embeddings` (docs/guides/models.md): for knowledge that came without one, and for the
-/// words of searches.
+/// Fetches vectors from the `embeddings` model (docs/guides/models.md), for search queries and for knowledge that was
+/// stored without one.
 ///
-/// A search waits for the vector of its words, and for those of knowledge that was stored just before it. If they do
-/// not arrive in time, it uses the available vectors, and reports that in `Hypha-Searched-By`.
+/// A search waits for the vector of its query, and for those of knowledge that was stored just before it. If they do
+/// not arrive in time, it uses the available vectors and reports that in `Hypha-Searched-By`.
 struct Embeddings: Sendable {
-    /// How a search has compared its query with the knowledge.
+    /// How a search compared its query with the knowledge.
     enum Method: String {
         case meaning
         /// Some knowledge had no vector yet, and was compared by its words.
@@ -21,16 +21,16 @@ struct Embeddings: Sendable {
 
     /// How long a search waits for vectors. Soorma's SDK waits 30 s for a response.
     static let queryMs = 10_000
-    /// How long knowledge waits for its vector, and the pause before a text that has failed is sent again.
+    /// The timeout of a request for knowledge vectors, and the delay before a failed text is retried.
     private static let textMs: UInt64 = 60_000, retryMs: UInt64 = 10_000
-    /// How long the request of a search is kept after its deadline, in case the search is late to collect it.
+    /// How long a search's request is kept after its deadline, in case the search resumes late.
     private static let graceMs: UInt64 = 1_000
-    /// The most texts of one request.
+    /// The maximum number of texts in one request.
     private static let batch = 16
     private static let maximumWaiting = 1_000
     static let waitKey = WaitKey.condition("embeddings", "")
 
-    /// The command `embedded`, a gateway's response. It has no vectors if the model has failed.
+    /// A gateway's response, sent as the command `embedded`. It has no vectors if the model failed.
     struct Vectors: JSONRecord {
         var id: Int?, vectors: [[Float]] = [], unrelated = 0.0
 
@@ -54,22 +54,22 @@ struct Embeddings: Sendable {
     private var isEverythingStale = true
     /// Knowledge that is known to lack a vector, and since when.
     private var lacking: [Name: Instant] = [:]
-    /// The part of it for which this node has still to request vectors.
+    /// The keys in `lacking` for which this node still has to request vectors.
     private var unsent: Set<Name> = []
     /// Knowledge whose request has failed. It is sent alone, because one bad text fails its whole batch.
     private var failed: Set<Name> = []
     private var retryAt: Instant?
-    /// When to continue through `stale` after the meter has interrupted it.
+    /// When to resume processing `stale` after the work budget ran out.
     private var resumeAt: Instant?
     private(set) var counters = (asked: 0, missed: 0)
 
-    private var isAskingForTexts: Bool {
+    private var hasKnowledgeRequest: Bool {
         requests.values.contains { if case .knowledge = $0.purpose { true } else { false } }
     }
 
     var wake: Instant? { .earliest(requests.values.map(\.expiry).min(), .earliest(resumeAt, retryAt)) }
 
-    /// The gateway to send texts to. They are private, so its current grants are checked each time.
+    /// The gateway to send texts to. The texts are private, so the gateway's grants are checked on every call.
     private func gateway(_ tx: borrowing Transaction) -> SessionID? {
         guard !gateways.isEmpty, tx.reading(Models.self, { $0.serves("embeddings") }) else { return nil }
         return gateways.sorted().first { tx.clients.sessions[$0]?.caller.may(.read, .cluster, "gateway") == true }
@@ -77,7 +77,7 @@ struct Embeddings: Sendable {
 
     mutating func follow(_ change: Change) {
         switch change {
-        // A gateway that connects makes everything stale.
+        // Changes need no tracking without a gateway, because everything becomes stale when one connects.
         case .document(.knowledge, let key) where !gateways.isEmpty: stale.insert(key)
         case .everything: isEverythingStale = true
         case .document, .event: break
@@ -119,7 +119,8 @@ struct Embeddings: Sendable {
 
     // MARK: - Searches
 
-    /// Requests the vector of a search's words. Returns the number of the request, or nil if there is no model for it.
+    /// Requests the vector of a query. Returns the request number, or nil if no gateway is available, too many requests
+    /// are pending, or the call cannot wait.
     mutating func request(_ words: String, _ tx: inout Transaction) -> Int? {
         guard let gateway = gateway(tx), requests.count < Self.maximumWaiting, tx.call.canWait else { return nil }
         let expiry = tx.call.startedAt.advanced(milliseconds: UInt64(Self.queryMs) + Self.graceMs)
@@ -149,7 +150,8 @@ struct Embeddings: Sendable {
 
     // MARK: - Knowledge
 
-    /// Requests the vectors that knowledge lacks. The node that stored a text does so, and the others replicate the vector.
+    /// Requests missing knowledge vectors. The node that stored a text requests its vector, and the others receive it
+    /// by replication. If that node is absent, they request it themselves.
     mutating func advance(_ tx: inout Transaction) {
         resumeAt = nil
         for (number, request) in requests where request.expiry <= tx.now { fail(number, tx) }
@@ -169,7 +171,7 @@ struct Embeddings: Sendable {
             if writer == tx.cluster.me || !tx.cluster.isPresent(writer) { unsent.insert(key) }
         }
         if !stale.isEmpty { resumeAt = tx.now.advanced(milliseconds: 1) }
-        guard !isAskingForTexts else { return }
+        guard !hasKnowledgeRequest else { return }
         var found: [(key: Name, text: String)] = []
         while found.count < Self.batch, let key = unsent.first, found.isEmpty || !failed.contains(key) {
             unsent.remove(key)
@@ -190,7 +192,7 @@ struct Embeddings: Sendable {
         return (text, tx.cluster.node(of: stamp.replica))
     }
 
-    /// Handles a gateway's response. One that is late, or from another session than the request went to, is ignored.
+    /// Handles a gateway's response. It is ignored if it is late or comes from a session other than the one addressed.
     mutating func take(_ response: Vectors, _ tx: inout Transaction) throws(NodeError) {
         guard let id = response.id, let request = requests[id], request.gateway == tx.call.session else { return }
         guard !response.vectors.isEmpty else { return fail(id, tx) }
@@ -201,7 +203,7 @@ struct Embeddings: Sendable {
         requests[id] = nil
         for ((key, text), vector) in zip(texts, response.vectors) {
             let name = DocumentKind.knowledge.name(key)
-            // It may have been changed or deleted since.
+            // The knowledge may have been changed or deleted in the meantime.
             guard try MemoryDocument(name, tx.documents)?.value("content", .text) == text else { continue }
             try tx.put(name, [.set(field: Embedding.field, value: Embedding.encoded(vector, of: text))])
         }

@@ -59,13 +59,13 @@ extension SoormaMemory {
             about: "For each agent and user, the newest 10,000 interactions are kept, up to 16 MiB.", of: .user,
             statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
         ) { try $0.searchable.log($1, of: $2, &$3) },
-        .memory(.get, "episodic/recent", "List the interactions of an agent and a user, the newest first", of: .user) {
+        .memory(.get, "episodic/recent", "List the interactions of an agent and a user, newest first", of: .user) {
             (memory, query: RecentQuery, tenancy, tx) -> Response<[Interaction]> in
             let key = tenancy.conversation(with: query.agent)
             let newest = memory.searchable.conversations.newest(key, most: query.limit, tx)
             return try interactions(newest.map { ($0, nil) }, with: query.agent, of: tenancy, tx)
         },
-        .memory(.get, "episodic/search", "Search the interactions of an agent and a user, the best first", of: .user) {
+        .memory(.get, "episodic/search", "Search the interactions of an agent and a user, by relevance", of: .user) {
             (memory, query: InteractionQuery, tenancy, tx) -> Response<[Interaction]> in
             let key = tenancy.conversation(with: query.search.agent)
             let behind = memory.searchable.conversations.index(key, tx)
@@ -105,7 +105,7 @@ extension SearchableMemory {
                 "there are \(conversations.count) conversations of an agent and a user already, which is the most; log "
                     + "what is said under one that is there")
         }
-        // A stamp of its own, so that the name is unique, whichever nodes write at the same time.
+        // A unique stamp keeps the field name unique when several nodes write concurrently.
         let stamp = tx.cluster.uniqueStamp()
         var fields = FieldChanges()
         fields.set("\(Conversations.prefix)\(stamp)", value)
@@ -117,7 +117,8 @@ extension SearchableMemory {
             fields.set("\(Conversations.prefix)\(old)", nil)
             fields.set("\(Conversations.vectorPrefix)\(old)", nil)
         }
-        // Without removing leftovers first: what the other side of a partition has logged stays.
+        // Unlike `tx.create`, this does not clear existing fields, so interactions from the other side of a partition
+        // are kept.
         let changes = (isNew ? [.create] : []) + fields.changes(of: name, in: tx.documents)
         let written = try tx.put(name, changes)
         conversations.note(key, added: stamp, bytes: value.count, dropped: dropped)
@@ -129,6 +130,6 @@ extension SearchableMemory {
 }
 
 extension Tenancy {
-    /// The key of the document.
+    /// The key of the conversation's document.
     fileprivate func conversation(with agent: Name) -> Name { Tenancy.key(tenant, user, agent) }
 }

@@ -10,10 +10,10 @@ import Soorma
 /// | field | value |
 /// |---|---|
 /// | `content`, `userId` | JSON text |
-/// | `externalId`, `source` | JSON text, where the client named one |
+/// | `externalId`, `source` | JSON text, optional |
 /// | `isPublic` | JSON true or false |
 /// | `metadata` | JSON object |
-/// | `tags` | JSON array of texts, where the client named some |
+/// | `tags` | JSON array of strings, optional |
 /// | `embedding` | see `Embedding` |
 struct Knowledge: DocumentView {
     let key: Name, document: MemoryDocument, score: Double?, searchedBy: String?
@@ -34,7 +34,7 @@ struct Knowledge: DocumentView {
         (self.key, self.document, self.score, self.searchedBy) = (key, document, score, searchedBy)
     }
 
-    /// The searched parts of a document. All knowledge of a tenant is searched together.
+    /// The searchable parts of a document. All knowledge of a tenant is in one partition.
     static func entry(_ tenant: Name, _ document: MemoryDocument) throws -> SearchableCollection.Entry? {
         guard let content = try document.value("content", .text) else { return nil }
         return try SearchableCollection.Entry(
@@ -57,8 +57,8 @@ private struct NewKnowledge: JSONRecord {
         .field("source", \.source, .optional(.name)), .embedding(\.vector),
     ]
 
-    /// The id is made from the owner and the external id, or else the content, so two nodes that store the same create
-    /// one document.
+    /// The id is derived from the owner and the external id, or else the content, so two nodes that store the same
+    /// knowledge create one document.
     func draft(of tenancy: Tenancy) -> SearchableDraft {
         let identity = externalID.map { ["id", $0.text] } ?? ["content", content]
         let id = UUID(named: [tenancy.tenant.text, tenancy.user.text] + identity)
@@ -78,9 +78,9 @@ private struct KnowledgeQuery: JSONRecord {
 
     static let requestSchemaName: String? = "SoormaVectorQuery"
     static let fields: [JSONField<Self>] = [
-        .field("query", \.words, .text, "The words to look for; required without a vector.").inQuery,
+        .field("query", \.words, .text, "The search text; required without a vector.").inQuery,
         .resultLimit(\.limit),
-        .field("include_public", \.includesPublic, .bool, "`false` searches only the user's own.").inQuery,
+        .field("include_public", \.includesPublic, .bool, "`false` searches only the user's knowledge.").inQuery,
         .embedding(\.vector),
     ]
 
@@ -104,23 +104,23 @@ extension SoormaMemory {
         .memory(
             .post, "semantic/query", "Search knowledge",
             about: """
-                Searches the user's own knowledge and the public knowledge of the tenant, and returns the best first. \
-                With a vector in the body, the score is the cosine; with both words and a vector, the mean of both scores. \
-                The header `Hypha-Searched-By` says `words` or `partial` if embeddings were missing or came too late.
+                Searches the user's own knowledge and the public knowledge of the tenant, ordered by relevance. \
+                With a vector in the body, the score is the cosine similarity; with text too, the mean of both scores. \
+                The header `Hypha-Searched-By` is `words` or `partial` if embeddings were missing or late.
                 """, of: .user, traits: .list
         ) { (memory, query: KnowledgeQuery, tenancy, tx) -> Response<[Knowledge]> in
             let number = query.vector == nil ? memory.embeddings.request(query.words, &tx) : nil
             return try memory.search(query, awaiting: number, of: tenancy, tx)
         },
         .memory(
-            .delete, "semantic/{id}", "Delete own knowledge", of: .user,
+            .delete, "semantic/{id}", "Delete the user's knowledge", of: .user,
             statuses: [404: "The user has no knowledge with this id."]
         ) { (memory, path: SearchablePath, tenancy, tx) in
             try memory.searchable.delete(.knowledge, path.id, of: tenancy, "a query says ids, and whose they are", &tx)
         },
     ]
 
-    /// Searches the knowledge of a tenant. `number` is that of the request to a gateway for the vector of the words.
+    /// Searches the knowledge of a tenant. `number` identifies the pending request for the query's vector, if any.
     private mutating func search(
         _ request: KnowledgeQuery, awaiting number: Int?, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Knowledge]> {

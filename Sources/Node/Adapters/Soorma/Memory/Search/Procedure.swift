@@ -5,14 +5,14 @@ import Kit
 import Search
 import Soorma
 
-/// How agents do things: the documents `procedure/<tenant>/<id>`. Only the vector of one ever changes, as the id is
-/// made from all the rest.
+/// An instruction or example for an agent: the document `procedure/<tenant>/<id>`. The id is derived from all fields
+/// except the vector, so only the vector can change.
 ///
 /// | field | value |
 /// |---|---|
 /// | `agentId`, `procedureType`, `content` | JSON text |
-/// | `userId` | JSON text, where it is for one user only |
-/// | `triggerCondition` | JSON text, where it has one |
+/// | `userId` | JSON text; absent if the procedure is for all users |
+/// | `triggerCondition` | JSON text, optional |
 /// | `embedding` | see `Embedding` |
 struct Procedure: DocumentView {
     let key: Name, document: MemoryDocument, caller: Name, score: Double?
@@ -20,7 +20,7 @@ struct Procedure: DocumentView {
     static let schemaName: String? = "SoormaProcedure"
     static let fields: [JSONField<Self>] = [
         .id("id", .uuid), .tenant,
-        // SDKs know no procedure that is for all users, so such a one is shown as the caller's own.
+        // SDKs have no concept of a procedure for all users, so it is reported as the caller's own.
         .computed("userId", { $0.document["userId"] ?? $0.caller.encoded() }, JSONType<String>.text.copied),
         .stored("agentId", .text, default: "null"), .storedOrNull("triggerCondition", .text),
         .stored("procedureType", .text, default: "null"), .stored("content", .text, default: "null"), .createdAt,
@@ -33,7 +33,7 @@ struct Procedure: DocumentView {
         (self.key, self.document, self.caller, self.score) = (key, document, caller, score)
     }
 
-    /// The searched parts of a document. A tenant's procedures for an agent are searched together.
+    /// The searchable parts of a document. There is one partition for each tenant and agent.
     static func entry(_ tenant: Name, _ document: MemoryDocument) throws -> SearchableCollection.Entry? {
         guard let agent = try document.value("agentId", .anyName), let content = try document.value("content", .text)
         else { return nil }
@@ -50,7 +50,7 @@ private struct NewProcedure: JSONRecord {
     static let requestSchemaName: String? = "SoormaProcedureWrite"
     static let fields: [JSONField<Self>] = [
         .required("agentId", \.agent, .name),
-        .field("userId", \.user, .optional(.name), "The only user that it is for. By default it is for all users."),
+        .field("userId", \.user, .optional(.name), "Restricts it to one user. By default it applies to all users."),
         .field("triggerCondition", \.trigger, .optional(.text(bytes: 1...8_192)), "When to use it."),
         .required("procedureType", \.type, .oneOf(["system_prompt", "few_shot_example"])), .content(\.content),
         .embedding(\.vector),
@@ -79,8 +79,8 @@ private struct ProcedureQuery: JSONRecord {
 extension SoormaMemory {
     static let procedureRoutes: [Route<Self>] = [
         .memory(
-            .post, "procedural", "Store how an agent does something",
-            about: "SDKs only read these. Storing the same again changes nothing.", of: .user,
+            .post, "procedural", "Store a procedure",
+            about: "SDKs only read procedures. Storing one is idempotent.", of: .user,
             statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
         ) { (memory, new: NewProcedure, tenancy, tx) -> Response<Procedure> in
             let owner = Tenancy(tenant: tenancy.tenant, user: new.user)
@@ -90,8 +90,8 @@ extension SoormaMemory {
             return try .written(Procedure(draft.key, for: tenancy.user, tx.documents), stamp: stamp)
         },
         .memory(
-            .get, "procedural/context", "Find how an agent does something",
-            about: "Returns the best first. If nothing matches, returns the agent's newest procedures with score 0.",
+            .get, "procedural/context", "Search an agent's procedures",
+            about: "Ordered by relevance. If nothing matches, returns the agent's newest procedures with score 0.",
             of: .user
         ) { try $0.searchable.find($1, of: $2, $3) },
         .memory(
@@ -112,7 +112,7 @@ extension SearchableMemory {
         let (partition, user) = (Tenancy.key(tenancy.tenant, query.search.agent), tenancy.user)
         var found = procedures.search(
             partition, SearchIndex.Query(words: query.search.words), most: query.limit, for: user)
-        // General instructions help an agent more than none.
+        // If nothing matches, general instructions are more useful than none.
         if found.isEmpty { found = procedures.newest(partition, most: query.limit, for: user).map { ($0, 0) } }
         return .bulk(found.map { Procedure($0.key, for: user, score: $0.score, tx.documents) })
     }

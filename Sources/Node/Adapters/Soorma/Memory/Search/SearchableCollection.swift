@@ -4,13 +4,13 @@ import JSON
 import Search
 import Soorma
 
-/// Documents of one kind that are searched, in partitions that are searched apart. Made from documents alone, so nodes
-/// that have read the same documents find the same.
+/// A search index over the documents of one kind, divided into partitions that are searched separately. It is derived
+/// only from documents, so nodes that have indexed the same documents return the same results.
 struct SearchableCollection: Sendable {
-    /// What reading a document costs beyond its text, in bytes of text.
+    /// The fixed cost of reading a document, expressed in bytes of text.
     private static let documentCost = 512
 
-    /// What is searched of one document.
+    /// The searchable parts of one document.
     struct Entry: Sendable {
         let partition: Name
         /// Nil if it is for all users.
@@ -21,19 +21,19 @@ struct SearchableCollection: Sendable {
         let vector: [Float]?
     }
 
-    /// Whom an entry is for: a search looks at thousands of them.
+    /// The visibility of an entry. It is kept compact because a search checks thousands of entries.
     private struct Audience {
-        /// By `users`; nil if it is for all users.
+        /// An index into `users`; nil if the entry is for all users.
         var user: Int32?
         let isPublic: Bool
     }
 
     private struct Partition: Sendable {
         var index = SearchIndex()
-        /// By number.
+        /// Indexed by entry number, as is `audiences`.
         var entries: [(key: Name, created: HybridTimestamp)?] = []
         var audiences: [Audience] = []
-        /// The users who have entries, and some who had.
+        /// Interned user names. It may include users that no longer have entries.
         private var users = ByteMap<()>()
         var free: [UInt32] = []
 
@@ -59,7 +59,7 @@ struct SearchableCollection: Sendable {
             users = kept
         }
 
-        /// Tells which entries a user may find.
+        /// Returns a predicate that selects the entries visible to a user.
         func audience(of user: Name, includePublic: Bool) -> (UInt32) -> Bool {
             let name = user.bytes
             let user = users.index(of: name.span.bytes).map(Int32.init)
@@ -87,33 +87,33 @@ struct SearchableCollection: Sendable {
     }
 
     private let kind: DocumentKind
-    /// Reads the searched parts of a document, which belongs to a tenant.
+    /// Extracts the searchable parts of a tenant's document.
     typealias Reader = @Sendable (_ tenant: Name, MemoryDocument) throws -> Entry?
     private let read: Reader
     private var stale = StaleDocuments()
-    /// Keys of documents that are still to be read, the next one last.
+    /// A stack of the keys that still have to be indexed.
     private var waiting: [Name] = []
     private var partitions: [Name: Partition] = [:]
     /// The partition of each document, and its number there.
     private var positions = [Name: (partition: Name, number: UInt32)]()
-    /// About the memory that the indexes take, and that of the vectors among it, in bytes.
+    /// The approximate memory use of the indexes. `vectorBytes` is the share that vectors take.
     private(set) var indexBytes = 0
     private(set) var vectorBytes = 0
 
     init(_ kind: DocumentKind, _ read: @escaping Reader) { (self.kind, self.read) = (kind, read) }
 
-    /// How many documents there are, indexed or known to be waiting.
+    /// The number of documents that are indexed or queued for indexing.
     var count: Int { positions.count + waiting.count }
-    /// How many documents are still to be indexed, as far as that is known.
+    /// The number of documents that are known to need indexing.
     var behind: Int { waiting.count + stale.keys.count }
-    /// So many documents wait that indexing them should not wait for the next search.
+    /// Whether the backlog should be indexed in the background instead of by the next search.
     var isRefreshDue: Bool { !waiting.isEmpty || stale.areMany }
 
     // MARK: - Following documents
 
     mutating func follow(_ change: Change) { stale.follow(change, of: kind) }
 
-    /// Indexes documents that have changed, until about so many bytes of text or numbers of vectors have been read.
+    /// Indexes changed documents until a budget of about `bytes` is spent. Each vector component counts as one byte.
     mutating func refresh(_ tx: borrowing Transaction, bytes: Int) {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
@@ -151,7 +151,7 @@ struct SearchableCollection: Sendable {
     }
 
     private mutating func change(_ key: Name, _ body: (inout Partition) -> Void) {
-        // Taken out of the dictionary, so that nothing is copied.
+        // Remove the value from the dictionary to avoid copy-on-write.
         var partition = partitions.removeValue(forKey: key) ?? Partition()
         indexBytes -= partition.index.byteCount
         vectorBytes -= partition.index.vectors.byteCount
@@ -164,7 +164,7 @@ struct SearchableCollection: Sendable {
 
     // MARK: - Finding
 
-    /// The best documents of a partition for a query, at most so many; of equal ones that whose key comes first.
+    /// Returns up to `most` best matches in a partition. Ties are ordered by key.
     mutating func search(
         _ partition: Name, _ query: SearchIndex.Query, most: Int, for user: Name, includePublic: Bool = false
     ) -> [(key: Name, score: Double)] {
@@ -177,7 +177,7 @@ struct SearchableCollection: Sendable {
         return (hits ?? []).map { (key($0.number), $0.score) }
     }
 
-    /// The newest documents of a partition, at most so many.
+    /// Returns up to `most` of the user's visible documents in a partition, newest first.
     func newest(_ partition: Name, most: Int, for user: Name) -> [Name] {
         guard let partition = partitions[partition] else { return [] }
         let isWanted = partition.audience(of: user, includePublic: false)

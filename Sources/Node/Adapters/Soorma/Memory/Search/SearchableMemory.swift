@@ -6,29 +6,28 @@ import Kit
 import Search
 import Soorma
 
-/// The part of the memory service that is searched: knowledge, procedures, and what agents and users have said to each
-/// other.
+/// The searchable part of the memory service: knowledge, procedures and conversations.
 struct SearchableMemory: Sendable {
-    /// The most bytes of a content, and of metadata.
+    /// The size limit of `content` and of `metadata`, each.
     static let maximumContentBytes = 64 << 10
-    /// The pause between two turns of indexing, in milliseconds. With `turnBytes` it leaves about four fifths of the
-    /// time to everything else that a node does which has just read what its peers have.
+    /// The pause between rounds of background indexing. Together with `turnBytes`, it leaves about four fifths of the
+    /// time for other work on a node that has just caught up with its peers.
     static let pauseMs: UInt64 = 10
 
-    /// The most pieces of knowledge and procedures together.
+    /// The combined limit for knowledge and procedures.
     var maximumDocuments = 100_000
-    /// The most bytes of vectors in the index: a query by vector reads all of a partition that have its dimension.
+    /// The limit on indexed vectors. A vector query scans all vectors of its dimension in a partition.
     var maximumVectorBytes = 512 << 20
-    /// Text that is indexed in one turn, in bytes.
+    /// The indexing budget of one background round.
     var turnBytes = 128 << 10
-    /// Text that is indexed before a query is answered, in bytes. If there is more, the query is refused.
+    /// The indexing budget of one query. If a backlog remains, the query is refused.
     var queryBytes = 2 << 20
 
     var knowledge = SearchableCollection(.knowledge, Knowledge.entry)
     var procedures = SearchableCollection(.procedure, Procedure.entry)
     var conversations = Conversations()
     var counters = Counters()
-    /// When the next documents may be indexed.
+    /// The earliest time of the next background round.
     private var nextTurn = Instant(microseconds: 0)
 
     struct Counters: Sendable {
@@ -51,7 +50,7 @@ struct SearchableMemory: Sendable {
     private var vectorBytes: Int { knowledge.vectorBytes + procedures.vectorBytes }
     var wake: Instant? { isRefreshDue ? nextTurn : nil }
 
-    /// Indexes documents, a little at a time.
+    /// Runs one round of background indexing, if it is due.
     mutating func advance(_ tx: borrowing Transaction) {
         guard isRefreshDue, nextTurn <= tx.now else { return }
         nextTurn = tx.now.advanced(milliseconds: Self.pauseMs)
@@ -79,7 +78,7 @@ struct SearchableMemory: Sendable {
 
     // MARK: - Requests
 
-    /// Refuses a search if indexing the documents that wait would take longer than one request may.
+    /// Refuses a search (503) if `behind` documents are still unindexed, and counts the outcome.
     mutating func checkReady(behind: Int) throws(NodeError) {
         guard behind == 0 else {
             counters.notReady += 1
@@ -88,8 +87,7 @@ struct SearchableMemory: Sendable {
         counters.queries += 1
     }
 
-    /// Writes what a request changes of a document, which is created if it does not exist. Returns the stamp of the
-    /// write, if any.
+    /// Creates a document or writes its changed fields. Returns the stamp of the write; nil if nothing changed.
     mutating func store(_ draft: SearchableDraft, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp? {
         let name = draft.kind.name(draft.key)
         let isNew = !tx.documents.exists(name)
@@ -141,17 +139,17 @@ struct SearchableMemory: Sendable {
     }
 }
 
-/// What a request wants stored in a document that is searched.
+/// The requested state of a searchable document.
 struct SearchableDraft {
     let kind: DocumentKind
     let key: Name
-    /// All fields that the document is to have, and with nil those that it is not to have.
+    /// A nil value removes the field.
     let fields: [(name: String, value: [UInt8]?)]
     let vector: [Float]?
 }
 
 extension UUID {
-    /// The same id for the same texts, at every node.
+    /// A deterministic id: equal parts give the same id on every node.
     init(named parts: [String]) {
         var name: [UInt8] = []
         for part in parts { name.append(text: part) }
@@ -163,7 +161,7 @@ extension UUID {
 struct SearchablePath: JSONRecord {
     var id: Name = ""
 
-    static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The id from the response that stored it.")]
+    static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The id returned when it was stored.")]
 }
 
 /// A search among the data of one agent.
@@ -172,7 +170,7 @@ struct AgentSearch: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .required("agent_id", \.agent, .name, "The agent's id."),
-        .required("q", \.words, .text(bytes: 1...Int.max), "The words to look for."),
+        .required("q", \.words, .text(bytes: 1...Int.max), "The search text."),
     ]
 }
 
@@ -188,16 +186,16 @@ extension JSONField {
     }
 
     static func embedding(_ path: Path<[Float]?>) -> Self {
-        field("embedding", path, .optional(Embedding.type), "A vector of the text. Not all numbers may be zero.")
+        field("embedding", path, .optional(Embedding.type), "The text's embedding vector. It must not be all zeros.")
     }
 
     static func resultLimit(_ path: Path<Int>) -> Self {
-        field("limit", path, .integer(1...100), "The most results.").inQuery
+        field("limit", path, .integer(1...100), "The maximum number of results.").inQuery
     }
 
     static func score(_ value: @escaping @Sendable (Record) -> Double?) -> Self {
         let about =
-            "How well it matches, comparable only within one response; null unless it is the result of a search."
+            "The relevance, comparable only within one response; null outside search results."
         return computed("score", value, .nullable(.number(0...1)), about)
     }
 }
@@ -214,6 +212,6 @@ extension JSONType {
 }
 
 extension MemoryDocument {
-    /// The vector of a document, if it belongs to this text.
+    /// The document's vector; nil if it has none or the vector was computed for another text.
     func embedding(of text: String) -> [Float]? { self[Embedding.field].flatMap { Embedding.decoded($0, of: text) } }
 }
