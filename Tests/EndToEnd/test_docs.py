@@ -67,6 +67,12 @@ def test_a_page_works_as_written(page):
     assert result.returncode == 0, result.stdout[-6_000:]
 
 
+def test_the_soorma_guide_works_with_the_older_sdk(tmp_path):
+    (tmp_path / "page.md").write_text((ROOT / "docs/guides/soorma.md").read_text().replace("installed soorma-0.9.1", "installed soorma-0.7.7"))
+    result = run_page(tmp_path / "page.md")
+    assert result.returncode == 0, result.stdout[-6_000:]
+
+
 @pytest.mark.parametrize("page, error", [
     ("```sh\nfalse | true\n```", "exited with 1"),
     ("<!-- test: cluster -->\n```sh\ncurl -s localhost:5000/api/nothing\n```", "exited with 22"),

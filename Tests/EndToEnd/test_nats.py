@@ -190,9 +190,8 @@ def test_events_signals_and_messages_come_over_nats(node):
     client.exchange("SUB $HYPHA.scope.ui.> 1\r\nSUB $HYPHA.signal.ui.login 2\r\nSUB $HYPHA.mail.bob 3\r\n")
     node.emit({"type": "reward", "scope": "ui.login", "trace_id": "t", "agent_id": "eva",
                "payload": {"pattern": "fast", "value": 0.5}})
-    event, signal = (client.until(b"}\r\n") + client.until(b"}\r\n")).split(b"\r\n\r\n")[1::1][:2]
-    assert json.loads(event.split(b"\r\n")[0])["agent_id"] == "eva"
-    assert json.loads(signal.split(b"\r\n")[0])["strength"] > 0
+    assert json.loads(client.message()[1])["agent_id"] == "eva"
+    assert json.loads(client.message()[1])["strength"] > 0
     told = json.dumps({"type": "reward", "payload": {"pattern": "slow", "value": 1}})
     client.send(f"PUB $HYPHA.scope.ui.login {len(told)}\r\n{told}\r\n")
     assert b'"agent_id":"ada"' in client.until(b"}\r\n")
@@ -386,9 +385,26 @@ def test_revoking_a_token_disconnects_a_passive_subscriber(guarded):
 
 
 @pytest.mark.parametrize("subject", ["$HYPHA.mail.bob", "agents.prompt.hypha.cluster.bob"])
-def test_bytes_for_a_subject_that_takes_text_are_refused(cluster, subject):
-    wire = Wire(cluster[0].nats)
+def test_bytes_for_a_subject_that_takes_text_are_refused(node, subject):
+    wire = Wire(node.nats)
     wire.exchange("SUB _INBOX.bytes 1\r\n")
     assert b"not UTF-8" in b"".join(wire.request(subject, b"\xff", "_INBOX.bytes"))
     errors = [wire.exchange(Wire.publication(subject, b"\xff"))]
     poll(lambda: errors.append(wire.exchange("")) or b"not UTF-8" in b"".join(errors), 10, "a message without a reply subject gets -ERR")
+
+
+@pytest.mark.parametrize("reply", ["", "_INBOX.quiet"])
+def test_a_queue_member_without_echo_leaves_its_messages_to_the_others(make_cluster, reply):
+    cluster = with_nats(make_cluster(2)).start()
+    subject = f"quiet.{len(reply)}"
+    publisher, other = Wire(cluster[0].nats, {"echo": False}), Wire(cluster[1].nats)
+    other.exchange(f"SUB {subject} q 1\r\n")
+    publisher.exchange(f"SUB {subject} q 1\r\n")
+    received = []
+
+    def publish_and_read():
+        assert b"MSG quiet" not in publisher.exchange(Wire.publication(subject, b"a", reply))
+        received.append(other.exchange(""))
+        return b"MSG quiet" in b"".join(received)
+
+    poll(publish_and_read, 10, "the member at the other node receives a message")

@@ -95,6 +95,15 @@ def test_a_tenant_token_is_refused_outside_the_routes_that_keep_tenants_apart(cl
         socket.recv(10)
 
 
+def test_the_tracker_shows_only_the_events_of_its_tenant(cluster):
+    one, other = Tenant(cluster[0]), Tenant(cluster[0])
+    one.publish("planner", "action-requests", "secret", correlation_id="plan-1", tenant_id=other.id)
+    one.call("POST", "/v1/plans/plan-1/progress", {"task_id": "t", "status": "running"})
+    timeline = json.dumps(one.call("GET", "/v1/tracker/plans/plan-1/timeline"))
+    assert "secret" in timeline and "task.progress" in timeline
+    assert status(other.node, "GET", "/v1/tracker/plans/plan-1/timeline", other.headers) == 404
+
+
 def test_a_task_reaches_the_worker_of_a_tenant(cluster):
     node, tenant = cluster[0], Tenant(cluster[0])
     tenant.call("POST", "/v1/agents", {"agentId": "scribe-0123abcd", "name": "scribe", "capabilities": ["scribing"], "consumedEvents": ["scribing"]})

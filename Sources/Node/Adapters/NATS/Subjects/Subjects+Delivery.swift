@@ -47,8 +47,12 @@ extension Subjects {
 
     /// Returns the receivers of a subject, from the cache if possible. Wildcards do not match the first two segments of
     /// `_INBOX.` and `$HYPHA.` subjects, so a subscriber has to name them explicitly.
-    private mutating func route(_ subject: RawSpan, _ meter: Meter) -> SubjectReceivers {
-        if let known = routes.index(of: subject) {
+    ///
+    /// - Parameter silent: A publisher that has turned `echo` off. It must not count as the local member of a queue group.
+    private mutating func route(_ subject: RawSpan, _ meter: Meter, without silent: SessionID? = nil)
+        -> SubjectReceivers
+    {
+        if let known = routes.index(of: subject), silent == nil || routes.values[known].queues.isEmpty {
             meter.charge(steps: routes.values[known].receiverCount)
             return routes.values[known]
         }
@@ -61,6 +65,8 @@ extension Subjects {
         local.match(subject, named: named, into: &found)
         remote.match(subject, named: named, into: &foundPeers)
         meter.charge(steps: 4 * (found.count + foundPeers.count))
+        let foundCount = found.count
+        if let silent { found.removeAll { receivers[Int($0)].session == silent && !queue(of: $0).isEmpty } }
         var route = SubjectReceivers()
         // For each queue name: its index in `route.queues`, and in `route.peerQueues`.
         var places: [[UInt8]: Int] = [:]
@@ -87,7 +93,7 @@ extension Subjects {
             }
         }
         // A reply subject is normally used once, so it is not cached.
-        if !isInbox {
+        if !isInbox, found.count == foundCount {
             if routes.count >= Self.maximumRoutes { routes = ByteMap() }
             _ = routes.index(of: subject, default: route)
         }
@@ -99,9 +105,9 @@ extension Subjects {
     mutating func pass(
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID?, _ tx: inout Transaction
     ) -> Bool {
-        let route = route(bytes.extracting(message.subject), tx.meter)
-        guard !route.isEmpty else { return false }
         let silent = session.flatMap { clients[$0]?.settings.hasEcho == false ? $0 : nil }
+        let route = route(bytes.extracting(message.subject), tx.meter, without: silent)
+        guard !route.isEmpty else { return false }
         var written = WrittenMessage(message)
         let hasSubscribers = deliver(&written, bytes, to: route, except: silent, &tx)
         guard !route.peers.isEmpty || !route.peerQueues.isEmpty else { return hasSubscribers }
@@ -184,7 +190,7 @@ extension Subjects {
     }
 
     /// Sends the "no responders" status (503) to a client whose request has no subscriber.
-    mutating func sayNobody(
+    mutating func reportNoResponders(
         _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ tx: inout Transaction
     ) {
         counters.unheard += 1
@@ -266,12 +272,12 @@ extension Subjects {
     }
 
     package mutating func advance(_ tx: inout Transaction) {
-        showNews(within: tx.meter.slice(steps: Meter.stepsPerUnit / 4), &tx)
-        tellPeers(&tx)
+        deliverPendingEvents(within: tx.meter.slice(steps: Meter.stepsPerUnit / 4), &tx)
+        announceInterests(&tx)
     }
 
     /// Delivers the events that wait in `news`, as far as the work budget allows.
-    mutating func showNews(within slice: Meter.Slice, _ tx: inout Transaction) {
+    mutating func deliverPendingEvents(within slice: Meter.Slice, _ tx: inout Transaction) {
         guard !news.isEmpty || !silent.isEmpty else { return }
         let positions = news
         news = []
@@ -297,13 +303,14 @@ extension Subjects {
 
     private mutating func show(_ event: EventMessage, _ position: Int, _ tx: inout Transaction) {
         let bytes = event.bytes.span.bytes
-        var route = route(bytes.extracting(event.parts.subject), tx.meter)
+        let publisher = silent[position]
+        var route = route(bytes.extracting(event.parts.subject), tx.meter, without: publisher)
         route.peers = []
         if tx.events.name(ofEntryAt: position).log != tx.cluster.myLog { (route.queues, route.peerQueues) = ([], []) }
         guard !route.isEmpty else { return }
         if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, tx) }
         var written = WrittenMessage(event.parts)
-        _ = deliver(&written, bytes, to: route, except: silent[position], &tx)
+        _ = deliver(&written, bytes, to: route, except: publisher, &tx)
         for (peer, queues) in choose(route.peerQueues).sorted(by: { $0.key < $1.key }) {
             forward(event.parts, bytes, to: peer, forEverybody: false, queues, &tx)
         }

@@ -120,10 +120,10 @@ package struct Subjects: Service {
             guard let settings = clients[session]?.settings else { break }
             slice = tx.meter.slice(steps: Self.maximumDeliveriesPerInput)
             // A flush or a drain must come after the client's earlier messages, even if their delivery was postponed.
-            if case .publish(_, _, _, _, true)? = commands.first {} else { showNews(within: slice, &tx) }
+            if case .publish(_, _, _, _, true)? = commands.first {} else { deliverPendingEvents(within: slice, &tx) }
             for command in commands { perform(command, of: session, settings, bytes, &tx) }
         }
-        tellPeers(&tx)
+        announceInterests(&tx)
     }
 
     /// Closes the connection of a client that is not authorised or has exceeded its limits.
@@ -154,7 +154,7 @@ package struct Subjects: Service {
             let subject = String(decoding: known.pattern.text, as: UTF8.self)
             say("-ERR 'Permissions Violation for Subscription to \"\(subject)\"'", to: session, &tx)
         }
-        tellPeers(&tx)
+        announceInterests(&tx)
     }
 
     private mutating func close(_ session: SessionID) {
@@ -218,7 +218,7 @@ package struct Subjects: Service {
                     counters.published += 1
                     let hasSubscribers = pass(message, bytes, from: session, &tx)
                     if !hasSubscribers, !reply.isEmpty, settings.wantsNoResponders {
-                        sayNobody(message, bytes, to: session, &tx)
+                        reportNoResponders(message, bytes, to: session, &tx)
                     }
                 }
             } catch {
@@ -294,7 +294,7 @@ package struct Subjects: Service {
 
     /// Announces pending interest changes to all peers. Messages that are forwarded later arrive after the
     /// announcement.
-    mutating func tellPeers(_ tx: inout Transaction) {
+    mutating func announceInterests(_ tx: inout Transaction) {
         guard !changes.isEmpty else { return }
         let address = tx.settings.pubSubAddress
         let isComplete = tx.cluster.isFullStateDue(SubjectFrame.type)
@@ -339,7 +339,7 @@ package struct Subjects: Service {
                 tx.cluster.closeLink(to: peer, "a bad frame about subjects (\(error))")
             }
             // The delivery may have ended a subscription that had a message limit.
-            tellPeers(&tx)
+            announceInterests(&tx)
         case .stopping:
             for session in clients.keys.sorted() { tx.clients.disconnect(session, code: 1_001, "") }
         default: break

@@ -90,6 +90,10 @@ package enum SoormaWorker {
                     .post("/api/tasks/\(id)/claim", ["agent_id": .string(agent)]),
                     .get("/api/executions/\(execution)?wait_ms=60000"),
                 ]) { answers in
+                    guard ![404, 409].contains(answers[0].status) else {
+                        // The task was cancelled, or another agent has it now.
+                        return .ask(.post("/api/executions/\(execution)/cancel", [:])) { _ in claim(agent) }
+                    }
                     var next = self
                     next.token = answers[0].body["token"] ?? token
                     return next.follow(answers[1], execution)

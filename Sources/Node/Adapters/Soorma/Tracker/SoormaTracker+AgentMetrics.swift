@@ -55,7 +55,7 @@ extension SoormaTracker {
             of: names, since: tx.nowMs - min(query.period.ms, tx.nowMs), query.tenancy, tx)
         guard names.count > 1 || !states.isEmpty else {
             throw .notFound(
-                "nobody introduced an agent \(agent.shown), and no event of its is among those that are looked at")
+                "the agent \(agent.shown) is not registered, and has published no recent event")
         }
         return AgentMetrics(
             query: query, total: states.count, done: states.count { $0 == .completed },

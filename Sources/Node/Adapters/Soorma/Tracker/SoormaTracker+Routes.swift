@@ -6,16 +6,16 @@ import Soorma
 extension SoormaTracker {
     package static let routes: [Route<Self>] = [
         route(.get, "tracker/plans/{plan_id}", "Get the progress of a plan", statuses: unknownPlan) {
-            .ok(try $0.story(of: $1, $2))
+            .ok(try $0.history(of: $1, $2))
         },
         route(
             .get, "tracker/plans/{plan_id}/actions", "List the actions of a plan",
             about: "The plan's requests to other agents, in order.", statuses: unknownPlan
-        ) { .ok(try $0.story(of: $1, $2).actions.list) },
+        ) { .ok(try $0.history(of: $1, $2).actions.list) },
         route(
             .get, "tracker/plans/{plan_id}/timeline", "List the events of a plan",
             about: "The newest 2,000 events, oldest first.", statuses: unknownPlan
-        ) { .ok(try $0.story(of: $1, $2).timeline) },
+        ) { .ok(try $0.history(of: $1, $2).timeline) },
         route(
             .get, "tracker/plans/{plan_id}/sub-plans", "List the sub-plans of a plan",
             about: "Oldest first. The list is empty for an unknown plan."
@@ -42,7 +42,7 @@ extension SoormaTracker {
         route(
             .get, "plans/{plan_id}", "Get the progress of a plan (SDK 0.7)",
             about: "The same as `/v1/tracker/plans/{plan_id}`.", statuses: unknownPlan
-        ) { .ok(try $0.story(of: $1, $2)) },
+        ) { .ok(try $0.history(of: $1, $2)) },
         route(
             .post, "plans/{plan_id}/progress", "Report the progress of a task (SDK 0.7)",
             about: "It is published as a bus event of type `task.progress` on the topic `task-events`."

@@ -60,11 +60,13 @@ extension SoormaTracker {
         let (plan, tenancy) = (report.plan, report.tenancy)
         let name = DocumentKind.plan.name(Tenancy.key(tenancy.tenant, plan))
         let owner = try MemoryDocument(name, tx.documents)?.value("goalData", .object)?["agent_id"]?.asName
+        let scope = try TenantScope(tx)
         let event = JSONValue.members([
             "id": .string(tx.newID().text), "topic": .string(SoormaTopic.taskEvents.rawValue), "type": "task.progress",
-            "source": .name(report.agent ?? owner ?? "tracker"), "correlation_id": .name(plan), "data": report.json,
+            "source": .name(scope.qualified(report.agent ?? owner ?? "tracker")), "correlation_id": .name(plan),
+            "data": report.json,
             "specversion": "1.0", "time": .time(tx.nowMs), "plan_id": .name(plan), "tenant_id": .name(tenancy.tenant),
-            "user_id": .name(tenancy.user),
+            "user_id": .name(tenancy.user), "platform_tenant_id": scope.tenant.map { .name($0) },
         ]).encoded()
         _ = try tx.posting.post(try BusDraft(event.span.bytes), event.span.bytes)
         return Recorded(plan: plan, task: report.task)

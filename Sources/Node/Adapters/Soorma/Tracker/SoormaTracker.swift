@@ -57,19 +57,18 @@ package struct SoormaTracker: Service {
     /// The limit on delegated tasks that are read for one plan.
     static let maximumTasks = 256
 
-    func story(of path: PlanPath, _ tx: borrowing Transaction) throws(NodeError) -> PlanStory {
+    func history(of path: PlanPath, _ tx: borrowing Transaction) throws(NodeError) -> PlanHistory {
         let (plan, tenancy) = (path.plan, path.tenancy)
         let keys = tasks.keys("plan/\(Tenancy.key(tenancy.tenant, plan))").prefix(Self.maximumTasks)
         var delegated: [TaskRecord] = []
         for key in keys where !tx.meter.isExhausted {
             if let task = try TaskRecord(key, tx.documents, tx.meter) { delegated.append(task) }
         }
-        guard let story = try PlanStory(plan, tenancy, tasks: delegated.reversed(), tx) else {
+        guard let history = try PlanHistory(plan, tenancy, tasks: delegated.reversed(), tx) else {
             throw .notFound(
-                "nothing is known of plan \(plan.shown) of this tenant: no plan, no context, and no event among "
-                    + "those that are looked at")
+                "this tenant has no plan \(plan.shown), and no context or recent event names it")
         }
-        return story
+        return history
     }
 
     func subPlans(of path: PlanPath, _ tx: borrowing Transaction) throws(NodeError) -> [PlanRecord] {

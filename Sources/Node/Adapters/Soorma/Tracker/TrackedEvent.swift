@@ -36,7 +36,8 @@ struct TrackedEvent: JSONView {
         traceID = event["trace_id"]?.asName
         parentID = event["parent_event_id"]?.asName
         planID = event["plan_id"]?.asName ?? event["data"]?["plan_id"]?.asName
-        tenantID = event["tenant_id"]?.asName
+        // The publisher chooses `tenant_id`, so the tenant of its token takes precedence.
+        tenantID = TenantScope.tenant(of: source) ?? event["platform_tenant_id"]?.asName ?? event["tenant_id"]?.asName
     }
 
     /// The positions of events on Soorma's topics among the latest `window` entries, newest first.

@@ -4,7 +4,7 @@ import JSON
 import Soorma
 
 /// The history of a plan, assembled from its documents, delegated tasks and events.
-struct PlanStory: JSONView {
+struct PlanHistory: JSONView {
     /// The limits on the events collected for one plan, and on the correlation ids followed to find them.
     private static let maximumEvents = 2_000
     private static let maximumCorrelations = 256
