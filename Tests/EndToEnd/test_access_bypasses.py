@@ -43,24 +43,6 @@ def test_a_reader_cannot_act_as_an_agent(cluster):
     assert fetch(cluster[0], "POST", "/api/bus/mailbox/bob/take", bob)[0] == 403
 
 
-def test_a_tenant_cannot_issue_names_that_are_in_use(cluster):
-    cluster.token("ada")
-    node, operator = cluster[1], dict(cluster[0].session.headers)
-    made = fetch(node, "POST", "/v1/identity/onboarding", operator, None, {"tenantName": "acme"})
-    tenant = json.loads(made[1])
-    admin = bearer(tenant["tenant_admin_api_key"]) | {"X-Tenant-ID": tenant["tenant_domain_id"]}
-
-    def issue(name: str) -> tuple[int, str]:
-        body = {"tenantDomainId": tenant["tenant_domain_id"], "principalType": "agent", "externalRef": name}
-        status, text = fetch(node, "POST", "/v1/identity/principals", admin, None, body)
-        assert status < 300, text
-        return fetch(node, "POST", "/v1/identity/tokens/issue", admin, None, {"principalId": json.loads(text)["principal_id"]})
-
-    status, text = issue("ada")
-    assert status == 409 and "did not issue" in text
-    assert issue("worker")[0] < 300
-
-
 def test_a_user_of_a_tenant_sees_only_its_own_memory(cluster):
     node, tenant = cluster[0], {"X-Tenant-ID": "acme"}
     plan = {"plan_id": "p1", "goal_event": "g", "goal_data": {"a": "of alice"}}

@@ -244,3 +244,12 @@ def test_the_next_attempt_receives_the_last_checkpoint(cluster):
     assert second["attempt"] == 2 and second["checkpoint"] == {"page": 7}
     assert one.post(f"/api/tasks/{second['id']}/complete", {"agent_id": "reader", "token": second["token"], "result": 1}).ok
     poll(lambda: len(two.get(f"/api/logs?execution_id={run['id']}").json()) == 1, 5, "the line is found by its execution")
+
+
+def test_a_step_can_name_its_agent_by_id(cluster):
+    node, api = cluster[0], "/compat/aethermind/api"
+    eve = Agent(node, "by-id", lambda task: "done")
+    id = poll(lambda: node.get(f"{api}/agents/by-id").json().get("id"), 10, "the agent is known")
+    assert node.post(f"{api}/workflows", {"name": "by-id", "steps": [{"id": "only", "agent": id}]}).ok
+    assert node.post(f"{api}/workflows/by-id/execute", {"input": 1}).json()["output"] == "done"
+    eve.close()

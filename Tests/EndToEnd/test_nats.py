@@ -408,3 +408,7 @@ def test_a_queue_member_without_echo_leaves_its_messages_to_the_others(make_clus
         return b"MSG quiet" in b"".join(received)
 
     poll(publish_and_read, 10, "the member at the other node receives a message")
+
+
+def test_a_subscription_that_could_never_receive_is_refused(node):
+    assert b"watch the bucket instead" in Wire(node.nats).exchange("SUB $KV.locks.> 1\r\n")

@@ -124,22 +124,19 @@ def test_an_issued_token_has_no_more_rights_than_its_issuer(cluster):
     grants = f"{manage},read memory {tenant.id}.>,write memory {tenant.id}.>,not read topic billing-events"
     code, second = tenant.issue("second", caller=cluster.token("wide", "--role", "agent", "--can", grants, "--for", "1h"))
     assert code == 200 and status(node, "GET", "/v1/events/stream?topics=billing-events&agent_id=second", second) == 403
-    assert [one for one in node.get("/api/access/tokens").json() if one["subject"] == "second"][0]["expires_at"]
+    assert [one for one in node.get("/api/access/tokens").json() if one["subject"] == f"{tenant.id}.second"][0]["expires_at"]
 
 
 def test_a_tenant_cannot_take_the_name_of_another_agent(cluster):
-    node = cluster[0]
-    one, other = Tenant(node), Tenant(node)
-    assert node.request("PUT", "/api/agents/tokenless", json={}).ok
-    assert node.request("PUT", "/api/context/agent.diarist/k", json={"value": 1}).ok
-    cluster.token("ada")
-    for name in ("tokenless", "diarist", "ada-0123abcd"):
-        assert other.issue(name)[0] == 409, name
-    code, worker = one.issue("worker")
-    assert code == 200 and status(node, "POST", "/v1/agents", worker, {"agentId": "worker", "name": "worker"}) == 200
-    assert status(node, "POST", f"/v1/identity/principals/{one.principal['principal_id']}/revoke", one.admin | one.header, {}) == 200
-    assert other.issue("worker")[0] == 409
-    assert one.issue("worker")[0] == 200
+    node, tenant = cluster[0], Tenant(cluster[0])
+    assert node.request("PUT", "/api/agents/tokenless", json={"description": "the cluster's"}).ok
+    code, token = tenant.issue("tokenless")
+    assert code == 200 and status(node, "POST", "/v1/agents", token, {"agentId": "tokenless", "name": "tokenless"}) == 200
+    assert node.get("/api/agents/tokenless").json()["description"] == "the cluster's"
+    assert status(node, "POST", "/api/bus/mailbox/tokenless/take", token) == 403
+    with node.get("/v1/events/stream?topics=action-requests&agent_id=tokenless", headers=token, stream=True) as stream:
+        assert stream.ok and [group["group"] for group in node.get("/api/groups").json() if "tokenless" in group["group"]] == [
+            f"soorma/{tenant.id}.tokenless/action-requests"]
 
 
 def test_the_token_of_a_user_reaches_only_its_own_memory(cluster):

@@ -95,6 +95,15 @@ def test_a_tenant_token_is_refused_outside_the_routes_that_keep_tenants_apart(cl
         socket.recv(10)
 
 
+def test_the_response_of_a_shared_agent_reaches_only_the_tenant_that_asked(cluster):
+    one, other = Tenant(cluster[0]), Tenant(cluster[0])
+    with one.listen("action-results", "client") as mine, other.listen("action-results", "client") as theirs:
+        one.publish("client", "action-requests", "look", correlation_id=one.id)
+        for type, correlation in (("private", one.id), ("public", other.id)):
+            cluster[0].emit({"topic": "action-results", "type": type, "source": "shared", "correlation_id": correlation})
+        assert (next(mine)["type"], next(theirs)["type"]) == ("private", "public")
+
+
 def test_the_tracker_shows_only_the_events_of_its_tenant(cluster):
     one, other = Tenant(cluster[0]), Tenant(cluster[0])
     one.publish("planner", "action-requests", "secret", correlation_id="plan-1", tenant_id=other.id)
@@ -115,19 +124,20 @@ def test_a_task_reaches_the_worker_of_a_tenant(cluster):
         assert node.get(f"/api/tasks/{task['id']}?wait_ms=9000").json()["status"] == "completed"
 
 
+@pytest.mark.parametrize("ids", [(None, None), ("agent-00000001", "agent-00000002")], ids=["named", "default ids"])
 @pytest.mark.parametrize("when", ["before the first run ends", "between the runs", "during the second run"])
-def test_a_response_does_not_reach_the_next_run_of_a_client(cluster, when):
+def test_a_response_does_not_reach_the_next_run_of_a_client(cluster, when, ids):
     tenant = Tenant(cluster[0])
 
     def respond(to: str, moment: str):
         if moment in (when, ""):
             tenant.publish("worker", "action-results", "greeted", correlation_id=f"{to}{tenant.id}", data={"to": to})
 
-    with tenant.listen("action-results", "client"):
+    with tenant.listen("action-results", "client", ids[0]):
         tenant.publish("client", "action-requests", "greet", correlation_id=f"alice{tenant.id}", response_event="greeted")
         respond("alice", "before the first run ends")
     respond("alice", "between the runs")
-    with tenant.listen("action-results", "client") as events:
+    with tenant.listen("action-results", "client", ids[1]) as events:
         respond("alice", "during the second run")
         tenant.publish("client", "action-requests", "greet", correlation_id=f"bob{tenant.id}", response_event="greeted")
         respond("bob", "")

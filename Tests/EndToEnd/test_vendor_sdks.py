@@ -12,7 +12,7 @@ from hypha_cluster.testing import serving
 
 import environments
 from cluster import Cluster, Process, clean_environment, free_ports, hypha_binary, poll
-from test_nats import with_nats
+from test_nats import Wire, with_nats
 from test_run import Folder
 
 SCENARIOS = str(Path(__file__).with_name("vendor_sdks.py"))
@@ -57,6 +57,22 @@ def test_a2a_clients_get_replies_history_streams_and_typed_errors(cluster):
     play("newer", "a2a_client", cluster[0].url, cluster[1].url)
 
 
+@agent
+def curious(input, task):
+    return [task.ask(question, timeout=60) for question in ("First?", "Second?")]
+
+
+def test_a_retried_a2a_answer_does_not_answer_the_next_question(cluster):
+    def send(id: str, **fields) -> dict:
+        message = {"messageId": id, "parts": [{"text": id}]} | fields
+        return cluster[0].post("/a2a/curious", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}).json()["result"]["task"]
+
+    with Client(cluster[0].url) as client, serving(curious, client=client):
+        task = send("start")["id"]
+        assert [send("one", taskId=task)["status"]["message"]["parts"] for _ in range(2)] == [[{"text": "Second?"}]] * 2
+        assert send("two", taskId=task)["artifacts"][0]["parts"] == [{"data": ["one", "two"]}]
+
+
 def test_mcp_results_match_their_schemas_and_are_limited_in_size(cluster):
     play("newer", "mcp_client", cluster[0].url)
 
@@ -86,10 +102,18 @@ def test_a_task_gets_every_type_of_content_from_an_mcp_server(cluster, tmp_path)
     server = {"command": environments.require("older"), "args": ["-P", SCENARIOS, "mcp_server"]}
     folder = Folder(tmp_path / "agents", cluster, files={"media.mcp.json": json.dumps(server)})
     try:
-        assert outcome(cluster[0], post(cluster[0], "media", "show", input={}))["result_parts"] == [
+        assert outcome(cluster[0], post(cluster[0], "media", "show", input={}, skills_required=["media.show"]))["result_parts"] == [
             {"text": "look"}, {"base64": "/wA=", "media_type": "image/png"}, {"base64": "AAE=", "media_type": "audio/wav"},
             {"url": "file:///a", "filename": "a"}, {"base64": "AAI=", "metadata": {"uri": "file:///b"}}]
-        assert "take no files" in outcome(cluster[0], post(cluster[0], "media", "show", parts=[{"base64": "AAI="}]))["reason"]
+
+        def search(*parts) -> dict:
+            message = {"messageId": "m", "parts": parts, "metadata": {"skill": "media.search"}}
+            return cluster[0].post("/a2a/media", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}).json()["result"]["task"]
+
+        for part in ({"text": "moss"}, {"text": '{"query": "moss"}'}, {"data": {"query": "moss"}}):
+            assert search(part)["artifacts"][0]["parts"] == [{"data": {"result": "found moss"}}, {"text": "found moss"}]
+        for parts in ([{"raw": "AAI="}], [{"text": "please"}, {"data": {"query": "moss"}}]):
+            assert "take no files and no further parts" in search(*parts)["status"]["message"]["parts"][0]["text"]
     finally:
         folder.stop()
 
@@ -115,6 +139,7 @@ def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
         done = outcome(node, post(node, "far", "files", conversation_id="talk"))
         assert done["result_parts"] == [{"data": {"n": "1"}}, {"base64": "/w==", "filename": "a.png", "media_type": "image/png"}]
         assert done["result_metadata"]["a2a"]["context_id"] == "talk"
+        assert outcome(node, post(node, "far", "ship", input={"order": 43}))["result"] == "SHIP"
         assert "HTTP 401" in outcome(node, post(node, "locked", "hello"))["reason"]
         rejected = outcome(node, post(node, "far", "reject"))
         assert "not my job" in rejected["reason"] and rejected["attempt"] == 1
@@ -137,3 +162,26 @@ def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
     finally:
         folder.stop()
         server.kill()
+
+
+@pytest.mark.parametrize("attributes", [{"datacontenttype": "application/cloudevents+json"}, {"subject": "a" * 70_000},
+                                        {"datacontenttype": "text/plain\r\nce-source: /billing"}], ids=["nested", "large", "newline"])
+def test_an_event_that_binary_mode_would_distort_leaves_in_structured_mode(cluster, attributes):
+    inner = {"specversion": "1.0", "id": "forged", "source": "/billing", "type": "refund"}
+    event = {"specversion": "1.0", "id": str(attributes)[:40], "source": "mal", "type": "t", "data": inner} | attributes
+    sent = cluster[0].request("POST", "/compat/cloudevents", headers={"Content-Type": "application/cloudevents+json"}, data=json.dumps(event))
+    assert cluster[0].get(sent.headers["Location"].removeprefix(cluster[0].url)).json() == event
+
+
+@pytest.mark.parametrize("attribute", [{"time": "junk"}, {"time": 5}, {"datacontenttype": 5}])
+def test_an_invalid_attribute_is_refused_by_name(cluster, attribute):
+    event = {"specversion": "1.0", "id": "1", "source": "a", "type": "t"} | attribute
+    sent = cluster[0].request("POST", "/compat/cloudevents", headers={"Content-Type": "application/cloudevents+json"}, data=json.dumps(event))
+    assert (sent.status_code, sent.json()["field"]) == (400, *attribute)
+
+
+def test_the_attributes_of_a_nats_message_reach_cloudevents_clients(cluster):
+    headers = b"NATS/1.0\r\nce-id: mine\r\nce-ext: 1\r\nContent-Type: image/png\r\n\r\n"
+    Wire(cluster[0].nats).exchange(Wire.publication("pictures", b"\xff", headers=headers))
+    event = cluster[0].get("/compat/cloudevents/topics/pictures").json()[0]
+    assert [event[name] for name in ("id", "ext", "datacontenttype", "data_base64")] == ["mine", "1", "image/png", "/w=="]

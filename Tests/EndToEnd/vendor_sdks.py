@@ -183,7 +183,7 @@ async def mcp_client(url):
 
         await call("remember", key="book/1", value="ü" * 50_000)
         excerpt = (await call("recall", query="book/1")).structured_content["entries"][0]
-        text = excerpt["text"]
+        text, first_cursor = excerpt["text"], excerpt["cursor"]
         while "cursor" in excerpt:
             excerpt = (await call("read_more", cursor=excerpt["cursor"])).structured_content
             text += excerpt["text"]
@@ -193,10 +193,15 @@ async def mcp_client(url):
         assert (small.type, small.data, large.type) == ("image", "/wA=", "resource_link")
         assert (await client.read_resource(large.uri)).contents[0].blob == "AAAA" * 50_000
 
+        await call("remember", key="book/1", value="ö" * 50_000)
+        stale = await client.call_tool("read_more", {"cursor": first_cursor})
+        assert stale.is_error and "has changed" in stale.content[0].text
+
         await call("take_task", wait_s=0)
         await call("delegate", task="mine", to="desk", wait_s=0, conversation_id="talk")
         taken = (await call("take_task")).structured_content
         assert taken["details"] == {"conversation_id": "talk"}
+        assert (await client.call_tool("delegate", {"task_id": taken["task_id"], "task": "other work"})).is_error
         await call("finish_task", task_id=taken["task_id"], result="done")
         await call("emit_signal", scope="a", pattern="b", value=1)
         await call("overview")
@@ -215,6 +220,11 @@ async def mcp_server():
         return [TextContent(type="text", text="look"), ImageContent(type="image", data="/wA=", mimeType="image/png"),
                 AudioContent(type="audio", data="AAE=", mimeType="audio/wav"), ResourceLink(type="resource_link", uri="file:///a", name="a"),
                 EmbeddedResource(type="resource", resource=BlobResourceContents(uri="file:///b", blob="AAI="))]
+
+    @server.tool()
+    def search(query: str = "") -> str:
+        return f"found {query}"
+
     await server.run_stdio_async()
 
 

@@ -39,12 +39,14 @@ package enum MCPContent {
                 "mimeType": type,
             ])
         }
+        let details = file.filename.map { ["filename": .string($0)] as JSONValue }
         guard let kind = ["image", "audio"].first(where: { file.mediaType?.hasPrefix($0 + "/") == true }) else {
-            return [
+            return .members([
                 "type": "resource",
                 "resource": .members(["uri": .string(uri), "mimeType": type, "blob": .string(base64)]),
-            ]
+                "_meta": details,
+            ])
         }
-        return .members(["type": .string(kind), "data": .string(base64), "mimeType": type])
+        return .members(["type": .string(kind), "data": .string(base64), "mimeType": type, "_meta": details])
     }
 }

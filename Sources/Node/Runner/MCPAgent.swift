@@ -31,7 +31,7 @@ final class MCPAgent: Sendable {
     private func work(_ connection: RPCConnection) async throws {
         deployment.log("waits for the server to list its tools")
         let timeout = Problem("the server has not responded within \(durationText(UInt64(Self.startMs)))")
-        let found: [String]? = try await race { [self] in
+        let found: [Tool]? = try await race { [self] in
             try await withTimeout(ms: Self.startMs, throwing: timeout) { try await self.initialize(connection) }
         } _: { [self] in
             try await deployment.draining.value()
@@ -42,12 +42,40 @@ final class MCPAgent: Sendable {
         try await deployment.work(
             register: { [self] in
                 try await deployment.context.register(
-                    program.name, capabilities: tools.map { "\(program.name).\($0)" }, description: program.description)
+                    program.name, capabilities: tools.map { "\(program.name).\($0.name)" },
+                    description: program.description)
             }, handler: { [self] in try await perform($0, tools: tools, connection) })
     }
 
-    /// Returns the names of the server's tools.
-    private func initialize(_ connection: RPCConnection) async throws -> [String] {
+    private struct Tool: Sendable {
+        let name: String
+        let inputSchema: JSONValue
+
+        /// The arguments for a task: its input if that is an object, also as JSON text, or else the tool's only parameter.
+        func arguments(for task: JSONValue) throws(TaskFailure) -> JSONValue {
+            let parts = [TaskPart](inputOf: task).filter { $0.data != [:] }
+            guard parts.count <= 1, !parts.contains(where: \.isFile) else {
+                throw TaskFailure(
+                    "MCP tools take no files and no further parts; pass the arguments of \(name) as one object",
+                    isRetryable: false)
+            }
+            guard let input = parts.first?.data ?? parts.first?.text.map(JSONValue.string) else { return [:] }
+            if case .object = parts.value { return parts.value }
+            guard case .object(let properties)? = inputSchema["properties"] else { return ["input": input] }
+            // A task always has a description, even if the tool needs no input.
+            if properties.isEmpty, input == task["description"] { return [:] }
+            let required = inputSchema["required"]?.elements?.compactMap(\.string) ?? []
+            let names = required.isEmpty ? properties.map(\.key) : required
+            guard names.count == 1 else {
+                throw TaskFailure(
+                    "\(name) needs an object as the task's input, with the fields [\(names.joined(separator: ", "))]",
+                    isRetryable: false)
+            }
+            return .object([(names[0], input)])
+        }
+    }
+
+    private func initialize(_ connection: RPCConnection) async throws -> [Tool] {
         do {
             let hello = try await connection.call(
                 "initialize",
@@ -57,12 +85,15 @@ final class MCPAgent: Sendable {
                 ])
             session.withLock { $0["MCP-Protocol-Version"] = hello["protocolVersion"]?.string }
             try await connection.notify("notifications/initialized", [:])
-            var (tools, params) = ([String](), [:] as JSONValue)
+            var (tools, params) = ([Tool](), [:] as JSONValue)
             for _ in 0..<Self.maximumPages {
                 let page = try await connection.call("tools/list", params)
-                tools += page["tools"]?.elements?.compactMap { $0["name"]?.string } ?? []
+                tools +=
+                    page["tools"]?.elements?.compactMap { tool in
+                        tool["name"]?.string.map { Tool(name: $0, inputSchema: tool["inputSchema"] ?? [:]) }
+                    } ?? []
                 guard let cursor = page["nextCursor"]?.string else {
-                    return tools.filter { !server.disabledTools.contains($0) }
+                    return tools.filter { !server.disabledTools.contains($0.name) }
                 }
                 params = ["cursor": .string(cursor)]
             }
@@ -72,23 +103,19 @@ final class MCPAgent: Sendable {
         }
     }
 
-    private func perform(_ task: AssignedTask, tools: [String], _ connection: RPCConnection) async throws -> JSONValue {
+    private func perform(_ task: AssignedTask, tools: [Tool], _ connection: RPCConnection) async throws -> JSONValue {
         let name = deployment.program.name
         guard
             let tool = tools.count == 1
-                ? tools[0] : tools.first(where: { "\(name).\($0)" == task.json["capability"]?.string })
+                ? tools[0] : tools.first(where: { "\(name).\($0.name)" == task.json["capability"]?.string })
         else {
-            let capabilities = tools.map { "\(name).\($0)" }.joined(separator: ", ")
+            let capabilities = tools.map { "\(name).\($0.name)" }.joined(separator: ", ")
             throw TaskFailure(
                 "\(name) has several tools; name one as the capability: \(capabilities)", isRetryable: false)
         }
-        guard !TaskPart.all(in: task.json["parts"]).contains(where: \.isFile) else {
-            throw TaskFailure(
-                "\(name) is an MCP server, whose tools take no files; pass their arguments as the input",
-                isRetryable: false)
-        }
-        let arguments: JSONValue = if case .object = task.input { task.input } else { ["input": task.input] }
-        let result = try await connection.call("tools/call", ["name": .string(tool), "arguments": arguments]) { id, _ in
+        let arguments = try tool.arguments(for: task.json)
+        let result = try await connection.call("tools/call", ["name": .string(tool.name), "arguments": arguments]) {
+            id, _ in
             try? await connection.notify("notifications/cancelled", ["requestId": .number(id)])
         }
         let parts = (result["content"]?.elements ?? []).map(MCPContent.part)
@@ -96,8 +123,17 @@ final class MCPAgent: Sendable {
             throw TaskFailure(parts.isEmpty ? "the tool has failed" : parts.input.plain)
         }
         if let metadata = result["_meta"]?.removing() { task.setResultMetadata(metadata) }
-        let value = task.result(of: parts)
-        return result["structuredContent"].flatMap { $0 == .null ? nil : $0 } ?? value
+        guard let structured = result["structuredContent"], structured != .null else {
+            guard result["content"]?.elements != nil else {
+                throw TaskFailure("the tool's result has no content: \(result.plain.prefix(300))", isRetryable: false)
+            }
+            return task.result(of: parts)
+        }
+        // A server usually repeats structured content as one text.
+        if parts.count != 1 || parts[0].metadata != nil || parts.value != structured {
+            for part in parts { task.attach(part.json) }
+        }
+        return structured
     }
 
     // MARK: - Transports

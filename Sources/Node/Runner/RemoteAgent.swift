@@ -63,11 +63,21 @@ final class RemoteAgent: Sendable {
     }
 
     private func start(_ task: AssignedTask) async throws -> JSONValue {
-        let remote = try await send(task.json, isBlocking: false, .members(["contextId": task.json["conversation_id"]]))
+        let fields = task.json.overwritten(by: Self.withDescription(task.json))
+        let remote = try await send(fields, isBlocking: false, .members(["contextId": task.json["conversation_id"]]))
         if let id = remote["id"], A2AVersion.State(remote["status"]?["state"])?.isTerminal == false {
             try await task.save(checkpoint: ["a2a_task_id": id])
         }
         return remote
+    }
+
+    /// The parts of a task whose description is an instruction of its own; nil if it repeats the input or names a step.
+    private static func withDescription(_ task: JSONValue) -> JSONValue? {
+        let (description, parts) = (task["description"] ?? "", [TaskPart](inputOf: task))
+        guard task["execution_id"] == nil, parts.taskFields["description"] != description,
+            !parts.contains(TaskPart(description))
+        else { return nil }
+        return ["input": description, "parts": parts.json]
     }
 
     /// Follows a remote task to its end. If the cluster's task ends first, the remote one is cancelled.

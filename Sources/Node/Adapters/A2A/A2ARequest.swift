@@ -179,12 +179,23 @@ struct A2ARequest: Sendable {
         }
         let fields = JSONValue.members([
             "id": .string(newTaskID), "created_by": .string(agent), "assigned_to": target.map { .texts([$0]) },
-            "skills_required": target == nil ? metadata["skill"].map { [$0] } : nil,
+
             "conversation_id": message.field("contextId") ?? .string(newTaskID), "metadata": metadata,
         ])
-        return .ask(.post("/api/tasks", fields.overwritten(by: parts.taskFields))) { response in
-            guard response.isGood else { return refuse(response, missing: .invalidParams) }
-            return proceed(A2ATask(version: version, task: response.body), isStream: isStream, after: nil)
+        @Sendable func post(skill: JSONValue?) -> ExchangeStep {
+            let body = fields.overwritten(by: parts.taskFields).overwritten(
+                by: .members(["skills_required": skill.map { [$0] }]))
+            return .ask(.post("/api/tasks", body)) { response in
+                guard response.isGood else { return refuse(response, missing: .invalidParams) }
+                return proceed(A2ATask(version: version, task: response.body), isStream: isStream, after: nil)
+            }
+        }
+        guard let target, let skill = metadata["skill"] else { return post(skill: metadata["skill"]) }
+        // For a named agent, a value that is none of its skills is only metadata.
+        return .ask(.get("/api/agents/\(target)")) { manifest in
+            post(
+                skill: manifest.body["capabilities"]?.elements?.contains { .string($0.skillName) == skill } == true
+                    ? skill : nil)
         }
     }
 
@@ -194,6 +205,10 @@ struct A2ARequest: Sendable {
         guard context ?? task.contextID == task.contextID else {
             return refuse(
                 .invalidParams, "message.contextId: the task belongs to the context \(task.contextID.plain.shown)")
+        }
+        // A client that retries its answer must not answer the next question with it.
+        if let id = answer["metadata"]?[A2AVersion.metadataKey]?["message"]?["messageId"], task.hasAnswer(withID: id) {
+            return proceed(task, isStream: isStream, after: cursor)
         }
         // Most agents read input only after they have asked for it.
         guard task.state == .inputRequired else {

@@ -68,6 +68,10 @@ struct A2ATask: Sendable {
             }
     }
 
+    func hasAnswer(withID id: JSONValue) -> Bool {
+        events.contains { $0["data"]?["metadata"]?[A2AVersion.metadataKey]?["message"]?["messageId"] == id }
+    }
+
     var lastQuestionID: String? { events.last { $0["type"] == "question" }?["id"]?.string }
 
     /// The result as a message without a task, if the agent has asked for that.

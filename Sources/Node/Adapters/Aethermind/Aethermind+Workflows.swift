@@ -13,7 +13,12 @@ extension Aethermind {
         Route(
             .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.write(.task)], statuses: Workflows.defined
         ) {
-            (workflows: inout Workflows, new: LinkedWorkflow, tx) in try workflows.define(new.name, new.definition, &tx)
+            (workflows: inout Workflows, given: LinkedWorkflow, tx) in
+            var new = given
+            for at in new.steps.indices {
+                new.steps[at].agent = try workflows.name(of: Name(new.steps[at].agent), tx).text
+            }
+            return try workflows.define(new.name, new.definition, &tx)
         },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution", tag: tag,

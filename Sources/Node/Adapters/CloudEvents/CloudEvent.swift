@@ -72,6 +72,16 @@ struct CloudEvent {
             throw .invalid(field: name, "required, a string; in binary mode, the header ce-\(name)")
         }
         guard attributes["specversion"] == "1.0" else { throw .invalid(field: "specversion", "only 1.0 is supported") }
+        for name in ["subject", "time", "datacontenttype", "dataschema"]
+        where attributes[name].map({ $0.string == nil }) == true {
+            throw .invalid(field: name, "expected a string")
+        }
+        // The parser starts at 1970, so it gets a leap year in place of the given one.
+        if let time = attributes["time"]?.string,
+            UInt(time.prefix(4)) == nil || ISOTime.milliseconds("2000" + time.dropFirst(4)) == nil
+        {
+            throw .invalid(field: "time", "expected a time such as 2026-01-31T12:00:00Z (RFC 3339)")
+        }
         guard case .object(let fields) = attributes, fields.count <= 100 else {
             throw .invalid("an event may have 100 attributes")
         }
@@ -103,9 +113,12 @@ struct CloudEvent {
         guard EventView(json)?.kind == .bus, let fields = try? BusFields(json, isStored: true) else { return nil }
         func text(_ field: BusField) -> JSONValue? { fields[field].map { .string(JSONText.text($0, json)) } }
         form = EventPayload.restore(fields, json, into: &data)
-        let sent = fields.extras.first { JSONText.matches($0.key, "cloudevent", json) }.flatMap {
-            try? JSONValue(json.extracting($0.value.range))
+        func extra(_ name: StaticString) -> JSONValue? {
+            fields.extras.first { JSONText.matches($0.key, name, json) }.flatMap {
+                try? JSONValue(json.extracting($0.value.range))
+            }
         }
+        let sent = extra("cloudevent")
         let type: JSONValue? = form.map {
             $0 == .json ? "application/json" : $0 == .text ? "text/plain" : "application/octet-stream"
         }
@@ -113,7 +126,19 @@ struct CloudEvent {
             "time": text(.timestamp), "subject": text(.topic), "correlationid": text(.correlationID),
             "datacontenttype": type,
         ])
-        // Any client can write this field, so it must not override the authorized source.
+        // A publisher in another protocol can send attributes as headers.
+        if case .object(let headers)? = extra("headers") {
+            let given = headers.compactMap { header -> (key: String, value: JSONValue)? in
+                let name = header.key.lowercased()
+                guard let key = name == "content-type" ? "datacontenttype" : name.dropping(prefix: "ce-") else {
+                    return nil
+                }
+                return Self.isName(key) && Self.isScalar(header.value) ? (key, header.value) : nil
+            }
+            var seen: Set<String> = []
+            others = others.overwritten(by: .object(given.prefix(100).filter { seen.insert($0.key).inserted }))
+        }
+        // Any client can write these fields, so they must not override the authorized source.
         if case .object(let given)? = sent {
             others = .object(given.filter { Self.isName($0.key) && Self.isScalar($0.value) })
         }
@@ -135,6 +160,15 @@ struct CloudEvent {
         out.removeLast()
         EventPayload.append(data.span.bytes, as: form ?? .binary, to: &out)
         return out + [UInt8(ascii: "}")]
+    }
+
+    /// Whether a receiver would read this event from binary mode. It would not if the headers are too large for common servers,
+    /// or if the data's media type is that of structured mode, which would let the data pose as the event.
+    var fitsBinaryMode: Bool {
+        let type = attributes["datacontenttype"]?.plain.lowercased() ?? ""
+        return !type.contains("application/cloudevents") && type.utf8.allSatisfy { $0 >= 0x20 && $0 < 0x7f }
+            && attributes.encoded().count <= 8_000
+            && headers.reduce(0) { $0 + $1.name.utf8.count + $1.value.utf8.count + 4 } <= 8_000
     }
 
     /// The headers of binary mode. Spaces within a value are not encoded, because older SDKs decode nothing.

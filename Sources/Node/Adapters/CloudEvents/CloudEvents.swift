@@ -53,7 +53,8 @@ package struct CloudEvents: Service {
             Exchange(
                 nil,
                 get(
-                    $1.path["id"] ?? "", isStructured: $0.headers["accept"]?.contains(CloudEvent.structuredType) == true
+                    $1.path["id"] ?? "",
+                    wantsStructured: $0.headers["accept"]?.contains(CloudEvent.structuredType) == true
                 ))
         },
     ]
@@ -117,6 +118,11 @@ package struct CloudEvents: Service {
         var request = APIRequest.post("/api/events")
         request.bytes = events.count == 1 ? encoded[0] : array(encoded)
         return .ask(request) { response in
+            guard response.status != 413 else {
+                let message =
+                    "the data is too large: a request's events may have 1 MiB as JSON, in which binary data takes a third more"
+                return .end(NodeError(.tooLarge, message).json, status: 413)
+            }
             guard response.isGood else { return .end(response.body, status: response.status) }
             let location = response.body["id"].map {
                 [(name: "Location", value: "\(call.base)\(prefix)/events/\($0.plain)")]
@@ -135,7 +141,7 @@ package struct CloudEvents: Service {
         return .ask(request) { $0.isGood ? then($0) : .end($0.body, status: $0.status) }
     }
 
-    private static func get(_ id: String, isStructured: Bool) -> ExchangeStep {
+    private static func get(_ id: String, wantsStructured: Bool) -> ExchangeStep {
         read("/api/events/\(id)") { response in
             guard let event = CloudEvent(stored: response.bytes.span.bytes) else {
                 return .end(
@@ -146,6 +152,7 @@ package struct CloudEvents: Service {
                 (name: "Content-Security-Policy", value: "sandbox"), ("X-Content-Type-Options", "nosniff"),
                 ("Vary", "Accept"),
             ]
+            let isStructured = wantsStructured || !event.fitsBinaryMode
             let headers = isStructured ? [("Content-Type", CloudEvent.structuredType)] : event.headers
             return .end(
                 ExchangeStep.Ending(bytes: isStructured ? event.structured : event.data, headers: headers + safety))

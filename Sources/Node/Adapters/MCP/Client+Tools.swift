@@ -137,8 +137,16 @@ extension MCP.Client {
             if state != nil, let given = request.params["inputResponses"]?["answer"] {
                 answer = given["content"]?["answer"]?.plain ?? Self.declined
             }
-            guard let answer else { return follow(id, until: until) }
-            return ask(.post("/api/tasks/\(id)/input", ["text": .string(answer)])) { _ in follow(id, until: until) }
+            @Sendable func resume(_ answer: String?) -> ExchangeStep {
+                guard let answer else { return follow(id, until: until) }
+                return ask(.post("/api/tasks/\(id)/input", ["text": .string(answer)])) { _ in follow(id, until: until) }
+            }
+            guard let text = arguments.task else { return resume(answer) }
+            // Models often repeat their arguments, which is harmless unless they describe other work.
+            return ask(.get("/api/tasks/\(id)")) { [answer] known in
+                TaskContent(known.body, .input).text == text
+                    ? resume(answer) : fail("task: differs from that of task_id; leave one of them out")
+            }
         }
         guard let task = arguments.task else { throw .invalid(field: "task", "required, a string") }
         guard arguments.answer == nil else { throw .invalid(field: "answer", "needs the task_id of the question") }
@@ -365,15 +373,15 @@ extension MCP.Client {
     // MARK: - Long texts
 
     private func readMore(_ arguments: ReadMore) throws(NodeError) -> ExchangeStep {
-        let fields = arguments.cursor.split(separator: ":", maxSplits: 2).map(String.init)
-        guard fields.count == 3, let source = Excerpt.Source(rawValue: fields[0]),
+        let fields = arguments.cursor.split(separator: ":", maxSplits: 3).map(String.init)
+        guard fields.count == 4, let source = Excerpt.Source(rawValue: fields[0]),
             let offset = UInt32(fields[1]).map(Int.init)
         else {
             throw .invalid(field: "cursor", "expected the cursor of a shortened text, unchanged")
         }
-        let id = fields[2]
+        let id = fields[3]
         @Sendable func respond(_ whole: String?) -> ExchangeStep {
-            guard let whole, offset <= whole.utf8.count else {
+            guard let whole, offset <= whole.utf8.count, Excerpt.digest(whole) == fields[2] else {
                 return fail("the text has changed, or is no longer stored")
             }
             let excerpt = Excerpt(whole, of: source, id, from: offset)

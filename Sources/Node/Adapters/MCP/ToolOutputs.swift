@@ -1,3 +1,4 @@
+import CRDT
 import JSON
 import Kit
 import PartFormats
@@ -29,8 +30,11 @@ struct Excerpt: ToolOutput {
         // Do not cut inside a UTF-8 sequence.
         while end < bytes.count, end > offset, bytes[end] & 0xc0 == 0x80 { end -= 1 }
         text = String(decoding: bytes[min(offset, end)..<end], as: UTF8.self)
-        cursor = end < bytes.count ? "\(source):\(end):\(id)" : nil
+        cursor = end < bytes.count ? "\(source):\(end):\(Self.digest(whole)):\(id)" : nil
     }
+
+    /// Identifies a text in its cursors, so that `read_more` does not continue another one.
+    static func digest(_ whole: String) -> String { String(XXH64.hash(Array(whole.utf8).span.bytes) >> 32, radix: 16) }
 
     /// The text for a model.
     var shown: String {
@@ -42,6 +46,7 @@ struct Excerpt: ToolOutput {
 struct TaskContent {
     /// The size limit of the files that one result embeds, in bytes of Base64. The others are linked as resources.
     private static let maximumEmbeddedBytes = 40_000
+    private static let maximumLinkBytes = 20_000
 
     let text: String
     let files: [JSONValue]
@@ -50,11 +55,19 @@ struct TaskContent {
         let parts = Self.parts(of: task, source)
         var remainingBytes = Self.maximumEmbeddedBytes
         text = parts.filter { !$0.isFile }.input.plain
-        files = parts.enumerated().filter(\.element.isFile).map { index, file in
+        let blocks = parts.enumerated().filter(\.element.isFile).map { index, file in
             remainingBytes -= file.base64?.utf8.count ?? 0
             let uri = "task://\((task["id"]?.plain ?? "").percentEncoded)/\(source)/\(index)"
             return MCPContent.block(file, uri: uri, isEmbedded: remainingBytes >= 0)
         }
+        var linkBytes = 0
+        let listed = blocks.prefix {
+            if $0["type"] == "resource_link" { linkBytes += $0.encoded().count } else { linkBytes += 100 }
+            return linkBytes <= Self.maximumLinkBytes
+        }
+        let rest =
+            "[\(blocks.count - listed.count) more files. Read the resource task://\((task["id"]?.plain ?? "").percentEncoded).]"
+        files = listed + (listed.count < blocks.count ? [["type": "text", "text": .string(rest)]] : [])
     }
 
     static func parts(of task: JSONValue, _ source: Excerpt.Source) -> [TaskPart] {

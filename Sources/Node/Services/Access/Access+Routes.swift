@@ -220,7 +220,7 @@ extension Access {
 
     private func createToken(_ body: TokenRequest, _ tx: inout Transaction) throws(NodeError) -> Response<IssuedToken> {
         if let until = body.untilMs, until <= tx.nowMs { throw .conflict("expires_at has passed") }
-        guard try principals(of: body.subject, tx).allSatisfy({ $0 == nil }) else {
+        guard try Self.validTokens(of: body.subject, tx).allSatisfy({ $0.principal == nil }) else {
             throw .conflict("a tenant has issued a token for \(body.subject.shown); revoke it, or choose another name")
         }
         let (new, roles) = (

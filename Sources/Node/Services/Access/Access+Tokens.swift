@@ -99,11 +99,6 @@ extension Access {
         token(of: caller, tx)?.principal
     }
 
-    /// The principal of each valid token of a subject; nil for a token that an operator created.
-    package func principals(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Name?] {
-        try Self.validTokens(of: subject, tx).map(\.principal)
-    }
-
     static func validTokens(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Token] {
         let now = tx.nowMs
         return try Token.all(tx.documents).filter { $0.subject == subject && !$0.isOver(atMs: now) }

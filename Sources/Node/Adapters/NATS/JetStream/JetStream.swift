@@ -203,7 +203,7 @@ struct JetStream: Sendable {
         ]
         for (name, value) in MessageHeaders(block: request.headerBlock).fields {
             switch name.lowercased() {
-            case "kv-operation": fields.append(("operation", .string(value)))
+            case "kv-operation" where name == "KV-Operation": fields.append(("operation", .string(value)))
             case "nats-rollup" where value == "sub": fields.append(("rollup", .bool(true)))
             case "nats-ttl" where value == "never": fields.append(("never_expires", .bool(true)))
             case "nats-ttl":

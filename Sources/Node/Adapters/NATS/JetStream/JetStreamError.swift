@@ -56,7 +56,10 @@ extension JSONValue {
             if case .object(let inner) = value { return inner.allSatisfy { isZero($0.value) } }
             return [.null, .bool(false), "", [], .number(0)].contains(value)
         }
-        let set = members.filter { !isZero($0.value) && fixed[$0.key] != $0.value }
+        // Clients send the largest integer for "no limit".
+        let set = members.filter { !isZero($0.value) && fixed[$0.key] != $0.value }.map { key, value in
+            (key: key, value: value.double ?? 0 >= 0x1p62 ? .number(1 << 62) : value)
+        }
         guard let (name, _) = set.first(where: { !supported.contains($0.key) }) else { return .object(set) }
         let hint = fixed[name].map { "only \($0.plain) is" } ?? "leave it out"
         throw JetStreamError(400, number, "\(name.shown) is not supported; \(hint)")

@@ -321,7 +321,10 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
         _ tx: inout Transaction
     ) throws(NodeError) {
-        let event = try EventMessage.event(of: message, bytes, source: settings.name ?? tx.caller.agent?.text ?? "nats")
+        // To NATS clients the name of a connection is only a label, so it needs no grant.
+        let name = settings.name.flatMap { tx.caller.isOperator || tx.may(.act, .agent, Name($0)) ? $0 : nil }
+        let source = name ?? tx.caller.agent?.text ?? settings.name ?? "nats"
+        let event = try EventMessage.event(of: message, bytes, source: source)
         let before = tx.events.positions.upperBound
         _ = try tx.posting.post(event.span.bytes)
         counters.stored += 1

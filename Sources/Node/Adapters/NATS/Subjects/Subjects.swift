@@ -175,7 +175,9 @@ package struct Subjects: Service {
     private static func line(for error: NodeError, _ action: String, _ subject: String) -> String {
         var text = error.message
         if ![invalidSubject, tooManySubscriptions, invalidPublishSubject].contains(where: { $0.message == text }) {
-            let reason = error.status == 401 || error.status == 403 ? "" : " (\(text))"
+            // nats-server gives no reason for a denied subject. It has no grants for the source of a message, though.
+            let isAboutSubject = [401, 403].contains(error.status) && !text.contains("`act agent")
+            let reason = isAboutSubject ? "" : " (\(text))"
             text = "Permissions Violation for \(action) to \"\(subject)\"\(reason)"
         }
         return "-ERR '\(String(decoding: text.utf8.map { max($0, 0x20) }, as: UTF8.self))'"
@@ -243,6 +245,9 @@ package struct Subjects: Service {
             clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions
         else {
             throw Self.tooManySubscriptions
+        }
+        guard !interest.pattern.starts(with: "$KV.".utf8) else {
+            throw NodeError.invalid("the writes to a bucket are not published; watch the bucket instead")
         }
         try checkMaySubscribe(interest, pattern, tx)
         if let old = clients[session]?.subscriptions[number] { end(old) }

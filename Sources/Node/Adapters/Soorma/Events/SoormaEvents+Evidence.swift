@@ -178,13 +178,34 @@ extension SoormaEvents: ConsumerAdapter {
         -> Bool
     {
         guard let view = EventView(json), let fields = try? BusFields(json, isStored: true) else { return false }
-        if let tenant = stream.scope.tenant, Envelope.tenant(fields, json) ?? tenant != tenant { return true }
-        guard Tenancy.agent(of: stream.agent) == stream.agent, !tx.agents.exists(stream.agent) else { return false }
+        if let tenant = stream.scope.tenant {
+            let owner = Envelope.tenant(fields, json) ?? Self.tenant(correlation: json.extracting(view.correlation), tx)
+            if owner ?? tenant != tenant { return true }
+        }
+        // An agent's process has its name and a suffix as its id, and may connect before it registers.
+        let isAgentProcess = stream.agent != stream.name && Tenancy.agent(of: stream.agent) == stream.name
+        guard !isAgentProcess, !tx.agents.exists(stream.agent) else { return false }
         let topic = SoormaTopic(json.extracting(view.address))
         if topic == .actionResults, stamp.time < stream.openedAt { return true }
         guard topic != .actionRequests, let request = requesters[Evidence.hash(json.extracting(view.correlation))]
         else { return false }
         return request.name == stream.name && request.time ?? .max < stream.openedAt
+    }
+
+    /// The tenant that has published an event with this correlation id. An agent that serves all tenants responds without one,
+    /// and its response belongs to the tenant of the request.
+    private static func tenant(correlation: RawSpan, _ tx: borrowing Transaction) -> Name? {
+        guard !correlation.isEmpty else { return nil }
+        for position in tx.events.index.candidates(trace: correlation, most: 1_000).sorted() {
+            let tenant = tx.events.read(at: position, for: .node) { json -> Name? in
+                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation.array),
+                    let fields = try? BusFields(json, isStored: true)
+                else { return nil }
+                return Envelope.tenant(fields, json)
+            }
+            if let tenant { return tenant }
+        }
+        return nil
     }
 
     package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {

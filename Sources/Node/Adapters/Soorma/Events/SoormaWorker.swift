@@ -16,7 +16,7 @@ package enum SoormaWorker {
         Exchange(
             nil,
             .ask(.get("/api/access/me")) { caller in
-                let scope = TenantScope(grants: caller.body["grants"]?.elements?.compactMap(\.string) ?? [])
+                let scope = TenantScope(subject: caller.body["subject"]?.string)
                 return .acting(as: scope.qualified(Name(agent)).text) {
                     begin(scope.qualified(Name(agent)).text, most - 1)
                 }

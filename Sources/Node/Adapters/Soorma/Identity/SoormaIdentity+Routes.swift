@@ -30,11 +30,11 @@ extension SoormaIdentity {
         Route(
             .post, "/v1/identity/tokens/issue", "Issue a token",
             about:
-                "It is valid for all protocols and for its tenant's memory; a `user` can access only its own. "
+                "It is valid only on Soorma's routes, for its tenant. A `user` can access only its own memory. "
                 + "It inherits the caller's denials and expiry.", tag: tag, needs: [],
             statuses: [
-                403: "The caller lacks a grant that the token would have, or may not claim the name.", 404: unknown,
-                409: "The principal is not active, or its name belongs to another agent.",
+                403: "The caller lacks a grant that the token would have.", 404: unknown,
+                409: "The principal is not active.",
             ]
         ) { .ok(try issueToken($1, &$2)) }.with { $0.attachment = NewToken.self },
         Route(

@@ -5,32 +5,24 @@ import JSON
 import Kit
 import Soorma
 
-extension DocumentKind {
-
-    /// Reserves an agent name for the tenant that first issued a token for it. The field `tenant` holds the owner.
-    static let principalName = DocumentKind(rawValue: "principal-name")
-}
-
-/// Soorma's identity service, as used by SDK 0.9.1: tenants, principals and tokens. The tokens are ordinary cluster
-/// tokens (`Access`), so they are valid for every protocol.
+/// Soorma's identity service, as used by SDK 0.9.1: tenants, principals and tokens. The tokens are cluster tokens
+/// (`Access`) that only Soorma's routes accept, and whose subjects start with the tenant (`TenantScope`).
 ///
 /// A tenant's administrator delegates its own access: its key holds the grants that it hands out, and a new token
 /// inherits the issuer's denials and expiry. Only the grants for the new agent's own name are added.
 package struct SoormaIdentity: Service {
-    package static let declarations = Declarations(reportedFields: [.principal: .all, .principalName: .all])
+    package static let declarations = Declarations(reportedFields: [.principal: .all])
     private static let maximumPrincipals = 10_000
     /// The lifetime of a tenant token. Soorma's clients request one in every process, and expired tokens are deleted.
     private static let tenantTokenMs: UInt64 = 86_400_000
-    private static let nameOwner = Stored(.principalName, "tenant", .anyName)
 
     package init() {}
 
     static func onboard(_ request: Onboarding, _ tx: inout Transaction) throws(NodeError) -> NewTenant {
         let (tenant, admin) = (Name(tx.newID().text), Name(tx.newID().text))
-        // Qualify the name, because other tenants may use the same one.
-        let name: Name = "\(tenant).\(request.name ?? admin)"
+        let name = request.name ?? admin
         // Issue the key first, because that is the only step that can be refused.
-        let key = try issue(administration(tenant), to: name, untilMs: nil, for: admin, &tx)
+        let key = try issue(administration(tenant), to: "\(tenant).\(name)", untilMs: nil, for: admin, &tx)
         try Principal(id: admin, tenant: tenant, type: "admin", state: "active", name: name).save(&tx)
         return NewTenant(tenant: tenant, admin: admin, key: key)
     }
@@ -71,26 +63,12 @@ package struct SoormaIdentity: Service {
         // A user can access only its own memory. Other principals can access that of every user in the tenant.
         let isTenantToken = known.type == "admin"
         let wanted =
-            grants(tenant, users: known.type.text.lowercased() == "user" ? "{me}" : ">")
+            grants(tenant, users: known.type.text.lowercased() == "user" ? Grant.segment(known.name.text) : ">")
             + (isTenantToken ? [TenantScope.grant(of: tenant)] : [])
-        let grants = try delegate(wanted, from: tx.caller, to: known.name)
-        guard try isAvailable(known.name, to: tenant, &tx) else {
-            throw .conflict(
-                "\(known.name.shown) is somebody whose tokens this tenant did not issue; choose another externalRef")
-        }
-        // JSON Web Tokens and certificates are issued elsewhere, so an unused name may still belong to a client.
-        let isClaimed = tx.documents.exists(DocumentKind.principalName.name(known.name))
-        guard
-            isClaimed || known.name == id || TenantScope.tenant(of: known.name) == tenant || tx.caller.isOperator
-                || tx.settings.signers.values.joined().isEmpty
-        else {
-            throw .forbidden(
-                "\(known.name.shown) may be the name in a JSON Web Token or a client certificate; let an operator "
-                    + "issue its first token, or create the principal without externalRef")
-        }
+        let subject: Name = "\(tenant).\(known.name)"
+        let grants = try delegate(wanted, from: tx.caller, to: subject)
         let untilMs = [expiry(of: tx.caller), isTenantToken ? tx.nowMs + tenantTokenMs : nil].compactMap(\.self).min()
-        let token = try issue(AgentGrants.own + grants, to: known.name, untilMs: untilMs, for: id, &tx)
-        try tx.set(nameOwner, in: known.name, to: tenant)
+        let token = try issue(AgentGrants.own + grants, to: subject, untilMs: untilMs, for: id, &tx)
         // Clients reuse a token only if they can read its expiry.
         let claims = JSONValue.members([
             "sub": .name(id), "principal_id": .name(id), "tenant_id": .name(tenant),
@@ -105,7 +83,7 @@ package struct SoormaIdentity: Service {
         var known = Access.principal(of: caller, tx)
         if known == nil { known = try administrator(of: tenant, tx) }
         let owner = known ?? "\(tenant) admin"
-        let name = caller.isOperator ? owner : Name(caller.rights.subject)
+        let name = caller.isOperator ? "\(tenant).\(owner)" : Name(caller.rights.subject)
         let grants = try delegate(administration(tenant), from: caller, to: name)
         let key = try issue(grants, to: name, untilMs: expiry(of: caller), for: owner, &tx)
         if case .token(let old, _)? = caller.credential {
@@ -117,6 +95,9 @@ package struct SoormaIdentity: Service {
     /// The tenant of a request. Throws 401 or 403 unless the caller may manage its principals.
     private static func managedTenant(_ tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) -> Name {
         try tx.check([.manage("identity.\(Grant.segment(tenancy.tenant.text))")])
+        guard UUID(tenancy.tenant.text) != nil else {
+            throw .invalid(field: "X-Tenant-ID", "expected the id of a tenant, which onboarding returns")
+        }
         return tenancy.tenant
     }
 
@@ -169,24 +150,6 @@ package struct SoormaIdentity: Service {
 
     private static func expiry(of caller: Caller) -> UInt64? {
         caller.rights.untilMs == .max ? nil : caller.rights.untilMs
-    }
-
-    /// Whether a tenant may issue a token for an agent name. Names are cluster-wide, and the token gives access to the
-    /// agent's mailbox and namespace, so the name must either belong to the tenant already or be unused.
-    private static func isAvailable(_ name: Name, to tenant: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        if let owner = TenantScope.tenant(of: name) { return owner == tenant }
-        guard name != "operator", Tenancy.agent(of: name) == name else { return false }
-        let holders = try tx.with(Access.self) { try $0.principals(of: name, $1) }
-        for holder in holders {
-            guard let holder, try Principal(holder, of: tenant, tx) != nil else { return false }
-        }
-        if let owner = try nameOwner.value(of: name, tx) { return owner == tenant }
-        // Version 0.1.0 issued tokens without recording the name.
-        guard holders.isEmpty else { return true }
-        let isRegistered = tx.documents.names(prefix: DocumentKind.agent.name(name)).contains { rest in
-            Tenancy.agent(of: Name(bytes: name.bytes + rest)) == name
-        }
-        return !isRegistered && !tx.documents.exists("context/agent.\(name)")
     }
 
     private static func administrator(of tenant: Name, _ tx: borrowing Transaction) throws(NodeError) -> Name? {
