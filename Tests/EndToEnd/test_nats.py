@@ -412,3 +412,24 @@ def test_a_queue_member_without_echo_leaves_its_messages_to_the_others(make_clus
 
 def test_a_subscription_that_could_never_receive_is_refused(node):
     assert b"watch the bucket instead" in Wire(node.nats).exchange("SUB $KV.locks.> 1\r\n")
+
+
+def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
+    client = Wire(node.nats)
+    client.exchange("SUB layout 1\r\n")
+    data = {"note": "x" + " " * 20 + "y"}
+    node.emit({"topic": "layout", "type": "t", "source": "eve", "data": data, "data_whitespace": '10","admin":true,"z":20"'})
+    assert json.loads(client.message()[1]) == data
+
+
+def test_a_watch_works_after_many_requests_with_their_own_subscriptions(node):
+    client = Wire(node.nats)
+    client.create_bucket("watched")
+    client.exchange("".join(f"SUB _INBOX.old.{n} {n}\r\nUNSUB {n} 1\r\nPUB _INBOX.old.{n} 0\r\n\r\n" for n in range(1, 13_000)))
+    client.exchange("SUB _INBOX.new.* 20000\r\n")
+    client.request("$KV.watched.key", b"value", "_INBOX.new.put")
+    config = json.dumps({"config": {"deliver_subject": "_INBOX.new.watch"}}).encode()
+    assert b"error" not in client.request("$JS.API.CONSUMER.CREATE.KV_watched", config, "_INBOX.new.create")[1]
+    assert client.message()[1] == b"value"
+    config = json.dumps({"config": {"description": "x" * 5_000}}).encode()
+    assert b"may have 4096 bytes" in client.request("$JS.API.CONSUMER.CREATE.KV_watched", config, "_INBOX.new.create")[1]

@@ -99,9 +99,12 @@ def test_the_response_of_a_shared_agent_reaches_only_the_tenant_that_asked(clust
     one, other = Tenant(cluster[0]), Tenant(cluster[0])
     with one.listen("action-results", "client") as mine, other.listen("action-results", "client") as theirs:
         one.publish("client", "action-requests", "look", correlation_id=one.id)
-        for type, correlation in (("private", one.id), ("public", other.id)):
+        other.publish("client", "action-requests", "look", correlation_id=other.id)
+        for tenant in (one, other):
+            tenant.publish("client", "action-requests", "look", correlation_id="order-1")
+        for type, correlation in (("ambiguous", "order-1"), ("unclaimed", "nobody"), ("first", one.id), ("second", other.id)):
             cluster[0].emit({"topic": "action-results", "type": type, "source": "shared", "correlation_id": correlation})
-        assert (next(mine)["type"], next(theirs)["type"]) == ("private", "public")
+        assert (next(mine)["type"], next(theirs)["type"]) == ("first", "second")
 
 
 def test_the_tracker_shows_only_the_events_of_its_tenant(cluster):

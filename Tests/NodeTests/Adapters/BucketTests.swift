@@ -70,6 +70,29 @@ struct BucketTests {
         #expect(watcher.values == ["c": "text"])
     }
 
+    @Test("A refused rollup removes nothing, and a deletion gets its marker")
+    func refusedRollup() throws {
+        var (world, watcher) = (cluster(config: #"{"allow_rollup_hdrs":true}"#), Watcher(node: 1))
+        for key in ["a", "b"] { world.write(0, key, "1") }
+        #expect(world.write(0, ">", String(repeating: "x", count: 600_000), #","rollup":true"#).status >= 400)
+        world.write(0, "b", "ignored", #","operation":"DEL""#)
+        try watcher.poll(&world)
+        #expect(watcher.values == ["a": "1"])
+    }
+
+    @Test("A node that reads a bucket after many changes sees the latest revisions in order")
+    func manyChanges() throws {
+        var (world, watchers) = (cluster(), (0..<3).map { Watcher(node: $0) })
+        for round in 0..<2 {
+            for key in 0..<80 { world.write(0, "k\(key)", "v\(round)") }
+            for at in watchers.indices {
+                try watchers[at].poll(&world)
+                #expect(watchers[at].values.values.count { $0 == "v\(round)" } == 80)
+                #expect(world.call(at, .get("/compat/nats/buckets/b")).json["revisions"] == .number(80))
+            }
+        }
+    }
+
     @Test(
         "An expired key frees its lock and leaves shared context, even after its coordinator is gone", arguments: 0..<3)
     func expiry(lost: Int) {

@@ -33,6 +33,7 @@ enum Whitespace {
                 run = min(run * 10 + Int(byte - 48), compact.count)
                 continue
             }
+            guard byte <= 0x20 else { return compact }
             json += rest.prefix(run)
             json.append(byte)
             (rest, run) = (rest.dropFirst(run), 0)

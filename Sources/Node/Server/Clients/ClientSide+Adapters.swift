@@ -19,7 +19,9 @@ extension ClientSide {
         call.acceptsStream =
             head.header("accept", in: bytes).map { bytes.text($0).contains("text/event-stream") } ?? false
         for wanted in route.headers {
-            for name in "\(wanted)".hasSuffix("-") ? head.names(startingWith: wanted, in: bytes) : ["\(wanted)"] {
+            // Each lookup reads the whole head. A route with a prefix refuses fewer headers than this.
+            let names = "\(wanted)".hasSuffix("-") ? head.names(startingWith: wanted, in: bytes) : ["\(wanted)"]
+            for name in Set(names).prefix(128) {
                 call.headers[name] = head.values(of: name, in: bytes)
             }
         }

@@ -20,8 +20,7 @@ final class NATSClients {
         var nextName = NATSClients.firstOfNames
         /// The subjects with `SubjectRoute.isOnce` on which this client has already published.
         var known: Set<String> = []
-        /// The subjects of the client's subscriptions, by subscription number.
-        var subjects: [UInt32: [UInt8]] = [:]
+        var subjects = SubscribedSubjects()
         /// Whether it has authenticated.
         var isOpen = false
         /// Whether it accepts `INFO` messages after the first one (`protocol: 1`).
@@ -263,13 +262,15 @@ final class NATSClients {
                 report("maximum subscriptions exceeded", to: connection)
                 return nil
             }
-            if clients[connection]?.subjects.count ?? 0 < Self.maximumNames {
-                clients[connection]?.subjects[number] = bytes.extracting(subject).array
-            }
+            clients[connection]?.subjects.insert(bytes.extracting(subject).array, as: number)
             return .subscribe(number: number, subject: subject, queue: queue)
         case .unsubscribe(let id, let after):
             guard let number = number(of: bytes.extracting(id), connection) else { return nil }
-            if after == 0 { clients[connection]?.subjects[number] = nil }
+            if after == 0 {
+                clients[connection]?.subjects.remove(number)
+            } else {
+                clients[connection]?.subjects.removeLater(number)
+            }
             // Forget the id only if the subscription ends now. With `after`, it still receives messages up to that
             // count.
             if after == 0, let name = clients[connection]?.names.removeValue(forKey: number) {
@@ -316,10 +317,7 @@ final class NATSClients {
 
     /// Whether a client is subscribed to a subject.
     func hasSubscribers(_ subject: String, by connection: ConnectionID) -> Bool {
-        let subject = Array(subject.utf8)
-        guard let patterns = clients[connection]?.subjects.values else { return false }
-        return patterns.contains(subject)
-            || patterns.contains { AddressPattern($0)?.matches(subject.span.bytes) ?? false }
+        clients[connection]?.subjects.mayMatch(subject) ?? false
     }
 
     /// Sends an adapter's message to the client that the adapter works for.

@@ -69,7 +69,9 @@ struct Bucket: Sendable {
             throw NodeError(.preconditionFailed, "wrong last sequence: \(old.last?.sequence ?? 0)")
         }
         try check(write, replacing: old.dropLast(write.isRollup ? 0 : config.history - 1))
-        if write.isRollup { try removeKeys(matching: write.key, &tx) }
+        let (headers, rolledUp) = (
+            try write.headersWithOperation(), write.isRollup ? try otherRevisions(matching: write.key, tx) : []
+        )
         var revision = Revision(key: write.key, kind: write.kind, atMs: tx.nowMs)
         revision.untilMs = write.neverExpires ? Revision.never : write.ttlMs.map { tx.nowMs + $0 }
         let key = Contexts.Key(name, write.key)
@@ -79,12 +81,13 @@ struct Bucket: Sendable {
         } else {
             try Contexts.remove(key, as: .delete, &tx)
         }
-        return try append(revision, write.headers, write.payload, isRollup: write.isRollup, &tx)
+        for old in rolledUp { try remove(old, as: .delete, &tx) }
+        return try append(revision, headers, write.payload, isRollup: write.isRollup, &tx)
     }
 
     /// A rollup of a key with wildcards also removes all other keys that match it.
-    private mutating func removeKeys(matching key: Name, _ tx: inout Transaction) throws(NodeError) {
-        guard let pattern = AddressPattern(key.bytes), pattern.address == nil else { return }
+    private func otherRevisions(matching key: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Revision] {
+        guard let pattern = AddressPattern(key.bytes), pattern.address == nil else { return [] }
         let found = index.revisions(matching: [pattern], after: 0, tx.meter).filter { $0.key != key }
         guard found.count <= Self.maximumPurged.count,
             found.reduce(0, { $0 + $1.byteCount }) <= Self.maximumPurged.bytes
@@ -92,7 +95,7 @@ struct Bucket: Sendable {
             throw .invalid(
                 "\(key.shown) matches too many revisions for one message; purge the stream with this filter instead")
         }
-        for revision in found { try remove(revision, as: .delete, &tx) }
+        return found
     }
 
     private func check(_ write: BucketWrite, replacing old: ArraySlice<Revision>) throws(NodeError) {

@@ -143,18 +143,24 @@ struct BucketIndex: Sendable {
         }
         guard !isDamaged else { throw .unreadable(document, "a revision is malformed") }
         tx.meter.charge(steps: count + 10 * new.count)
-        for (revision, stamp) in new.sorted(by: { $0.revision.sequence < $1.revision.sequence }) {
-            insert(revision, stamp)
+        // Replacing a revision moves all later ones, so after many changes it is faster to build the index again.
+        if new.count <= 64 {
+            for (revision, stamp) in new { insert(revision, stamp) }
+            new = []
         }
-        if entries.count > count {
-            // Some revisions were removed and not replaced.
+        if !new.isEmpty || entries.count > count {
             var present: Set<HybridTimestamp> = []
             tx.documents.readFields(of: Array(document.utf8).span.bytes, inOrder: false) { _, _, stamp in
                 present.insert(stamp)
             }
-            let kept = entries.filter { present.contains($0.stamp) }
+            let all = entries.filter { present.contains($0.stamp) } + new
+            tx.meter.charge(steps: 10 * all.count)
             self = BucketIndex()
-            for (revision, stamp) in kept { insert(revision, stamp) }
+            for (revision, stamp) in all.sorted(by: {
+                ($0.revision.sequence, $0.stamp) < ($1.revision.sequence, $1.stamp)
+            }) {
+                insert(revision, stamp)
+            }
         }
         version = tx.documents.version(of: document)
     }

@@ -68,6 +68,16 @@ struct BucketWrite: JSONRecord {
         .field("rollup", \.isRollup, .bool, "Removes the key's earlier revisions."),
     ]
 
+    /// Clients recognize a marker only by its header.
+    func headersWithOperation() throws(NodeError) -> [UInt8] {
+        guard let stated = MessageHeaders(block: headers).fields.last(where: { $0.name == "KV-Operation" })?.value
+        else {
+            return kind == .value ? headers : MessageHeaders([("KV-Operation", operation)]).encoded(after: headers)
+        }
+        guard stated == operation else { throw .invalid(field: "operation", "differs from the header KV-Operation") }
+        return headers
+    }
+
     var kind: Revision.Kind { operation == "PUT" ? .value : operation == "DEL" ? .deleteMarker : .purgeMarker }
 }
 
@@ -77,7 +87,7 @@ struct RevisionQuery: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .bucket(\.bucket),
-        .field("keys", \.patterns, .list(of: .keys, count: 0...64), "Only keys that match one of these."),
+        .field("keys", \.patterns, .list(of: .keys, count: 0...16), "Only keys that match one of these."),
         .field("after", \.after, .count, "Only revisions with a higher sequence number."),
         .field(
             "latest_through", \.latestThrough, .count,

@@ -28,7 +28,7 @@ struct Consumer: Sendable {
 
 /// The consumers of one connection, by stream and name.
 private struct Consumers: Sendable {
-    static let maximumCount = 10_000
+    static let maximumCount = 10_000, maximumConfigBytes = 4_096
 
     var all: [Name: Consumer] = [:]
     var created = 0
@@ -88,6 +88,10 @@ extension JetStream {
                 "ack_wait", "max_deliver", "max_ack_pending", "num_replicas", "mem_storage", "flow_control", "direct",
             ],
             fixed: ["ack_policy": "none", "replay_policy": "instant"], errorNumber: 10_012)
+        guard config.encoded().count <= Consumers.maximumConfigBytes else {
+            throw JetStreamError(
+                400, 10_012, "a consumer's configuration may have \(Consumers.maximumConfigBytes) bytes")
+        }
         let policy = config["deliver_policy"]?.plain ?? "all"
         guard ["all", "new", "last", "last_per_subject", "by_start_sequence"].contains(policy) else {
             throw JetStreamError(400, 10_012, "deliver_policy \(policy.shown) is not supported; use by_start_sequence")

@@ -179,8 +179,12 @@ extension SoormaEvents: ConsumerAdapter {
     {
         guard let view = EventView(json), let fields = try? BusFields(json, isStored: true) else { return false }
         if let tenant = stream.scope.tenant {
-            let owner = Envelope.tenant(fields, json) ?? Self.tenant(correlation: json.extracting(view.correlation), tx)
-            if owner ?? tenant != tenant { return true }
+            let owners =
+                Envelope.tenant(fields, json).map { [$0] }
+                ?? Self.tenants(correlation: json.extracting(view.correlation), tx)
+            // A response is withheld if it is unclear whose it is. Other events without an owner are for all tenants.
+            let isResponse = SoormaTopic(json.extracting(view.address)) == .actionResults && !view.correlation.isEmpty
+            if owners != [tenant], isResponse || !owners.isEmpty { return true }
         }
         // An agent's process has its name and a suffix as its id, and may connect before it registers.
         let isAgentProcess = stream.agent != stream.name && Tenancy.agent(of: stream.agent) == stream.name
@@ -192,20 +196,21 @@ extension SoormaEvents: ConsumerAdapter {
         return request.name == stream.name && request.time ?? .max < stream.openedAt
     }
 
-    /// The tenant that has published an event with this correlation id. An agent that serves all tenants responds without one,
+    /// The tenants that have published an event with this correlation id. An agent that serves all tenants responds without one,
     /// and its response belongs to the tenant of the request.
-    private static func tenant(correlation: RawSpan, _ tx: borrowing Transaction) -> Name? {
-        guard !correlation.isEmpty else { return nil }
-        for position in tx.events.index.candidates(trace: correlation, most: 1_000).sorted() {
+    private static func tenants(correlation: RawSpan, _ tx: borrowing Transaction) -> Set<Name> {
+        guard !correlation.isEmpty else { return [] }
+        var found: Set<Name> = []
+        for position in tx.events.index.candidates(trace: correlation, most: 256) {
             let tenant = tx.events.read(at: position, for: .node) { json -> Name? in
                 guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation.array),
                     let fields = try? BusFields(json, isStored: true)
                 else { return nil }
                 return Envelope.tenant(fields, json)
             }
-            if let tenant { return tenant }
+            if let tenant { found.insert(tenant) }
         }
-        return nil
+        return found
     }
 
     package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
