@@ -167,9 +167,12 @@ def test_the_websocket_of_dashboards_pushes_without_a_subscription(make_cluster)
                                             "input": 5}).json()
         assert run["output"] == 5
         node.post("/api/logs", {"message": "done", "execution_id": run["id"]})
-        frames = [json.loads(page.recv(timeout=5)) for _ in range(4)]
-        assert [frame["type"] for frame in frames] == ["workflow:started", "agent:event", "workflow:completed", "log"]
-        assert frames[0]["data"]["input"] == 5 and frames[1]["data"]["type"] == "agent:completed"
+        frames = [json.loads(page.recv(timeout=5)) for _ in range(7)]
+        assert [frame["type"] for frame in frames] == ["workflow:started", *["agent:event"] * 4, "workflow:completed", "log"]
+        assert [(frame["data"]["type"], frame["data"]["data"]["status"]) for frame in frames[1:5]] == [
+            ("agent:status", "running"), ("agent:started", "running"), ("agent:status", "completed"), ("agent:completed", "completed")]
+        del frames[1:4]
+        assert frames[0]["data"]["input"] == 5
         assert frames[2]["data"]["output"] == 5 and len(frames[2]["data"]["trace"]["rootNode"]["children"]) == 1
         assert frames[3]["data"]["executionId"] == run["id"] and all(frame["timestamp"] for frame in frames)
         page.send(json.dumps({"type": "unsubscribe", "channels": ["*"]}))
@@ -253,3 +256,15 @@ def test_a_step_can_name_its_agent_by_id(cluster):
     assert node.post(f"{api}/workflows", {"name": "by-id", "steps": [{"id": "only", "agent": id}]}).ok
     assert node.post(f"{api}/workflows/by-id/execute", {"input": 1}).json()["output"] == "done"
     eve.close()
+
+
+def test_a_dashboard_sees_an_attempt_start_and_time_out(cluster):
+    with connect(cluster[1].url.replace("http", "ws") + "/compat/aethermind/ws", proxy=None) as page:
+        assert json.loads(page.recv(timeout=5))["type"] == "connected"
+        slow = Agent(cluster[0], "slow", None)
+        slow.do = lambda task: None
+        cluster[0].post("/api/executions?wait_ms=0", {"steps": [{"id": "only", "agent_id": "slow"}]})
+        while json.loads(page.recv(timeout=10))["data"].get("type") != "agent:started":
+            pass
+    assert cluster[0].post("/compat/aethermind/api/agents/slow/execute", {"input": 1, "timeout_ms": 300}).json()["status"] == "timeout"
+    slow.close()

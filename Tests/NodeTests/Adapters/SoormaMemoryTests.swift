@@ -298,11 +298,11 @@ struct SoormaMemoryTests {
         for key in ["a", "b", "a"] {
             #expect(world.soorma(0, .setWorking(plan: "p", key: key), #"{"value":"\#(key)"}"#).status == 200)
         }
-        refused(.setWorking(plan: "p", key: "c"), #"{"value":1}"#, 507, "has 2 keys")
-        refused(.setWorking(plan: "q", key: "c"), #"{"value":1}"#, 507, "1 documents working already")
+        refused(.setWorking(plan: "p", key: "c"), #"{"value":1}"#, 507, "limit of 2 keys")
+        refused(.setWorking(plan: "q", key: "c"), #"{"value":1}"#, 507, "1 documents of the kind working is")
         #expect(plan(0, "p").status == 200 && keep(0, "p").status == 200)
-        refused(.createPlan, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents plan already")
-        refused(.storePlanContext, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents plan-context already")
+        refused(.createPlan, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents of the kind plan is")
+        refused(.storePlanContext, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents of the kind plan-context is")
         #expect(world.soorma(0, .deletePlan("p")).status == 204)
         #expect(plan(0, "q").status == 200)
     }

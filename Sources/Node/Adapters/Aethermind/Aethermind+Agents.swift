@@ -58,7 +58,7 @@ extension Aethermind {
         guard !isNew || tx.keys(of: .prompt).count < maximumPrompts else {
             throw NodeError(
                 .limitReached,
-                "there are \(maximumPrompts) agents made of prompts, which is the most; delete some")
+                "the limit of \(maximumPrompts) prompt agents is reached; delete some")
         }
         let stamp = try tx.putOrCreate(document, [Prompt.stored.set(agent.settings)])
         return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), RunnableAgent(agent.name, workflows, tx))

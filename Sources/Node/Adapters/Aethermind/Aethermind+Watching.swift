@@ -59,9 +59,10 @@ extension Aethermind {
     }
 
     package var followedEvents: EventKinds { watchers.isEmpty ? [] : .bus }
-    package var wake: Instant? { unsent.isEmpty ? nil : Instant(microseconds: 0) }
+    package var wake: Instant? { unsent.isEmpty && changed.isEmpty ? nil : Instant(microseconds: 0) }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        if case .document(.execution, let id) = change, !watchers.isEmpty { changed.insert(id) }
         guard case .event(let event) = change else { return }
         let topic = tx.events.read(at: event.position, for: .node) {
             Name(canonical: $0.extracting(event.view.address))
@@ -73,15 +74,17 @@ extension Aethermind {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        if case .closed(let session, _) = occurrence { watchers[session] = nil }
+        guard case .closed(let session, _) = occurrence, watchers.removeValue(forKey: session) != nil, watchers.isEmpty
+        else { return }
+        started = [:]
     }
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("execution_watchers", "Clients that are told of executions and logs.", watchers.count)
+        out.gauge("execution_watchers", "Dashboards that follow executions and logs.", watchers.count)
     }
 
     package mutating func advance(_ tx: inout Transaction) {
-        guard !unsent.isEmpty else { return }
+        guard wake != nil else { return }
         for session in watchers.keys.sorted() {
             do throws(NodeError) {
                 try tx.acting(as: tx.clients.caller(of: session)) { tx in
@@ -92,16 +95,65 @@ extension Aethermind {
                 tx.clients.end(session, code: 1_008, "the grant `read task >` was taken away")
             }
         }
-        guard !watchers.isEmpty else { return unsent = [] }
+        guard !watchers.isEmpty else { return (unsent, changed, started) = ([], [], [:]) }
         var count = 0
-        defer { unsent.removeFirst(count) }
         for position in unsent where count == 0 || !tx.meter.isExhausted {
             count += 1
             tx.meter.beginUnit()
-            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse),
-                let (type, data) = try? tx.with(Workflows.self, { try Self.message(for: event, &$0, $1) })
+            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
+            if event["type"] == "step", let data = event["data"] {
+                broadcastEnd(of: data, at: event["timestamp"] ?? .null, &tx)
+            } else if let (type, data) = try? tx.with(Workflows.self, { try Self.message(for: event, &$0, $1) }) {
+                if event["type"] == "ended" { started[Name(data["executionId"]?.plain ?? "")] = nil }
+                broadcast(type, data, at: event["timestamp"] ?? .null, &tx)
+            }
+        }
+        unsent.removeFirst(count)
+        while unsent.isEmpty, !tx.meter.isExhausted, let id = changed.min() {
+            changed.remove(id)
+            tx.meter.beginUnit()
+            tx.meter.charge(steps: changed.count)
+            broadcastStarts(in: id, &tx)
+        }
+    }
+
+    private mutating func broadcastStarts(in id: Name, _ tx: inout Transaction) {
+        guard let execution = try? tx.with(Workflows.self, { try $0.view(of: id, for: .node, $1).json }),
+            execution["completed_at"] ?? .null == .null
+        else { return started[id] = nil }
+        for step in execution["steps"]?.elements ?? [] where step["status"] == "running" {
+            guard let name = step["id"]?.string, let agent = step["agent_id"]?.string,
+                started[id, default: []].insert(name).inserted
             else { continue }
-            broadcast(type, data, at: event["timestamp"] ?? .null, &tx)
+            broadcast(
+                agentEvent: "started", status: "running", ["step": .string(name)], of: agent, in: id,
+                at: .time(tx.nowMs), &tx)
+        }
+    }
+
+    /// Sends the end of an attempt, after its start if this node has not seen it running.
+    private mutating func broadcastEnd(of attempt: JSONValue, at time: JSONValue, _ tx: inout Transaction) {
+        let (id, agent) = (Name(attempt["execution_id"]?.plain ?? ""), attempt["agent_id"]?.plain ?? "")
+        let (step, status) = (attempt["step"] ?? .null, attempt["status"]?.plain ?? "")
+        if started[id]?.remove(step.plain) == nil {
+            broadcast(agentEvent: "started", status: "running", ["step": step], of: agent, in: id, at: time, &tx)
+        }
+        broadcast(
+            agentEvent: status, status: status, ["step": step, "reason": attempt["reason"] ?? .null], of: agent, in: id,
+            at: time, &tx)
+    }
+
+    /// Sends the agent's new status, and the event that has caused it.
+    private func broadcast(
+        agentEvent event: String, status: String, _ details: JSONValue, of agent: String, in execution: Name,
+        at time: JSONValue, _ tx: inout Transaction
+    ) {
+        for type in ["status", event] {
+            let data: JSONValue = [
+                "type": .string("agent:\(type)"), "timestamp": time, "agentId": .name(Workflows.id(of: Name(agent))),
+                "executionId": .name(execution), "data": details.overwritten(by: ["status": .string(status)]),
+            ]
+            broadcast("agent:event", data, at: time, &tx)
         }
     }
 
@@ -135,13 +187,7 @@ extension Aethermind {
         guard let data = event["data"], let id = data["execution_id"]?.string.map({ Name($0) }) else { return nil }
         switch event["type"]?.string {
         case "started": return ("workflow:started", spelling.convert(try workflows.view(of: id, for: .node, tx)))
-        case "step":
-            let step: JSONValue = [
-                "type": .string("agent:\(data["status"]?.plain ?? "")"), "timestamp": event["timestamp"] ?? .null,
-                "agentId": .name(Workflows.id(of: Name(data["agent_id"]?.plain ?? ""))), "executionId": .name(id),
-                "data": ["step": data["step"] ?? .null, "reason": data["reason"] ?? .null],
-            ]
-            return ("agent:event", step)
+
         case "ended":
             guard case .object(var fields) = spelling.convert(try workflows.view(of: id, for: .node, tx)) else {
                 return nil

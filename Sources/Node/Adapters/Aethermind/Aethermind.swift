@@ -36,7 +36,8 @@ package struct Aethermind: Service {
             "workflow": ["workflowName"], "Step.workflow": ["workflow"], "Execution.id": ["executionId"],
             "Step.agent_id": ["agent"], "ExecutionStep.agent_id": ["agent"], "TraceNode.agent_id": ["agent"],
             "ModelCall.agent_id": ["agentId", "agentName"], "CostEstimate.agent_id": ["agentName"],
-        ], values: ["agentId": agentID], objects: ["Execution": completed(execution:), "ModelCall": completed(cost:)])
+        ], values: ["agentId": agentID], objects: ["Execution": completed(execution:), "ModelCall": completed(cost:)],
+        choices: ["Execution.status": ["running", "completed", "failed", "timeout"]])
 
     @Sendable private static func agentID(_ name: JSONValue) -> JSONValue {
         name.string.map { .name(Workflows.id(of: Name($0))) } ?? name
@@ -63,8 +64,15 @@ package struct Aethermind: Service {
             ])
             return (id, result)
         }
+        // Only the result of a single agent has the status `timeout`.
+        let (deadline, end) = (execution["deadlineAt"]?.string, execution["completedAt"]?.string)
+        let isTimeout =
+            execution["status"] == "failed" && execution["workflowName"] == .name(Workflows.unnamed)
+            && deadline.map { $0 <= end ?? "" } == true
         return execution.overwritten(
-            by: .members(["status": status(of: execution), "stepResults": results.map(JSONValue.object)]))
+            by: .members([
+                "status": isTimeout ? "timeout" : status(of: execution), "stepResults": results.map(JSONValue.object),
+            ]))
     }
 
     /// The dashboard reads the token counts at the top level, and Aethermind's other clients under `tokens`.
@@ -77,6 +85,10 @@ package struct Aethermind: Service {
     /// The clients that watch executions and logs.
     var watchers: [SessionID: Watch] = [:]
     var unsent: [Int] = []
+    /// The start of an attempt is no event, so it is read from the executions that have changed while a client watches.
+    var changed: Set<Name> = []
+    /// For each running execution, the steps whose start has been sent.
+    var started: [Name: Set<String>] = [:]
 
     package init() {}
 

@@ -8,16 +8,19 @@ package struct FieldMapping: Sendable {
     private let names: [String: [String]]
     private let values: [String: @Sendable (JSONValue) -> JSONValue]
     private let objects: [String: @Sendable (JSONValue) -> JSONValue]
+    private let choices: [String: [String]]
 
     /// - Parameters:
     ///   - names: The new names of a field. The key is `field`, or `Name.field` within the nearest named schema. Other
     ///     fields are converted to camelCase.
     ///   - values: Conversions of values, by the new name of their field. They must keep the type.
     ///   - objects: Further changes to converted objects, by the name of their schema. They may add fields.
+    ///   - choices: The possible values of the fields that `objects` replaces, by `Name.field`.
     package init(
         _ prefix: String, names: [String: [String]], values: [String: @Sendable (JSONValue) -> JSONValue],
-        objects: [String: @Sendable (JSONValue) -> JSONValue] = [:]
+        objects: [String: @Sendable (JSONValue) -> JSONValue] = [:], choices: [String: [String]] = [:]
     ) {
+        self.choices = choices
         (self.prefix, self.names, self.values, self.objects) = (prefix, names, values, objects)
     }
 
@@ -29,9 +32,11 @@ package struct FieldMapping: Sendable {
         switch schema {
         case .object(let properties, let isOpen):
             let converted = properties.flatMap { old in
-                names(of: old.name, in: owner).map {
+                let replaced = choices["\(owner).\(old.name)"].map { JSONType<String>.oneOf($0).schema(.response) }
+                return names(of: old.name, in: owner).map {
                     Schema.Property(
-                        name: $0, schema: convert(old.schema, in: owner), isRequired: old.isRequired, about: old.about)
+                        name: $0, schema: replaced ?? convert(old.schema, in: owner), isRequired: old.isRequired,
+                        about: old.about)
                 }
             }
             return .object(converted, isOpen: isOpen)

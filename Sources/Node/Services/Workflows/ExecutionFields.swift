@@ -8,7 +8,7 @@ import Tasks
 
 extension DocumentKind {
     /// One run of a workflow.
-    static let execution = DocumentKind(rawValue: "execution")
+    package static let execution = DocumentKind(rawValue: "execution")
     /// A workflow by name: all versions of its definition, and the current one.
     static let workflow = DocumentKind(rawValue: "workflow")
 }

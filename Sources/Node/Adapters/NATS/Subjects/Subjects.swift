@@ -399,12 +399,12 @@ package struct Subjects: Service {
         out.gauge("nats_subscriptions", "Their subscriptions.", subscriptions.count)
         out.gauge("nats_peer_interests", "What clients at other nodes want to hear.", remote.count)
         out.counter(
-            "nats_published_total", "Messages that clients have published and nobody keeps.", counters.published)
+            "nats_published_total", "Published messages that are not stored.", counters.published)
         out.counter("nats_stored_total", "Messages of clients that have become events.", counters.stored)
         out.counter("nats_delivered_total", "Messages and events given to clients here.", counters.delivered)
         out.counter("nats_forwarded_total", "Messages sent to other nodes.", counters.forwarded)
         out.counter("nats_dropped_total", "Messages that were lost as a link was too slow.", counters.dropped)
-        out.counter("nats_unheard_total", "Requests that nobody wanted.", counters.unheard)
+        out.counter("nats_unheard_total", "Requests without a responder.", counters.unheard)
         out.counter("nats_refused_total", "Commands refused.", counters.refused)
     }
 }

@@ -332,13 +332,13 @@ package struct SoormaEvents: Service {
         out.counter("soorma_published_total", "Events published through Soorma's event service.", counters.published)
         out.counter("soorma_delivered_total", "Events sent to Soorma SDKs.", counters.delivered)
         out.counter(
-            "soorma_signed_total", "Events that an SDK is done with, by what it did afterwards.", counters.proven)
+            "soorma_signed_total", "Events acknowledged because of an SDK's later activity.", counters.proven)
         out.counter(
             "soorma_presumed_total", "Events that an SDK is taken to be done with, without a sign.", counters.presumed)
         out.counter(
             "soorma_returned_total", "Events that an SDK was not done with when it was lost.", counters.returned)
         out.counter(
-            "soorma_idle_groups_total", "Queue groups of Soorma SDKs deleted because nobody consumed them.",
+            "soorma_idle_groups_total", "Queue groups of Soorma SDKs deleted for lack of a consumer.",
             counters.idleGroups)
     }
 }

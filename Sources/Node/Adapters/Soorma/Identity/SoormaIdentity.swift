@@ -36,7 +36,7 @@ package struct SoormaIdentity: Service {
         if let known {
             _ = try principal(known, tenant, tx)
         } else if tx.keys(of: .principal).count >= maximumPrincipals {
-            throw NodeError(.limitReached, "there are \(maximumPrincipals) principals, which is the most")
+            throw NodeError(.limitReached, "the limit of \(maximumPrincipals) principals is reached")
         }
         let id = known ?? Name(tx.newID().text)
         return try save(

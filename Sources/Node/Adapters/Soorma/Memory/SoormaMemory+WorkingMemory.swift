@@ -107,8 +107,8 @@ extension SoormaMemory {
             guard count < index.maximumKeys else {
                 throw .noRoom(
                     &index.refused,
-                    "the working memory of plan \(path.plan.id.shown) has \(count) keys, which is the most; delete some, "
-                        + "or put more into one of them")
+                    "the working memory of plan \(path.plan.id.shown) has reached its limit of \(count) keys; "
+                        + "delete or combine some")
             }
             stamp = try tx.put(document, [.set(field: path.field, value: value)])
         }

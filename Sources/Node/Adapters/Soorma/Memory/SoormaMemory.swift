@@ -84,8 +84,8 @@ package struct SoormaMemory: Service {
         guard count < index.maximumDocuments else {
             throw .noRoom(
                 &index.refused,
-                "there are \(count) documents \(kind.rawValue) already, which is the most; delete those that nobody "
-                    + "needs any more")
+                "the limit of \(count) documents of the kind \(kind.rawValue) is reached; delete the ones that are "
+                    + "no longer needed")
         }
         return try tx.create(kind.name(key), list)
     }

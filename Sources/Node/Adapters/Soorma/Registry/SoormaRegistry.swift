@@ -276,7 +276,7 @@ package struct SoormaRegistry: Service {
             ? (catalog.count, catalog.maximum, names)
             : (count, catalog.maximumVariants, "\(variants) of \(name.shown)")
         guard known < most else {
-            throw .noRoom(&refused, "there are \(most) \(noun) already, which is the most; use one of them")
+            throw .noRoom(&refused, "the limit of \(most) \(noun) is reached; reuse an existing one")
         }
     }
 }

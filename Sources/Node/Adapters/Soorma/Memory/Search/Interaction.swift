@@ -102,8 +102,8 @@ extension SearchableMemory {
         guard !isNew || conversations.count < conversations.maximumDocuments else {
             throw .noRoom(
                 &counters.refused,
-                "there are \(conversations.count) conversations of an agent and a user already, which is the most; log "
-                    + "what is said under one that is there")
+                "the limit of \(conversations.count) conversations is reached; log the interaction "
+                    + "for an agent and a user that have one already")
         }
         // A unique stamp keeps the field name unique when several nodes write concurrently.
         let stamp = tx.cluster.uniqueStamp()

@@ -116,7 +116,7 @@ extension SoormaMemory {
             .delete, "semantic/{id}", "Delete the user's knowledge", of: .user,
             statuses: [404: "The user has no knowledge with this id."]
         ) { (memory, path: SearchablePath, tenancy, tx) in
-            try memory.searchable.delete(.knowledge, path.id, of: tenancy, "a query says ids, and whose they are", &tx)
+            try memory.searchable.delete(.knowledge, path.id, of: tenancy, "a query returns ids and their owners", &tx)
         },
     ]
 

@@ -98,7 +98,8 @@ extension SoormaMemory {
             .delete, "procedural/{id}", "Delete a procedure", of: .user,
             statuses: [404: "The user has no procedure with this id."]
         ) { (memory, path: SearchablePath, tenancy, tx) in
-            try memory.searchable.delete(.procedure, path.id, of: tenancy, "GET …/procedural/context says ids", &tx)
+            try memory.searchable.delete(
+                .procedure, path.id, of: tenancy, "GET …/procedural/context lists the ids", &tx)
         },
     ]
 }

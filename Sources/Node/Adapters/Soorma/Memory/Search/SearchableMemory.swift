@@ -107,13 +107,13 @@ struct SearchableMemory: Sendable {
         guard !isNew || count < maximumDocuments else {
             throw .noRoom(
                 &counters.refused,
-                "there are \(count) pieces of knowledge and procedures already, which is the most; delete some, or "
-                    + "write into one that is there (the same externalId)")
+                "the limit of \(count) pieces of knowledge and procedures is reached; delete some, or "
+                    + "replace one by its externalId")
         }
         if draft.vector != nil, bytes + added > maximumVectorBytes {
             throw .noRoom(
                 &counters.refused,
-                "the vectors here take \(bytes >> 20) MiB, and \(maximumVectorBytes >> 20) MiB is the most; store it "
+                "the vectors here take \(bytes >> 20) MiB, and the limit is \(maximumVectorBytes >> 20) MiB; store it "
                     + "without embedding (it is found by its words), or with one of fewer dimensions")
         }
         var fields = FieldChanges()
