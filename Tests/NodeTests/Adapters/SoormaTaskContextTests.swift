@@ -297,7 +297,7 @@ struct SoormaTaskContextTests {
         world.tamper(0) { $0.services.directory[SoormaMemory.self].service.index.maximumDocuments = 2 }
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e"}"#).status == 200)
         let full = world.soorma(0, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#)
-        #expect(full.status == 507 && full.message.contains("delete those that nobody needs"))
+        #expect(full.status == 507 && full.message.contains("delete the ones that are no longer needed"))
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"f"}"#).status == 200)
         #expect(world.metric(0, "memory_refused_total") == 3)
         #expect(world.metric(0, "memory_terms") == 1_000)

@@ -87,7 +87,8 @@ struct StrictInputTests {
         var world = NodeWorld()
         world.feed(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
         for command in Router.standard.commands {
-            let selector = command.signature.selector.map { #","\#($0)":"a""# } ?? ""
+            let field = command.signature.selector.map { "\($0)" }
+            let selector = field.map { $0 == "channels" ? #","channels":[]"# : #","\#($0)":"a""# } ?? ""
             world.sendText(1, #"{"type":"\#(command.signature.type)","ref":7,"misspelt":1\#(selector)}"#, to: 0)
             let reply = world.sent[0].last?.text ?? ""
             #expect(
