@@ -287,3 +287,11 @@ def test_a_forged_event_does_not_count_as_a_transfer(cluster):
     node, id = cluster[0], str(uuid.uuid4())
     node.emit({"id": id, "topic": "other", "type": "t", "source": "bob", "data": {"agent_id": "ada", "amount": -5, "other": "bob"}})
     assert node.post("/api/accounts/ada/transfers", {"id": id, "to": "bob", "amount": 5}).status_code == 409
+
+
+def test_costs_are_not_recorded_in_a_task_that_the_caller_may_not_write(cluster):
+    node = cluster[0]
+    assert node.post("/api/tasks", {"id": "closed-books", "created_by": "ada", "description": "x"}).ok
+    reporter = cluster.token("reporter", "--can", "write cluster gateway,write task >,not write task closed-books")
+    report = {"task_id": "closed-books", "model": "m", "prompt_tokens": 1}
+    assert node.post("/api/costs", report, headers=reporter).status_code == 403

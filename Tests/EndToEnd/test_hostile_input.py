@@ -97,7 +97,7 @@ def test_nats_queue_groups_are_limited_in_name_and_number(make_cluster):
     # A queue gets a message at most once, so a busy machine must not make the nodes suspect each other.
     a, b = with_nats(make_cluster(2, profile="lan")).start()
     client = Wire(b.nats)
-    assert b"-ERR 'Invalid Queue Name" in client.exchange(f"SUB jobs.x {'q' * 257} 1\r\n")
+    assert b"the name of the queue is longer" in client.exchange(f"SUB jobs.x {'q' * 257} 1\r\n")
     assert b"-ERR 'Invalid Subject" in client.exchange(f"SUB {'.'.join('s' * 65)} 1\r\n")
     assert b"-ERR" not in client.exchange("".join(f"SUB jobs.x {number:0256} {number}\r\n" for number in range(4_096)))
     assert b"-ERR 'maximum subscriptions" in client.exchange("SUB jobs.x another 5000\r\n")

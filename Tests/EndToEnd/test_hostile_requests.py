@@ -377,10 +377,15 @@ def test_one_event_does_not_overfill_the_memory_of_executions_that_wait_for_it(s
     assert_serving(cluster)
 
 
-def test_combining_marks_in_a_nats_header_are_refused(shared):
+def test_combining_marks_in_a_nats_header_are_carried_only_as_bytes(shared):
     headers = "NATS/1.0\r\na" + "\u0301" * 40 + "\u0316" * 40 + ": x\r\n\r\n"
     size = len(headers.encode())
-    assert b"Combining Marks" in shared.agent("marks").nats().exchange(f"HPUB t {size} {size}\r\n{headers}\r\n")
+    caller = shared.agent("marks")
+    connection = caller.nats()
+    connection.send(f"SUB marks 1\r\nHPUB marks {size} {size}\r\n{headers}\r\n")
+    assert connection.message() == (headers.encode(), b"")
+    [name] = caller.get("/api/events/topic/marks").json()[0]["headers"]
+    assert "\u034f" in name, "a grapheme joiner limits the run of marks (UAX #15, stream-safe text)"
 
 
 def test_a_nats_request_needs_the_grant_for_the_input_of_a_task(shared):

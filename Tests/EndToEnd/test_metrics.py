@@ -90,6 +90,10 @@ def pair(tmp_path_factory):
         cluster.stop()
 
 
+# test_tls.py reads this one.
+ONLY_WITH_TLS = {"hypha_tls_certificate_expiry_seconds"}
+
+
 def test_the_documentation_lists_exactly_the_exported_families(pair):
     families = scrape(pair[0])
     page = (ROOT / PAGE).read_text()
@@ -97,7 +101,7 @@ def test_the_documentation_lists_exactly_the_exported_families(pair):
     for name, kind, labels in re.findall(r"^\| `(hypha_\w+)` \| (\w+) \| ([^|]*)\|", page, re.M):
         assert name not in rows, f"{PAGE} has two rows for {name}"
         rows[name] = (kind, [label.strip() for label in labels.split(",") if label.strip()])
-    missing, stray = sorted(families.keys() - rows.keys()), sorted(rows.keys() - families.keys())
+    missing, stray = sorted(families.keys() - rows.keys()), sorted(rows.keys() - families.keys() - ONLY_WITH_TLS)
     assert not missing, f"a node shows {missing}; give each a row in {PAGE} (name, type, labels, meaning, what to watch)"
     assert not stray, f"{PAGE} names {stray}, which no node shows; take the rows out, or write the families where their " \
         "noun is (the transport's are in Sources/Node/Server/Metrics)"

@@ -184,10 +184,8 @@ def test_a_wildcard_as_the_subject_is_not_every_agent(issuer):
 
 def test_a_soorma_tenant_cannot_claim_a_name_that_a_json_web_token_may_have(issuer):
     tenant = Tenant(issuer[0])
-    assert tenant.issue("ada")[0] == 403
-    assert tenant.issue(None)[0] == 200
-    assert tenant.issue("worker", caller=issuer.operator.headers)[0] == 200
-    assert tenant.issue("worker")[0] == 200
+    assert tenant.issue("ada")[0] == 200
+    assert {token["subject"].partition(".")[0] for token in issuer.operator.ok("GET", "/api/access/tokens") if "audience" in token} == {tenant.id}
 
 
 def test_a_stream_ends_with_the_key_of_its_json_web_token(issuer):

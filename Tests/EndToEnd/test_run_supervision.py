@@ -134,12 +134,13 @@ WAITING = {
 
 
 def test_running_tasks_finish_on_shutdown_and_new_ones_are_not_taken(run, client):
-    folder = run(WAITING)
+    # With spare capacity, b leaves a task open only after it has begun to drain.
+    folder = run(WAITING | {"b.py": WAITING["b.py"].replace("@agent", "@agent(concurrency=1000)")})
     running = [post(client, name) for name in "ab"]
     pids(folder, 2)
     folder.process.terminate()
     eventually(lambda: "draining" in folder.log.read_text(), "it drains")
-    eventually(lambda: "no agent" in str(client.start(remote(agent="b"), None).waiting) or None, "b takes no work")
+    eventually(lambda: client.task(post(client, "b")).status == "open", "b takes no work")
     waiting = [post(client, name) for name in "ab"]
     (folder.path / "_go").touch()
     assert folder.process.wait(30) == 0

@@ -476,4 +476,4 @@ def test_a_soorma_tenant_cannot_name_a_principal_after_an_approver(shared, opera
     assert code == 200
     operator.ok("PUT", "/api/workflows/signed", {"steps": [{"id": "a", "approve": {"question": "Pay?", "by": ["cfo"]}}]})
     assert shared[0].post(approval(operator, "signed"), {"approved": True}, headers=headers).status_code == 403
-    assert operator.request("POST", "/api/access/tokens", {"subject": "cfo"}).status_code == 409
+    assert operator.request("POST", "/api/access/tokens", {"subject": f"{headers['X-Tenant-ID']}.cfo"}).status_code == 409

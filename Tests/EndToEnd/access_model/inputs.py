@@ -267,6 +267,9 @@ class Inputs:
             body = self.prompt(self.name())
             if "multipart/form-data" in operation["requestBody"]["content"]:
                 body = form(body)
+        if route.startswith("/compat/cloudevents") and method == "POST":
+            attributes = {"specversion": "1.0", "id": self.rng.getrandbits(64), "source": self.actor(), "type": PROBE, "topic": self.topic()}
+            headers, body = {f"ce-{name}": quote(str(value)) for name, value in attributes.items()}, self.text()
         if route.endswith("/fork"):
             # Elsewhere `from` names an agent.
             body["from"] = self.pick("work", "ask")

@@ -295,7 +295,9 @@ class _AgentWorker:
         await attempt.flush()
         try:
             fields = {"result": result, "parts": attempt.parts, "usage": attempt.usage}
-            await attempt.report("complete", fields | ({"metadata": attempt.result_metadata} if attempt.result_metadata else {}))
+            await attempt.report(
+                "complete", fields | ({"metadata": attempt.result_metadata} if attempt.result_metadata else {})
+            )
         except APIError as error:
             if error.status not in (400, 413, 422, 507):
                 raise

@@ -88,7 +88,10 @@ package struct CloudEvents: Service {
             output: output)
         operation.statuses[0].mediaType = mediaType
         if mediaType == CloudEvent.structuredType {
-            operation.statuses.append(.alternative("*/*", "In binary mode: the event's data, with its own media type."))
+            var binary = Operation.Status.alternative(
+                "*/*", "In binary mode: the event's data, with its own media type.")
+            binary.schema = .any
+            operation.statuses.append(binary)
         }
         return operation
     }
@@ -160,6 +163,9 @@ package struct CloudEvents: Service {
     }
 
     private static func list(_ parameters: RequestParameters) -> ExchangeStep {
+        do throws(NodeError) {
+            _ = try RequestLayout<ListQuery>(.get, "/{topic}").read(parameters, body: RawSpan(), .strict)
+        } catch { return .end(error.json, status: Int(error.status)) }
         let (topic, limit) = (parameters.path["topic"] ?? "", parameters.query["limit"] ?? "\(Paging.defaultLimit)")
         return read(URLText("/api/events/topic/\(topic)?limit=\(limit)").adding("cursor", parameters.query["cursor"])) {
             response in

@@ -30,6 +30,8 @@ extension Tasks {
             if let id = report.id, tx.events.position(of: id) != nil {
                 return .ok(MessageView(message: "It was counted before"))
             }
+            // The call is recorded in its task.
+            if let task = report.task, try tasks.find(task, tx) != nil { _ = try tasks.check([.write], task, tx) }
             let call = CountedCall(agent: report.agent, task: report.task, usage: try report.call.priced(tx))
             try tasks.count(call, id: report.id, token: nil, &tx)
             return .created(MessageView(message: "Counted"))
