@@ -59,7 +59,8 @@ extension Service {
     package static var reconcilers: [Reconciler<Self>] { [] }
     package static var declarations: Declarations { Declarations() }
     package static func configure(_ services: ServiceDirectory) {}
-    package var followedEvents: EventKinds { [] }
+    // An array literal would go through unspecialized generic code, after every input and for every service.
+    package var followedEvents: EventKinds { EventKinds(rawValue: 0) }
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {}
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}

@@ -149,12 +149,13 @@ final class NATSClients {
         if clients[connection] == nil { clients[connection] = Client() }
         var isOpen = clients[connection]?.isOpen ?? false
         var (used, commands) = (0, [SubjectCommand]())
-        var hasStored = false
+        // Whether the pending commands store an event, and whether this client may receive one of those.
+        var (hasStored, mayEcho) = (false, false)
         func flush() {
             guard !commands.isEmpty else { return }
             side.feed(.subjects(.commands(SessionID(connection.rawValue), commands)), bytes)
             commands.removeAll(keepingCapacity: true)
-            hasStored = false
+            (hasStored, mayEcho) = (false, false)
         }
         reading: while used < bytes.byteCount, !side.exchanges.isFull(connection) {
             switch NATSParser.read(bytes, from: used) {
@@ -202,11 +203,15 @@ final class NATSClients {
                     flush()
                     ask(Router.subjectRoutes[at], connection, bytes, subject, reply, headers, payload)
                 } else if let command = command(operation, of: connection, bytes) {
-                    // Stored events are delivered only after their input has been handled. End the input before any other
-                    // command, which would otherwise overtake them.
-                    let isStored = if case .publish(_, _, _, _, true) = command { true } else { false }
-                    if hasStored, !isStored { flush() }
-                    hasStored = isStored
+                    // Stored events are delivered only after their input has been handled. End the input before a command that would
+                    // overtake them. A `PONG` can only overtake messages to this client.
+                    switch command {
+                    case .publish(let subject, _, _, _, true):
+                        hasStored = true
+                        mayEcho = mayEcho || clients[connection]?.subjects.mayMatch(bytes.extracting(subject)) == true
+                    case .ping: if mayEcho { flush() }
+                    default: if hasStored { flush() }
+                    }
                     commands.append(command)
                     guard commands.count == Self.commandsPerInput else { continue }
                     flush()
@@ -317,7 +322,7 @@ final class NATSClients {
 
     /// Whether a client is subscribed to a subject.
     func hasSubscribers(_ subject: String, by connection: ConnectionID) -> Bool {
-        clients[connection]?.subjects.mayMatch(subject) ?? false
+        clients[connection]?.subjects.mayMatch(Array(subject.utf8).span.bytes) ?? false
     }
 
     /// Sends an adapter's message to the client that the adapter works for.

@@ -1,4 +1,5 @@
 import CRDT
+import JSON
 
 /// The subjects to which one NATS client subscribes, for adapters that stop sending when nobody listens.
 ///
@@ -36,5 +37,7 @@ struct SubscribedSubjects {
         if ending.count > Self.maximumEnding { remove(ending.removeFirst()) }
     }
 
-    func mayMatch(_ subject: String) -> Bool { Self.prefixes(of: Array(subject.utf8)).contains { counts[$0] != nil } }
+    func mayMatch(_ subject: RawSpan) -> Bool {
+        !counts.isEmpty && Self.prefixes(of: subject.array).contains { counts[$0] != nil }
+    }
 }

@@ -325,10 +325,10 @@ extension Subjects {
         let name = settings.name.flatMap { tx.caller.isOperator || tx.may(.act, .agent, Name($0)) ? $0 : nil }
         let source = name ?? tx.caller.agent?.text ?? settings.name ?? "nats"
         let event = try EventMessage.event(of: message, bytes, source: source)
-        let before = tx.events.positions.upperBound
+        let before = settings.hasEcho ? nil : tx.events.positions.upperBound
         _ = try tx.posting.post(event.span.bytes)
         counters.stored += 1
-        if !settings.hasEcho { for position in before..<tx.events.positions.upperBound { silent[position] = session } }
+        if let before { for position in before..<tx.events.positions.upperBound { silent[position] = session } }
     }
 }
 
