@@ -70,7 +70,7 @@ def test_a_retried_a2a_answer_does_not_answer_the_next_question(cluster):
     with Client(cluster[0].url) as client, serving(curious, client=client):
         task = send("start")["id"]
         assert [send("one", taskId=task)["status"]["message"]["parts"] for _ in range(2)] == [[{"text": "Second?"}]] * 2
-        assert send("two", taskId=task)["artifacts"][0]["parts"] == [{"data": ["one", "two"]}]
+        assert send("two", taskId=task, messageId="one")["artifacts"][0]["parts"] == [{"data": ["one", "two"]}]
 
 
 def test_mcp_results_match_their_schemas_and_are_limited_in_size(cluster):

@@ -207,7 +207,7 @@ struct A2ARequest: Sendable {
                 .invalidParams, "message.contextId: the task belongs to the context \(task.contextID.plain.shown)")
         }
         // A client that retries its answer must not answer the next question with it.
-        if let id = answer["metadata"]?[A2AVersion.metadataKey]?["message"]?["messageId"], task.hasAnswer(withID: id) {
+        if task.hasReceived(answer) {
             return proceed(task, isStream: isStream, after: cursor)
         }
         // Most agents read input only after they have asked for it.

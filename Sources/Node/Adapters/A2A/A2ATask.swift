@@ -68,8 +68,16 @@ struct A2ATask: Sendable {
             }
     }
 
-    func hasAnswer(withID id: JSONValue) -> Bool {
-        events.contains { $0["data"]?["metadata"]?[A2AVersion.metadataKey]?["message"]?["messageId"] == id }
+    /// Whether the task has received this answer already. Some clients reuse a message id, so the content counts too.
+    func hasReceived(_ answer: JSONValue) -> Bool {
+        func identity(_ fields: JSONValue?) -> [JSONValue] {
+            [
+                fields?["metadata"]?[A2AVersion.metadataKey]?["message"]?["messageId"], fields?["text"],
+                fields?["data"], fields?["parts"],
+            ].map { $0 ?? .null }
+        }
+        let wanted = identity(answer)
+        return wanted[0] != .null && events.contains { identity($0["data"]) == wanted }
     }
 
     var lastQuestionID: String? { events.last { $0["type"] == "question" }?["id"]?.string }
