@@ -152,8 +152,11 @@ def test_a_rate_limit_delays_a_bridge_and_loses_nothing(cells):
     poll(lambda: b[0].get("/api/cluster", headers={"Authorization": f"Bearer {token}"}).status_code == 429, 10, "the limit")
     for _ in range(3):
         a[0].emit({"topic": "jobs.build", "type": "t", "source": "ada"})
-    poll(lambda: len(jobs(b[0])) == 3, 60, "all events arrive")
-    assert "skipped" not in bridge.stop()
+    try:
+        poll(lambda: len(jobs(b[0])) == 3, 60, "all events arrive")
+    finally:
+        print(output := bridge.stop(), jobs(b[0]))
+    assert "skipped" not in output
 
 
 def test_a_bridge_uses_tls_and_its_own_grants(edge, make_cluster, tmp_path):  # noqa: F811
