@@ -145,7 +145,7 @@ def test_a_one_way_bridge_reports_refused_events(cells):
 def test_a_rate_limit_delays_a_bridge_and_loses_nothing(cells):
     a, b = cells["a"], cells["b"]
     role = {"grants": ["relay topic >", "read topic >", "read cluster status", "read context >", "write context >"]}
-    assert b[0].request("PUT", "/api/access/roles/slow", json=role | {"limits": {"requests": 10}}).ok
+    assert b[0].request("PUT", "/api/access/roles/slow", json=role | {"limits": {"requests": 10, "within_ms": 5_000}}).ok
     token = b[0].post("/api/access/tokens", {"subject": "bridge", "roles": ["slow"]}).json()["token"]
     bridge = Bridge(a, b, "--topic", "jobs.>", "--only", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
     poll(lambda: b[0].get("/api/context/bridges").json(), 10, "the bridge is connected")
