@@ -185,3 +185,14 @@ def test_the_attributes_of_a_nats_message_reach_cloudevents_clients(cluster):
     Wire(cluster[0].nats).exchange(Wire.publication("pictures", b"\xff", headers=headers))
     event = cluster[0].get("/compat/cloudevents/topics/pictures").json()[0]
     assert [event[name] for name in ("id", "ext", "datacontenttype", "data_base64")] == ["mine", "1", "image/png", "/w=="]
+
+
+def test_an_option_of_the_wrong_type_is_refused_by_name(cluster):
+    params = {"message": {"messageId": "m", "parts": [{"text": "reply"}]}, "configuration": {"returnImmediately": "yes"}}
+    response = cluster[0].post("/a2a/studio", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params}).json()
+    assert "returnImmediately" in response["error"]["message"]
+    client = Wire(cluster[0].nats)
+    client.create_bucket("typed")
+    client.exchange("SUB _INBOX.typed 1\r\n")
+    config = b'{"config": {"deliver_policy": "by_start_sequence", "opt_start_seq": "x"}}'
+    assert b"opt_start_seq: expected a whole number" in client.request("$JS.API.CONSUMER.CREATE.KV_typed", config, "_INBOX.typed")[1]

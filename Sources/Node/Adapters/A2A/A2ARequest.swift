@@ -50,6 +50,10 @@ struct A2ARequest: Sendable {
         else {
             throw .invalid(field: "historyLength", "expected a whole number from 0")
         }
+        for name in ["returnImmediately", "blocking"]
+        where ![nil, .bool(true), .bool(false)].contains(configuration.field(name)) {
+            throw .invalid(field: name, "expected true or false")
+        }
         let id = params["id"]?.string ?? ""
         let wantsPush =
             (configuration.field("taskPushNotificationConfig") ?? configuration.field("pushNotificationConfig")) != nil

@@ -19,7 +19,7 @@ extension ClientSide {
         call.acceptsStream =
             head.header("accept", in: bytes).map { bytes.text($0).contains("text/event-stream") } ?? false
         for wanted in route.headers {
-            // Each lookup reads the whole head. A route with a prefix refuses fewer headers than this.
+            // Limit the lookups, because each reads the whole head. CloudEvents refuses more than 100 attributes.
             let names = "\(wanted)".hasSuffix("-") ? head.names(startingWith: wanted, in: bytes) : ["\(wanted)"]
             for name in Set(names).prefix(128) {
                 call.headers[name] = head.values(of: name, in: bytes)

@@ -1,7 +1,7 @@
 import CRDT
 import JSON
 
-/// The subjects to which one NATS client subscribes, for adapters that stop sending when nobody listens.
+/// A NATS client's subscribed subjects. Adapters use them to stop sending after the client has unsubscribed.
 ///
 /// A pattern is recorded as the hash of its leading literal segments, so a lookup takes a few probes however many
 /// subscriptions there are. It can therefore report a match that does not exist, which only delays the adapter's cleanup.

@@ -8,12 +8,12 @@ import Kit
 ///
 /// The namespace holds the current values. The bucket adds the exact bytes, older revisions and delete markers, and its
 /// coordinator numbers them. `settle` restores the invariant between the two: the latest revision of a key mirrors the
-/// key's last write in the namespace, or is a marker if the key does not exist. That one rule takes in writes over HTTP,
+/// key's last write in the namespace, or is a marker if the key does not exist. This rule imports writes over HTTP,
 /// and resolves the writes from both sides of a partition.
 struct Bucket: Sendable {
     /// At this limit, the oldest marker or superseded revision is dropped.
     static let maximumRevisions = 50_000
-    /// The limit on the revisions that one request removes.
+    /// The limit on removed revisions per request.
     static let maximumPurged = (count: 1_000, bytes: 2 << 20)
     static let settings = Stored<BucketConfig>(.bucketHeads, "config", .record)
 

@@ -9,7 +9,7 @@ import JSON
 ///
 ///     0, sequence, time, expiry, kind, mirrored time, mirrored replica, slot, key, headers, payload
 ///
-/// The numbers are varints, the key and the headers have their length before them, and 0 stands for nil.
+/// The numbers are varints, the key and the headers are length-prefixed, and 0 means nil.
 struct Revision: Sendable {
     enum Kind: UInt8, Sendable { case value, deleteMarker, purgeMarker }
 

@@ -41,6 +41,11 @@ struct JetStreamError: Error {
 }
 
 extension JSONValue {
+    private static let numericFields: Set = [
+        "opt_start_seq", "idle_heartbeat", "inactive_threshold", "batch", "max_bytes", "expires", "seq", "keep",
+        "offset",
+    ]
+
     /// The fields of a JetStream request that change something. Clients written in Go send every field, with a zero value
     /// if it is not set.
     ///
@@ -59,6 +64,9 @@ extension JSONValue {
         // Clients send the largest integer for "no limit".
         let set = members.filter { !isZero($0.value) && fixed[$0.key] != $0.value }.map { key, value in
             (key: key, value: value.double ?? 0 >= 0x1p62 ? .number(1 << 62) : value)
+        }
+        if let (name, _) = set.first(where: { Self.numericFields.contains($0.key) && $0.value.wholeNumber == nil }) {
+            throw JetStreamError(400, number, "\(name): expected a whole number")
         }
         guard let (name, _) = set.first(where: { !supported.contains($0.key) }) else { return .object(set) }
         let hint = fixed[name].map { "only \($0.plain) is" } ?? "leave it out"
