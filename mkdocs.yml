@@ -84,8 +84,8 @@ nav:
           - guides/a2a.md
           - guides/nats.md
           - guides/cloudevents.md
-          - guides/soorma.md
-          - guides/aethermind.md
+          - compatibility/soorma.md
+          - compatibility/aethermind.md
       - Security:
           - operations/keys.md
           - operations/access.md
@@ -104,7 +104,7 @@ nav:
           - operations/troubleshooting.md
       - Development:
           - internals/services.md
-          - internals/run-the-simulator.md
+          - guides/simulator.md
   - Reference:
       - General:
           - reference/guarantees.md
@@ -133,11 +133,11 @@ nav:
           - reference/conflicts.md
           - reference/metrics.md
       - Soorma:
-          - reference/soorma-memory.md
-          - reference/soorma-recall.md
-          - reference/soorma-events.md
-          - reference/soorma-registry.md
-          - reference/soorma-tracker.md
+          - compatibility/soorma-memory.md
+          - compatibility/soorma-recall.md
+          - compatibility/soorma-events.md
+          - compatibility/soorma-registry.md
+          - compatibility/soorma-tracker.md
   - Explanation:
       - Design:
           - explanation/concepts.md

@@ -68,7 +68,7 @@ def test_a_page_works_as_written(page):
 
 
 def test_the_soorma_guide_works_with_the_older_sdk(tmp_path):
-    (tmp_path / "page.md").write_text((ROOT / "docs/guides/soorma.md").read_text().replace("installed soorma-0.9.1", "installed soorma-0.7.7"))
+    (tmp_path / "page.md").write_text((ROOT / "docs/compatibility/soorma.md").read_text().replace("installed soorma-0.9.1", "installed soorma-0.7.7"))
     result = run_page(tmp_path / "page.md")
     assert result.returncode == 0, result.stdout[-6_000:]
 

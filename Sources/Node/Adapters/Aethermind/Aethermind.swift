@@ -5,7 +5,7 @@ import Kit
 import Spending
 import Workflows
 
-/// The API of Aethermind, an agent platform with a dashboard (docs/guides/aethermind.md).
+/// The API of Aethermind, an agent platform with a dashboard (docs/compatibility/aethermind.md).
 ///
 /// Most routes are native routes mounted under a prefix, with response fields renamed to Aethermind's. A route has its
 /// own declaration here only if its request or response structure differs.

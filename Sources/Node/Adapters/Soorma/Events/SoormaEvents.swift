@@ -6,8 +6,8 @@ import Kit
 import Queues
 import Soorma
 
-/// Soorma's event service (docs/guides/soorma.md): publishing, and streams on which the clients of one agent name share
-/// events.
+/// Soorma's event service (docs/compatibility/soorma.md): publishing, and streams on which the clients of one agent
+/// name share events.
 ///
 /// A stream consumes one queue group for each of its topics. SDKs do not acknowledge events, so the service infers
 /// which events they have finished (`InFlightEvents`). `apply` and `notice` only collect changes; `advance` does all

@@ -6,8 +6,8 @@ import Kit
 import Soorma
 import SoormaEvents
 
-/// Soorma's memory service: documents addressed by tenant and id (docs/reference/soorma-memory.md), and searchable
-/// texts (docs/reference/soorma-recall.md).
+/// Soorma's memory service: documents addressed by tenant and id (docs/compatibility/soorma-memory.md), and searchable
+/// texts (docs/compatibility/soorma-recall.md).
 package struct SoormaMemory: Service {
     package static let routes =
         taskContextRoutes + planContextRoutes + planRoutes + workingRoutes + knowledgeRoutes + interactionRoutes

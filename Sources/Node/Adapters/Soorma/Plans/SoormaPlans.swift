@@ -4,7 +4,7 @@ import Kit
 import Soorma
 import Workflows
 
-/// Runs a `Plan` of Soorma's SDK as a workflow (docs/guides/soorma.md).
+/// Runs a `Plan` of Soorma's SDK as a workflow (docs/compatibility/soorma.md).
 package struct SoormaPlans: Service {
     package static let routes: [Route<Self>] = [
         Route(

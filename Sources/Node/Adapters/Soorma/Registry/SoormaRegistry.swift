@@ -6,8 +6,8 @@ import JSON
 import Kit
 import Soorma
 
-/// Soorma's registry (docs/reference/soorma-registry.md). Agents are shared with all other protocols; event types and
-/// schemas are stored in the registry's own documents.
+/// Soorma's registry (docs/compatibility/soorma-registry.md). Agents are shared with all other protocols; event types
+/// and schemas are stored in the registry's own documents.
 package struct SoormaRegistry: Service {
     package static let declarations = Declarations(reportedFields: [.eventType: .all, .schema: .all])
 

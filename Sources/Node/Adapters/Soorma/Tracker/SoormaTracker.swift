@@ -4,7 +4,7 @@ import Kit
 import Soorma
 import SoormaMemory
 
-/// Soorma's tracker (docs/reference/soorma-tracker.md). It stores nothing: plan reports are computed from plan
+/// Soorma's tracker (docs/compatibility/soorma-tracker.md). It stores nothing: plan reports are computed from plan
 /// documents, task contexts and events.
 package struct SoormaTracker: Service {
     /// Plans by parent plan.
