@@ -42,41 +42,49 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
+# Keep the sections and pages in the same order as in docs/README.md.
 nav:
   - Home: README.md
-  - Tutorials:
-      - tutorials/first-cluster.md
-      - tutorials/refund-desk.md
-  - How-to guides:
-      - Set up:
+  - Core:
+      - Start a cluster:
+          - tutorials/first-cluster.md
+          - explanation/concepts.md
           - guides/install.md
           - guides/cluster.md
-          - guides/bridge.md
+      - Signals, manifests and chats:
+          - guides/signals.md
+          - guides/agents.md
+          - guides/chats.md
+          - guides/turns.md
+          - guides/votes.md
+          - guides/messages.md
       - Events:
           - guides/publish-subscribe.md
           - guides/resume.md
           - guides/queue-groups.md
-          - guides/signals.md
-      - Agents:
-          - guides/agents.md
-          - guides/messages.md
-          - guides/chats.md
-          - guides/turns.md
-          - guides/votes.md
-          - guides/accounts.md
+          - explanation/choosing.md
+          - explanation/delivery.md
+      - Partitions and the simulator:
+          - guides/simulator.md
+          - explanation/partitions.md
+          - explanation/replicated-state.md
+          - guides/read-your-writes.md
       - Shared state:
           - guides/context.md
           - guides/graph.md
           - guides/batch.md
-          - guides/read-your-writes.md
-      - Tasks and workflows:
+  - Workflows, workers and models:
+      - Workflows and tasks:
+          - tutorials/refund-desk.md
+          - guides/workflows.md
           - guides/tasks.md
           - guides/market.md
-          - guides/workflows.md
+          - guides/accounts.md
+      - Workers and models:
+          - guides/python.md
           - guides/run.md
           - guides/models.md
-      - Clients and integrations:
-          - guides/python.md
+      - Other languages and protocols:
           - guides/javascript.md
           - guides/swift-client.md
           - guides/swift-libraries.md
@@ -84,27 +92,28 @@ nav:
           - guides/a2a.md
           - guides/nats.md
           - guides/cloudevents.md
-          - compatibility/soorma.md
-          - compatibility/aethermind.md
-      - Security:
-          - operations/keys.md
-          - operations/access.md
-          - operations/remote-clients.md
-          - operations/tenants.md
-      - Operations:
+  - Operations:
+      - Monitor and maintain:
           - operations/console.md
           - operations/monitoring.md
           - operations/durability.md
           - operations/backup.md
           - operations/roster.md
           - operations/upgrades.md
+      - Secure:
+          - operations/keys.md
+          - operations/access.md
+          - operations/remote-clients.md
+          - operations/tenants.md
+      - Scale:
+          - explanation/scaling.md
+          - guides/bridge.md
+      - Recover:
+          - operations/troubleshooting.md
           - operations/conflicts.md
           - operations/disk-failures.md
           - operations/quarantine.md
-          - operations/troubleshooting.md
-      - Development:
-          - internals/services.md
-          - guides/simulator.md
+          - explanation/clocks.md
   - Reference:
       - General:
           - reference/guarantees.md
@@ -112,49 +121,49 @@ nav:
           - reference/api.md
           - reference/websocket.md
           - reference/topics.md
-      - Features:
-          - reference/events.md
-          - reference/queue-groups.md
+      - Core features:
           - reference/signals.md
           - reference/agents.md
           - reference/chats.md
+          - reference/events.md
+          - reference/queue-groups.md
           - reference/shared-state.md
+          - reference/conflicts.md
+      - Workflows and models:
+          - reference/workflows.md
+          - reference/tasks.md
+          - reference/python.md
+          - reference/runner.md
+          - reference/models.md
       - Nodes:
           - reference/configuration.md
           - reference/nodes.md
           - reference/access.md
           - reference/storage.md
           - reference/retention.md
-          - reference/tasks.md
-          - reference/workflows.md
-          - reference/python.md
-          - reference/runner.md
-          - reference/models.md
-          - reference/conflicts.md
           - reference/metrics.md
-      - Soorma:
-          - compatibility/soorma-memory.md
-          - compatibility/soorma-recall.md
+  - Compatibility:
+      - compatibility/soorma.md
+      - compatibility/aethermind.md
+      - compatibility/powerhouse.md
+      - compatibility/examples.md
+      - Soorma reference:
           - compatibility/soorma-events.md
           - compatibility/soorma-registry.md
+          - compatibility/soorma-memory.md
+          - compatibility/soorma-recall.md
           - compatibility/soorma-tracker.md
-  - Explanation:
-      - Design:
-          - explanation/concepts.md
-          - explanation/choosing.md
-          - explanation/delivery.md
-          - explanation/replicated-state.md
-          - explanation/partitions.md
-          - explanation/clocks.md
-          - explanation/scaling.md
+  - For contributors:
+      - internals/architecture.md
+      - internals/services.md
       - Internals:
-          - internals/architecture.md
           - internals/replication.md
           - internals/store.md
           - internals/archive.md
           - internals/models.md
           - internals/console.md
           - internals/large-clusters.md
-          - internals/cost.md
+      - Tests and measurements:
           - internals/simulator.md
           - internals/mutants.md
+          - internals/cost.md
