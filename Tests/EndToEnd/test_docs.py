@@ -100,6 +100,13 @@ def test_the_site_builds_in_strict_mode(tmp_path):
     assert "anti-entropy" in (tmp_path / "search/search_index.json").read_text()
 
 
+def test_the_index_and_the_navigation_have_the_same_sections_and_pages():
+    index = re.findall(r"^(?:##+ (.+)|- \[.*?\]\((.+?)\))", (ROOT / "docs/README.md").read_text(), re.MULTILINE)
+    entries = (ROOT / "mkdocs.yml").read_text().partition("\nnav:\n")[2]
+    navigation = re.findall(r"^ +- (?:(.+):|(\S+\.md))$", entries, re.MULTILINE)
+    assert len(index) > 50 and index == navigation
+
+
 def anchors(path: Path) -> set[str]:
     headings = re.findall(r"^#+ (.*)", path.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
