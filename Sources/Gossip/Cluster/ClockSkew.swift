@@ -15,8 +15,9 @@ package struct ClockSkew: Sendable, CustomStringConvertible {
         let (ahead, behind) =
             aheadMs > 0 ? ("\(name)'s clock", "this machine's") : ("this machine's clock", "\(name)'s")
         return
-            "\(ahead) is \(Self.text(aheadMs)) ahead of \(behind), and --max-skew is \(allowedMs) ms: dates, leases and "
-            + "expiry differ between the two; correct the wrong clock (NTP does), then restart its node"
+            "\(ahead) is \(Self.text(aheadMs)) ahead of \(behind), and --max-skew is \(allowedMs) ms: dates, leases "
+            + "and expiry differ between the two; correct the wrong clock (for example with NTP), then restart its "
+            + "node"
     }
 
     /// Formats the magnitude of a duration in seconds or minutes.

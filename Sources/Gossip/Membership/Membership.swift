@@ -338,7 +338,7 @@ package struct Membership: Sendable {
             if let at = index(of: member.replica) { records[at].cookie = cookie }
         case .unread(let address): repeatPing(to: address, now: now, into: &effects)
         case .outlived(let epoch):
-            advanceEpoch(epoch: epoch, "another process with this node's id is giving it up", into: &effects)
+            advanceEpoch(epoch: epoch, "another process with this node's id is switching to a new id", into: &effects)
         case .own(let address):
             for i in seeds.indices where seeds[i].address == address { seeds[i].isMe = true }
         case .seeds(let addresses): setSeeds(addresses, now: now)

@@ -284,7 +284,7 @@ package struct Mesh: Sendable {
         backOff(now: now) { $0.dialled == address }
         let why =
             isRefused
-            ? "it has none of this node's keys; give this one the cluster's key (HYPHA_KEY or --key-file)"
+            ? "it has none of this node's keys; give this node the cluster's key (HYPHA_KEY or --key-file)"
             : "no node listens there, or it is unreachable; check the peer, the network and --join"
         logJoinFailure(address, why, now: now, into: &effects)
     }
@@ -342,7 +342,7 @@ package struct Mesh: Sendable {
             incompatible += 1
             let shouldLog = logThrottle.isDue(peer, now: now)
             return refuse(
-                id, "\(peer) speaks protocol \(hello.protocols), this node \(protocols); upgrade the older one",
+                id, "\(peer) uses protocol \(hello.protocols), this node \(protocols); upgrade the older one",
                 shouldLog ? .warning : .debug, now: now, into: &effects)
         }
         guard peer != me else {

@@ -79,7 +79,8 @@ package final class TraceExporter: Sendable {
             let isAccepted = (200..<300).contains(status)
             if !isAccepted, !exchange(&hasWarned, with: true) {
                 warn(
-                    "--otlp-endpoint: the collector refuses traces with HTTP \(status); check that it takes OTLP/HTTP")
+                    "--otlp-endpoint: the collector refuses traces with HTTP \(status); check that it accepts OTLP/HTTP"
+                )
             }
             backoff = Backoff()
             state.withLock { state in

@@ -167,7 +167,7 @@ struct Provider: JSONRecord {
             guard !isReserved, !name.isEmpty, name.utf8.allSatisfy({ $0 > 32 && $0 < 127 && $0 != 58 }),
                 value.utf8.allSatisfy({ $0 >= 32 })
             else {
-                throw .invalid(field: "headers", "\(name.shown) is not a header that can be set here")
+                throw .invalid(field: "headers", "\(name.shown) is a header that cannot be configured")
             }
         }
     }

@@ -118,7 +118,7 @@ final class GatewayListener: ClientHandler {
             }
             try check(connection, head, bytes)
             guard byteCount + body.byteCount <= Self.maximumBytes else {
-                throw .unavailable("the gateway is at its limit of open calls; retry")
+                throw .unavailable("the gateway's limit of open calls is reached; retry later")
             }
             var headers: [Name: String] = [:]
             for name in Self.requestHeaders { headers[Name(name)] = head.values(of: name, in: bytes) }

@@ -77,7 +77,8 @@ final class GatewayWorker: Sendable {
                 guard part.isFile else { return ["type": "text", "text": .string([part].input.plain)] }
                 guard let type = part.mediaType, type.hasPrefix("image/") else {
                     throw TaskFailure(
-                        "a prompt agent takes texts, data and images, but not \([part].input.plain.shown); send its content as text",
+                        "a prompt agent accepts text, data and images, but not \([part].input.plain.shown); "
+                            + "send its content as text",
                         isRetryable: false)
                 }
                 return [

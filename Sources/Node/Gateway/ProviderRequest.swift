@@ -124,7 +124,8 @@ struct ProviderRequest: Sendable {
         }
         guard length != nil || longest == 0 else {
             throw AttemptFailure(
-                .invalid, "\(own[0]): required beside a length limit that \(offer.endpoint.path) does not define")
+                .invalid,
+                "\(own[0]): required, because \(offer.endpoint.path) does not define the length limit in this request")
         }
         (estimate.choices, estimate.needsCap) = (choices, length == nil)
         estimate.outputTokens = length == nil ? provider.maxOutputTokens : longest

@@ -129,7 +129,8 @@ final class Providers: Sendable {
         guard response.head.status == 200, let entries = list?["data"]?.elements ?? (list?["data"] == .null ? [] : nil)
         else {
             throw AttemptFailure(
-                .refused, "GET /models has returned \(response.head.status), and no list", status: response.head.status)
+                .refused, "GET /models returned \(response.head.status) without a list of models",
+                status: response.head.status)
         }
         let names = entries.compactMap { $0["id"]?.string }.filter { (1...256).contains($0.utf8.count) && $0 != "*" }
         let models = Set(names).sorted().prefix(Announcement.maximumModels).map { Name($0) }

@@ -29,7 +29,7 @@ final class MCPAgent: Sendable {
     // MARK: - Lifecycle and tools
 
     private func work(_ connection: RPCConnection) async throws {
-        deployment.log("waits for the server to list its tools")
+        deployment.log("is waiting for the server to list its tools")
         let timeout = Problem("the server has not responded within \(durationText(UInt64(Self.startMs)))")
         let found: [Tool]? = try await race { [self] in
             try await withTimeout(ms: Self.startMs, throwing: timeout) { try await self.initialize(connection) }
@@ -213,7 +213,7 @@ final class MCPAgent: Sendable {
     }
 
     private func check(_ reader: ResponseReader) async throws {
-        if let failure = await reader.failure() { throw Problem("the server responds with \(failure)") }
+        if let failure = await reader.failure() { throw Problem("the server responded with \(failure)") }
     }
 
     /// Passes on the body, or the data of each of its events, for as long as `handle` returns true.

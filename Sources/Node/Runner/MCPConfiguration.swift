@@ -63,14 +63,18 @@ struct MCPServer: JSONRecord, Equatable {
                 throw .invalid(field: "url", "expected http:// or https:// and a host")
             }
             guard command.isEmpty, arguments.isEmpty, environment.isEmpty, directory == nil else {
-                throw .invalid(field: "url", "excludes command, args, env and cwd; pass credentials in headers")
+                throw .invalid(
+                    field: "url", "cannot be combined with command, args, env or cwd; pass credentials in headers")
             }
             return
         }
         guard !command.isEmpty else {
-            throw .invalid(field: "command", "required, the program that speaks MCP on its standard input; or url")
+            throw .invalid(
+                field: "command", "required, the command of an MCP server that uses standard input and output; or url")
         }
-        guard url.isEmpty, headers.isEmpty else { throw .invalid(field: "command", "excludes url and headers") }
+        guard url.isEmpty, headers.isEmpty else {
+            throw .invalid(field: "command", "cannot be combined with url or headers")
+        }
     }
 
     /// The servers of a file: those under `mcpServers` or `servers`, those at its top level, or the file itself under `name`. An invalid server
@@ -134,7 +138,8 @@ struct MCPServer: JSONRecord, Equatable {
         guard let value else {
             throw Problem(
                 name.contains(":")
-                    ? "${\(name)} needs an editor; replace it with an environment variable, as in ${API_KEY}"
+                    ? "${\(name)} can be expanded only by an editor; "
+                        + "replace it with an environment variable, as in ${API_KEY}"
                     : "the variable \(name) is not set; export it before you start hypha run")
         }
         return try text[..<open.lowerBound] + value + expand(text[text.index(after: close)...], variables)

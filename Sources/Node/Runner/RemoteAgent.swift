@@ -216,7 +216,7 @@ final class RemoteAgent: Sendable {
         let status = reader.head.status
         guard status != 401, status != 403 else {
             throw TaskFailure(
-                "the A2A agent responds with HTTP \(status); add its credential to the card's file as \"headers\"",
+                "the A2A agent responded with HTTP \(status); add its credential to the card's file as \"headers\"",
                 isRetryable: false)
         }
         let bytes = try await reader.body(until: RemoteServer.never)
@@ -224,7 +224,7 @@ final class RemoteAgent: Sendable {
         if let result = response["result"], result != .null { return result }
         guard let code = response["error"]?["code"]?.wholeNumber else {
             throw TaskFailure(
-                "the A2A agent responds with HTTP \(status): \(String(decoding: bytes.prefix(300), as: UTF8.self))")
+                "the A2A agent responded with HTTP \(status): \(String(decoding: bytes.prefix(300), as: UTF8.self))")
         }
         guard known == nil, code == -32_601 || code == -32_009 else {
             throw RPCError(code: code, message: response["error"]?["message"]?.plain ?? "")

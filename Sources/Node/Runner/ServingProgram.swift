@@ -96,7 +96,7 @@ final class ServingProgram: Sendable {
         guard case .object(let members) = params,
             let (task, log) = running.withLock({ $0[params["task"]?.string ?? ""] }),
             params["token"].map({ $0 == task.json["token"] }) ?? true
-        else { throw Problem("`task` and `token` name no running attempt") }
+        else { throw Problem("`task` and `token` do not match a running attempt") }
         guard verb != "log" else {
             return log.add(params["message"]?.plain ?? "", level: params["level"]?.string ?? "info")
         }

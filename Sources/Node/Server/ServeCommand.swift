@@ -148,7 +148,7 @@ struct ServeCommand: Command, Equatable {
                 "max-skew", "DURATION", \.maxSkewMs, "Maximum tolerated clock skew of a peer", default: "2s",
                 Read.duration(10...3_600_000)),
             .value(
-                "log-bytes", "SIZE", \.logBytes, "Memory for new events, and again for pending ones",
+                "log-bytes", "SIZE", \.logBytes, "Memory for new events, and as much for pending ones",
                 default: "1GiB", Read.size(1 << 20...1 << 40)),
             .value(
                 "history-bytes", "SIZE", \.historyBytes, "Disk space for older events; 0 for none",

@@ -34,7 +34,7 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
             let changed = now.changes(since: given).map { "--\($0)" }
             given = now
             let summary = changed.isEmpty ? "none has" : changed.joined(separator: ", ") + " have"
-            log(.info, "read the settings again: \(summary) changed")
+            log(.info, "reloaded the settings: \(summary) changed")
             let fixed = changed.filter { !ServeCommand.changeable.contains(String($0.dropFirst(2))) }
             if !fixed.isEmpty {
                 log(.warning, "\(fixed.joined(separator: ", ")): the new value takes effect after a restart")

@@ -29,7 +29,7 @@ extension SocketError: CustomStringConvertible {
             let start = "cannot listen on \(address): \(systemMessage(code)); "
             return switch code {
             case EADDRINUSE: start + "stop the other program or choose another port\(hint)"
-            case EADDRNOTAVAIL: start + "no interface of this host has that address; choose one that has\(hint)"
+            case EADDRNOTAVAIL: start + "no interface of this host has that address; choose a local address\(hint)"
             case EACCES: start + "ports below 1024 need privileges; choose a higher one\(hint)"
             default: start + "choose another address\(hint)"
             }
@@ -40,7 +40,7 @@ extension SocketError: CustomStringConvertible {
             let advice =
                 switch code {
                 case EMFILE, ENFILE: "raise the limit of open files (ulimit -n)"
-                case ENOMEM, ENOBUFS: "the system is out of memory; free some and start again"
+                case ENOMEM, ENOBUFS: "the system is out of memory; free some and restart"
                 default: "this is not expected on Linux 5 or later; report it with this line"
                 }
             return "\(call): \(systemMessage(code)); \(advice)"

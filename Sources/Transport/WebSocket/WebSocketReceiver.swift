@@ -90,7 +90,8 @@ public struct WebSocketReceiver: Sendable {
             size = 10
         }
         if !header.opcode.isControl, length > limit - assembly.count {
-            return .some(.failed(code: 1009, reason: "a message has at most \(limit) bytes; send several"))
+            return .some(
+                .failed(code: 1009, reason: "a message may have at most \(limit) bytes; split it into several"))
         }
         let maskSize = role == .server ? 4 : 0
         guard available - size - maskSize >= length else { return nil }
@@ -113,7 +114,7 @@ public struct WebSocketReceiver: Sendable {
     /// Checks the first two bytes (RFC 6455, sections 5.1, 5.2, 5.4 and 5.5).
     private func check(_ first: UInt8, _ second: UInt8) -> Result<Header, Violation> {
         if first & 0x70 != 0 {
-            return .failure(Violation(reason: "a reserved bit is set; no extension was agreed on"))
+            return .failure(Violation(reason: "a reserved bit is set; no extension was negotiated"))
         }
         guard let opcode = WebSocketFrame.Opcode(rawValue: first & 0x0f) else {
             return .failure(Violation(reason: "the opcode is reserved"))

@@ -145,7 +145,7 @@ class BaseTask:
             raise ModelError(f"{model}: HTTP {response.status_code}: {response.text[:500]}", response.status_code)
         message = json.loads(response.content)["choices"][0]["message"]
         if not isinstance(text := message.get("content"), str):
-            raise ModelError(f"{model} has returned no text: {message}")
+            raise ModelError(f"{model} returned no text: {message}")
         return text
 
     def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:

@@ -140,7 +140,7 @@ class Transport:
     def __init__(self, nodes: Nodes, agent: str | None, token: str | None, ack: str, retry_timeout: float) -> None:
         token = token and token.strip()
         if token and not (token.isascii() and token.isprintable()):
-            raise ValueError("token: it has characters that no token has")
+            raise ValueError("token: contains invalid characters")
         self.nodes, self.agent, self.token = nodes, agent, token
         self.ack, self.retry_timeout = ack, retry_timeout
 

@@ -185,7 +185,7 @@ class _AgentWorker:
                 continue
             refused_since, run = None, self.running.get(message.get("task", ""))
             if message["type"] == "working":
-                logger.info("%s takes tasks at %s", self._definition.name, self._transport.nodes.current)
+                logger.info("%s is accepting tasks at %s", self._definition.name, self._transport.nodes.current)
                 # The worker may have begun to drain while it was connecting.
                 if self._capacity == 0:
                     await self.drain()
@@ -261,7 +261,7 @@ class _AgentWorker:
             return invocation.outcome.result()
         outcome = await invocation.cancel()
         if outcome is None:
-            logger.error("%s: task %s was cancelled, but its function still runs", self._definition.name, run.attempt.id)
+            logger.error("%s: task %s was cancelled, but its function is still running", self._definition.name, run.attempt.id)
             self._observer.stuck(run.attempt)
         if not run.withdrawn.is_set():
             return Outcome(error=TimeoutError(f"it took longer than {timeout_ms} ms"))

@@ -89,7 +89,7 @@ class Workflow(Definition[In, Out]):
             raise Suspend([]) from None
         except APIError as error:
             if error.status in (400, 413, 422):
-                raise NonRetryableError(f"the cluster refuses a call: {error}") from None
+                raise NonRetryableError(f"the cluster refused a call: {error}") from None
             raise
         if replay.root.error is not None:
             # A replay would raise the same exception again.

@@ -326,14 +326,14 @@ class LocalCluster:
         return self._model[1]
 
     def wait_for_approval(self, execution: str) -> Approval:
-        """Waits until an execution asks for an approval. Raises if it ends first."""
+        """Waits until an execution is waiting for an approval. Raises if it ends first."""
         found: list[Approval] = []
 
         def has_news() -> bool:
             found.extend(self.client.approvals(execution))
             return bool(found) or self.client.execution(execution).has_ended
 
-        eventually(has_news, f"execution {execution} asks for an approval")
+        eventually(has_news, f"execution {execution} is waiting for an approval")
         if not found:
             raise ExecutionFailed(self.client.execution(execution))
         return found[0]

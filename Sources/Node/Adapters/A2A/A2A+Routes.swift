@@ -36,7 +36,8 @@ extension A2A {
         ExchangeRoute(
             RemoteCall.operation(
                 "/a2a/{agent_id}", "Agent2Agent, to one agent",
-                about: "Versions 1.x and 0.3. The agent need not know the protocol: it gets a task.", tag: tag,
+                about: "Versions 1.x and 0.3. The agent receives an ordinary task, so it does not need to support A2A.",
+                tag: tag,
                 input: Addressee.self), headers: headers
         ) { begin($0, to: $1.path["agent_id"]) },
         card("/a2a/{agent_id}" + cardPath, "An agent's card", Addressee.self, [404: "There is no such agent."]),

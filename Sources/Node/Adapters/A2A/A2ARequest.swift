@@ -68,7 +68,7 @@ struct A2ARequest: Sendable {
         case "ListTasks": return try list()
         case "CancelTask", "tasks/cancel":
             guard params["metadata"]?.removing() == nil else {
-                throw .invalid(field: "metadata", "a cancellation cannot carry any")
+                throw .invalid(field: "metadata", "not supported in a cancellation; leave it out")
             }
             return cancel(id)
         case "SubscribeToTask", "tasks/resubscribe": return find(id, then: subscribe)
@@ -218,7 +218,7 @@ struct A2ARequest: Sendable {
         guard task.state == .inputRequired else {
             return refuse(
                 .unsupportedOperation,
-                "the task is \(task.state.rawValue) and waits for no input; send the message without taskId")
+                "the task is \(task.state.rawValue) and is not waiting for input; send the message without taskId")
         }
         return .ask(.post("/api/tasks/\(task.id)/input", answer)) { response in
             guard response.isGood else { return refuse(response, conflict: .unsupportedOperation) }

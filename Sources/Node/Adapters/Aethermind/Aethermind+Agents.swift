@@ -22,7 +22,9 @@ extension Aethermind {
         Route(
             .post, "/api/agents", "Create an agent from a model and a prompt",
             about: "A gateway runs the agent, unless a worker claims tasks under its name.", tag: tag, needs: [],
-            statuses: [201: "The agent.", 200: "The existing agent was updated.", 507: "The agent limit is reached."]
+            statuses: [
+                201: "The agent.", 200: "The existing agent was updated.", 507: "The limit of agents is reached.",
+            ]
         ) { try create($1, $0, &$2) },
         Route(.get, "/api/agents/{id}", "Get an agent", tag: tag, needs: [.read(.agent)], statuses: [404: unknown]) {
             (workflows: inout Workflows, agent: AgentPath, tx) -> Response<RunnableAgent> in
@@ -34,7 +36,8 @@ extension Aethermind {
         ) { (workflows: inout Workflows, agent: AgentPath, tx) -> Response<NoContent> in
             let name = try agent.name(to: .act, workflows, tx)
             guard tx.documents.exists(DocumentKind.prompt.name(name)) else {
-                throw NodeError.conflict("agent \(name.shown) is a program; DELETE /api/agents/\(name) retires it")
+                throw NodeError.conflict(
+                    "agent \(name.shown) is not a prompt agent; retire it with DELETE /api/agents/\(name)")
             }
             return .noContent(stamp: try tx.put(DocumentKind.prompt.name(name), [.remove]))
         },

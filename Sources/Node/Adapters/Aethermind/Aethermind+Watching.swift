@@ -92,7 +92,7 @@ extension Aethermind {
                 }
             } catch {
                 watchers[session] = nil
-                tx.clients.end(session, code: 1_008, "the grant `read task >` was taken away")
+                tx.clients.end(session, code: 1_008, "the grant `read task >` was revoked")
             }
         }
         guard !watchers.isEmpty else { return (unsent, changed, started) = ([], [], [:]) }

@@ -83,7 +83,7 @@ struct CloudEvent {
             throw .invalid(field: "time", "expected a time such as 2026-01-31T12:00:00Z (RFC 3339)")
         }
         guard case .object(let fields) = attributes, fields.count <= 100 else {
-            throw .invalid("an event may have 100 attributes")
+            throw .invalid("an event may have at most 100 attributes")
         }
         for (name, value) in fields {
             guard Self.isName(name) else {

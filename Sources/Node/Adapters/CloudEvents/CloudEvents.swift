@@ -123,7 +123,8 @@ package struct CloudEvents: Service {
         return .ask(request) { response in
             guard response.status != 413 else {
                 let message =
-                    "the data is too large: a request's events may have 1 MiB as JSON, in which binary data takes a third more"
+                    "the data is too large: the events of one request may have at most 1 MiB as JSON, where binary "
+                    + "data grows by a third; send less data"
                 return .end(NodeError(.tooLarge, message).json, status: 413)
             }
             guard response.isGood else { return .end(response.body, status: response.status) }

@@ -121,7 +121,7 @@ extension MCP.Client {
 
     func prompt(_ name: String, _ arguments: JSONValue) -> ExchangeStep {
         guard let prompt = MCP.prompts.first(where: { $0.name == name }) else {
-            return refuse(-32_602, "\(name.prefix(64)): there is no such prompt; prompts/list has them all")
+            return refuse(-32_602, "\(name.prefix(64)): there is no such prompt; see prompts/list")
         }
         guard let text = (arguments[prompt.argument.name]?.string).map(prompt.text) else {
             return refuse(-32_602, "arguments.\(prompt.argument.name): required, a text")

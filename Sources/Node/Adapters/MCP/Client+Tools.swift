@@ -14,7 +14,8 @@ extension MCP.Client {
             returning: TaskProgress.self
         ) { try $0.delegate($1) },
         Tool(
-            "take_task", "Take the next task that you may do. Do it, then call finish_task.", returning: TakenTask.self
+            "take_task", "Take the next task that is available to you. Do it, then call finish_task.",
+            returning: TakenTask.self
         ) { $0.takeTask($1) },
         Tool(
             "finish_task", "Report the result of a task that you have taken, or why it failed.",
@@ -84,7 +85,7 @@ extension MCP.Client {
             let alive = nodes.count { $0["state"]?.string == "alive" }
             lines.append("\(alive) of \(nodes.count) nodes are alive.")
             let waiting = answers[4].body["count"]?.wholeNumber ?? 0
-            if waiting > 0 { lines.append("\(waiting) messages wait for you: call check_inbox.") }
+            if waiting > 0 { lines.append("\(waiting) messages are waiting for you: call check_inbox.") }
             let mine = list(3).filter { ["open", "claimed", "waiting"].contains($0["status"]?.string) }
             let ownTasks = add("Tasks for you:", mine.map(Self.line), most: 20, more: "the resource tasks://open")
             // An agent need not be connected while it works.
@@ -178,12 +179,12 @@ extension MCP.Client {
             let by = task["status"]?.string == "claimed" ? task["assigned_to"]?.elements?.first?.string : nil
             guard answer.atMs < until else {
                 guard !hasTasks else { return handle(of: task, type: "task") }
-                let state = by.map { "\($0) works on it" } ?? "No agent has taken it yet"
+                let state = by.map { "\($0) is working on it" } ?? "No agent has taken it yet"
                 return succeed(
                     "\(state). Call delegate again with task_id \"\(id)\" to wait for the result.",
                     TaskProgress(id: id, status: "working"))
             }
-            let message = said.isEmpty ? by.map { "\($0) works on it" } ?? "waiting for an agent" : said.joined()
+            let message = said.isEmpty ? by.map { "\($0) is working on it" } ?? "waiting for an agent" : said.joined()
             return progress(count, message) {
                 follow(id, until: until, after: answer.body["cursor"]?.string, nowMs: answer.atMs, count: count + 1)
             }
@@ -287,7 +288,7 @@ extension MCP.Client {
         let given = arguments.taskID
         guard let mark = given.lastIndex(of: "#"), let token = Int(given[given.index(after: mark)...]) else {
             throw .invalid(
-                field: "task_id", "expected the whole text that take_task gave, with # and a number at its end")
+                field: "task_id", "expected the complete id that take_task returned, including the final # and number")
         }
         let id = String(given[..<mark])
         guard arguments.error == nil || arguments.result == nil else {

@@ -38,7 +38,7 @@ extension MCP {
         Prompt(
             name: "join_team", title: "Work for the team",
             about: "Take tasks that others have posted, one after the other.",
-            argument: ("skills", "What you can do, with commas between.")
+            argument: ("skills", "Your skills, separated by commas.")
         ) { skills in
             """
             Work for the team. You can do: \(skills). Call take_task once with each of these as `skill`, then again and again \

@@ -89,7 +89,11 @@ package struct MCP: Service {
         for (header, value) in [("mcp-protocol-version", said), ("mcp-method", request.method), ("mcp-name", name)] {
             // Clients of `hypha mcp` send no headers.
             guard let value, let found = headers[header], plain(found) != value else { continue }
-            return refuse(-32_020, "\(header) is \(found.prefix(64)), and the body says \(value.prefix(64))")
+            return refuse(
+                -32_020,
+                "the header \(header) is \(found.prefix(64)), but the body has \(value.prefix(64)); "
+                    + "send the same value in both"
+            )
         }
         guard said == modern else {
             return refuse(

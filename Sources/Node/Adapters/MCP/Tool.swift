@@ -55,7 +55,7 @@ struct Delegate: ToolArguments {
         .wait(\.waitMs, for: "the result"),
         .text("task_id", \.taskID, "Keep waiting for this task instead of creating one."),
         .text("answer", \.answer, "With task_id: the answer to the agent's question."),
-        .text("conversation_id", \.conversation, "The same text for all tasks of one conversation."),
+        .text("conversation_id", \.conversation, "Use the same value for all tasks of one conversation."),
     ]
 }
 
@@ -71,7 +71,7 @@ struct FinishTask: ToolArguments {
     static let fields: [JSONField<Self>] = [
         .required("task_id", \.taskID, .text, "The whole id from take_task."),
         .field("result", \.result, .optional(.json), "The result for the agent that posted the task."),
-        .text("error", \.error, "Why it failed, in place of a result."),
+        .text("error", \.error, "The reason for a failure; send it instead of a result."),
     ]
 }
 

@@ -19,7 +19,7 @@ struct Excerpt: ToolOutput {
 
     static let fields: [JSONField<Self>] = [
         .computed("text", \.text, .text),
-        .computed("cursor", \.cursor, .optional(.text), "If the text is shortened, read_more continues with this.")
+        .computed("cursor", \.cursor, .optional(.text), "If the text is shortened, pass this cursor to read_more.")
             .omittingNull,
     ]
 

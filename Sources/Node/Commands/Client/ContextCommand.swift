@@ -30,7 +30,7 @@ struct ContextCommand: AsyncCommand {
                 "set", "JSON", \.value, "Set the key to this value", variable: false,
                 Read.json(example: #"3, '"text"' or '{"ship":"friday"}'"#)),
             .toggle("delete", \.deletes, "Delete the key", variable: false),
-            .value("agent", "NAME", \.options.agent, "The agent that writes", Read.text),
+            .value("agent", "NAME", \.options.agent, "The agent to write as", Read.text),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
     }

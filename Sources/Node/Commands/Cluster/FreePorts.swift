@@ -42,7 +42,7 @@ private func freePorts(_ options: ClusterCommand) -> String {
                 + (moved.natsPort > 0 ? " --nats-port \(moved.natsPort)" : "")
         }
     }
-    return "choose others with --http-port and --gossip-port (`ss -lnp` shows what listens)"
+    return "choose others with --http-port and --gossip-port (`ss -lnp` lists the ports in use)"
 }
 
 /// Whether a server could listen on this port now.

@@ -34,7 +34,7 @@ extension Command {
     /// Parses an operand that names a node.
     static func node(_ text: String) throws(UsageError) -> NodeURL {
         do throws(BadValue) { return try NodeURL.read(text) } catch {
-            throw usageError("\(text) is no node: expected \(error.expected)")
+            throw usageError("\(text) is not a node URL: expected \(error.expected)")
         }
     }
 

@@ -83,10 +83,10 @@ struct ForwardCommand: Command, Sendable {
         let event = try await client.withFailover(isIdempotent: true) { [request] in
             try await client.start(request, at: $0, until: RemoteServer.never)
         }
-        if let failure = await event.failure() { throw Problem("the node responds with \(failure)") }
+        if let failure = await event.failure() { throw Problem("the node responded with \(failure)") }
         let headers = event.headers.filter { $0.name.hasPrefix("ce-") || $0.name == "content-type" }
         let response = try await receiver.send(.post, bytes: event.body(until: RemoteServer.never), headers: headers)
-        if let failure = await response.failure() { throw Problem("the receiver responds with \(failure)") }
+        if let failure = await response.failure() { throw Problem("the receiver responded with \(failure)") }
         _ = try? await response.body(until: .now + .seconds(1))
     }
 }

@@ -19,7 +19,7 @@ extension Dispatcher {
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
             throw NodeError(
-                .tooLarge, "the data for \(coordinator.subject) is too large to pass to its coordinator")
+                .tooLarge, "the data for \(coordinator.subject) is too large to forward to its coordinator")
         }
         let inputBytes = 12 * Meter.steps(toParse: body)
         guard forwarded.hasCapacity(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {
@@ -83,7 +83,9 @@ extension Dispatcher {
                     guard entry.coordinator.failsOver || found?.node == entry.coordinator.node else {
                         throw NodeError.unavailable(
                             "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
-                                + "\(entry.coordinator.subject), and may have carried it out; retry with the same id")
+                                + "\(entry.coordinator.subject), but may have applied the request; retry with the same "
+                                + "id"
+                        )
                     }
                     dispatcher.forwarded[number]?.coordinator =
                         found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
@@ -185,7 +187,8 @@ extension Dispatcher {
         for number in forwarded.numbers(where: { _ in true }) {
             let outcome = forwarded[number]?.coordinator.guarantee.map { "and \($0)" } ?? "so the outcome is unknown"
             giveUp(number, &engine, &reaction) { node, subject in
-                "\(reason) before \(node) had decided about \(subject), \(outcome); send the request again to another node"
+                "\(reason) before \(node) made a decision about \(subject), \(outcome); "
+                    + "send the request again to another node"
             }
         }
         decisions = RememberedDecisions()

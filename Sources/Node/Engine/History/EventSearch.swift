@@ -112,7 +112,7 @@ extension Transaction {
         if let id = UUID(text) {
             if let position = events.position(of: id) { return events.stamp(at: position) }
             guard let event = try event(id) else {
-                throw .badQuery("before", "no event \(text) is stored here; use its stamp or timestamp instead")
+                throw .badQuery("before", "no event \(text) is stored at this node; use its stamp or timestamp instead")
             }
             return event.stamp
         }

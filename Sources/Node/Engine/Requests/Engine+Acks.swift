@@ -112,8 +112,9 @@ extension Engine {
             ? "start nodes with --data, or use ack=mem:\(min(goal.needed, members)) to count copies in memory"
             : "use at most ack=mem:\(members), or wait until more nodes have joined"
         return
-            "ack=\(goal.level) asks for \(goal.needed) \(Self.nodes(goal.needed))\(kind)\(share), and this node knows "
-            + "\(known) among \(members) \(members == 1 ? "member" : "members"), itself included; nothing was written: "
+            "ack=\(goal.level) requires \(goal.needed) \(Self.nodes(goal.needed))\(kind)\(share), and this node knows "
+            + "\(known) among \(members) \(members == 1 ? "member" : "members"), itself included; nothing was "
+            + "written: "
             + remedy
     }
 

@@ -188,7 +188,7 @@ extension Engine {
             || me.isImpaired && cluster.replication.isBehindPeer
         guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
         if let problem, problem.impairs, !me.isImpaired {
-            reaction.log(.warning, "other nodes take over as coordinators from this node: \(problem.reason)")
+            reaction.log(.warning, "other nodes are replacing this node as coordinator: \(problem.reason)")
         }
         receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)
     }

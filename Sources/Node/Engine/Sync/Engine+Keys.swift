@@ -11,11 +11,11 @@ extension Engine {
     ) throws(NodeError) -> ClusterKey {
         try checkHasKeys()
         guard cluster.keys.count < KeyRing.limit || name != nil else {
-            throw .conflict("\(KeyRing.limit) keys are in use; drop one first: hypha key drop ID")
+            throw .conflict("the limit of \(KeyRing.limit) keys is reached; drop one first: hypha key drop ID")
         }
         guard name == nil || cluster.evictedCount < KeyRing.evictionLimit else {
             throw .conflict(
-                "the cluster has evicted \(KeyRing.evictionLimit) members, which is the limit; move its data to a new cluster"
+                "the limit of \(KeyRing.evictionLimit) evicted members is reached; move the data to a new cluster"
             )
         }
         let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }

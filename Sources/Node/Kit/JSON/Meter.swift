@@ -67,7 +67,7 @@ package final class Meter: @unchecked Sendable {
         let left = Self.stepsPerUnit - (total - unitStart)
         guard steps <= left, bytes / Self.bytesPerStep <= left - steps else {
             throw NodeError(
-                .tooMuchWork, "\(work()) takes more work than one request may use; send or request less data")
+                .tooMuchWork, "\(work()) exceeds the work limit of one request; send or request less data")
         }
         charge(steps: steps, bytes: bytes)
     }

@@ -167,7 +167,7 @@ extension Operation {
         if kind == .write {
             common += [
                 .error(
-                    409, "The request conflicts with the current state, or `ack` asks for more nodes than there are."),
+                    409, "The request conflicts with the current state, or `ack` requires more nodes than exist."),
                 .error(504, "The write is stored at this node, but too few nodes acknowledged it in time."),
                 .error(507, "This node's disk is full, so it accepts no writes."),
             ]

@@ -124,7 +124,7 @@ final class AdapterExchanges: LoopObserver {
         // quickly, so they are queued instead.
         guard asking.exchanges - asking.line.count < Self.maximumExchanges || exchange.isInOrder else {
             let text =
-                "this client has \(asking.exchanges) open requests, which is the limit; retry when one has finished"
+                "the limit of \(asking.exchanges) open requests for this client is reached; retry when one has finished"
             let refusal: JSONValue = [
                 "status": .number(503), "body": NodeError.unavailable(text).json,
                 "error": ["code": .number(503), "description": .string(text)],

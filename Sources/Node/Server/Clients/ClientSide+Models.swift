@@ -17,7 +17,7 @@ extension ClientSide {
                 authorization: head.header("authorization", in: bytes).map { bytes.text($0) },
                 apiKey: head.header("x-api-key", in: bytes).map { bytes.text($0) })
             if let named, let agent = key.agent, named != agent {
-                throw .invalid(field: "Hypha-Agent", "names another agent than the API key; leave one of them out")
+                throw .invalid(field: "Hypha-Agent", "does not match the agent in the API key; leave one of them out")
             }
         } catch {
             throw Refusal(error: error)

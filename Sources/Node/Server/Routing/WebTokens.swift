@@ -121,7 +121,7 @@ struct WebTokens: Sendable {
         guard head["kid"].map({ $0.string != nil }) ?? true else { throw Problem("kid: expected a string") }
         let id = head["kid"]?.string
         let named = keys.filter { id == nil || $0.id == id }
-        guard !named.isEmpty else { throw Problem("kid: no key \(id?.shown ?? "") is trusted here") }
+        guard !named.isEmpty else { throw Problem("kid: no key \(id?.shown ?? "") is trusted by this node") }
         let fitting = named.filter { $0.key.algorithm == algorithm }
         guard !fitting.isEmpty else { throw Problem("alg: the key is not for \(name)") }
         let signed = parts[0] + [UInt8(ascii: ".")] + parts[1]

@@ -247,7 +247,7 @@ extension Access {
             [Role.storedGrants.set(body.grants), body.limits.map(Role.storedLimits.set) ?? Role.storedLimits.unset])
         Self.audit("role.set", ["name": .string(name.text), "grants": .texts(body.grants)] as JSONValue, &tx)
         guard let role = try Role(name, tx.documents) else {
-            throw .conflict("the role \(name.shown) was removed meanwhile")
+            throw .conflict("the role \(name.shown) has been removed")
         }
         return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), role)
     }

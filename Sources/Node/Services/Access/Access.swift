@@ -99,8 +99,9 @@ package struct Access: Service {
                 throw .unavailable("this node has not started the tenant \(name.shown); retry, or use another node")
             }
             throw refusal(
-                "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
-                    + "it is new, retry in a moment")
+                "is for the tenant \(name.shown), which is unknown at this node or was created again after the token's "
+                    + "`iat`; if it is new, retry in a moment"
+            )
         case .key(let id):
             guard tx.cluster.keyRing?[id]?.isDropped == false else {
                 throw refusal("belongs to a key that was dropped; `hypha key show --token` prints the current one")
@@ -108,7 +109,8 @@ package struct Access: Service {
             found = Rights(operator: "operator", isAuthenticated: true)
         case .token(let id, let digest):
             guard let token = try Token(Name(id), tx.documents) else {
-                throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
+                throw refusal(
+                    "is unknown at this node; if it is new, this node may be behind its peers: retry in a moment")
             }
             guard token.digest.equalsInConstantTime(digest) else { throw refusal("is invalid") }
             guard token.revokedMs == nil else { throw refusal("was revoked") }

@@ -138,10 +138,10 @@ package struct Accounts: Service {
         let counter = try credits(of: agent, tx)
         let names = tx.cluster.names(of: counter.holders.filter { $0 != tx.cluster.me })
         let refusal = NodeError.conflict(
-            "\(agent.shown) has \(counter.value) credits, but this side of the cluster may spend only "
-                + "\(counter.share(of: tx.cluster.me)), and \(amount) are needed; the others are held by \(names), "
-                + "which is not reachable: send the request there, wait for it, or run `hypha members remove` if it "
-                + "will not return")
+            "\(agent.shown) has \(counter.value) credits and needs \(amount), but this side of the cluster may spend "
+                + "only \(counter.share(of: tx.cluster.me)). The rest is held by \(names), which is not reachable; "
+                + "send the request there, wait for it, or run `hypha members remove` if it will not return"
+        )
         return .lacking(ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 
@@ -199,7 +199,7 @@ package struct Accounts: Service {
 
     mutating func grant(_ grant: Payment, _ tx: inout Transaction) throws(NodeError) -> Response<Account> {
         guard tx.caller.agent == nil else {
-            throw .forbidden("only operators grant credits, and the request comes from an agent (Hypha-Agent)")
+            throw .forbidden("only operators may grant credits, and the request comes from an agent (Hypha-Agent)")
         }
         try tx.agents.check(grant.agent)
         let terms = Terms(agent: grant.agent, amount: grant.amount, reason: Reason(.grant, note: grant.note))

@@ -27,8 +27,9 @@ package struct Attention: Service {
         let (known, standard) = (queue[id], AttentionQueue.Dialogue(id))
         guard known != nil || queue.dialogues.count < AttentionQueue.maximum else {
             throw .conflict(
-                "\(agent.shown) has \(AttentionQueue.maximum) dialogues already; drop one with DELETE "
-                    + "/api/agents/{agent_id}/attention/{dialogue_id}")
+                "the limit of \(AttentionQueue.maximum) dialogues for \(agent.shown) is reached; delete one with "
+                    + "DELETE /api/agents/{agent_id}/attention/{dialogue_id}"
+            )
         }
         var dialogue = known ?? standard
         if let importance = draft.importance { dialogue.importance = importance ?? standard.importance }

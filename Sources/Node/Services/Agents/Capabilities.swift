@@ -129,8 +129,9 @@ extension Agents {
         guard others + wanted.count <= Self.maximumRelations || wanted.count <= before.count else {
             throw NodeError(
                 .limitReached,
-                "there are \(others) other relations between capabilities, and the limit is \(Self.maximumRelations); "
-                    + "remove some")
+                "the limit of \(Self.maximumRelations) relations between capabilities would be exceeded (\(others) "
+                    + "others exist); remove some"
+            )
         }
         var stamp: HybridTimestamp?
         for other in before.subtracting(wanted).sorted() {

@@ -25,7 +25,7 @@ package struct Batch: Service {
                 200: "The result of each write, in the same order.",
                 404: "A write changes something that does not exist.",
                 413: "The batch has more than 1,000 writes or 4 MiB, or would add more than 10 MiB to the log.",
-                422: "The batch takes more work than one request may use.",
+                422: "The batch exceeds the work limit of one request.",
             ], rawBody: NewBatch.self
         ) { (_, _: NoInput, body, tx) in .ok(try run(body, &tx)) }.with { $0.maximumBodyBytes = 4 << 20 }
             .example(#"{"writes":[{"context":{"namespace":"plans","key":"goal","value":"ship"}}]}"#)
@@ -116,7 +116,7 @@ package struct Batch: Service {
                 field: "method", "expected \(kinds.flatMap { $0.methods }.joined(separator: " or ")) with \(name)")
         }
         guard name != "event" || resource.range.count <= maximumEventBytes else {
-            throw NodeError(.tooLarge, "an event may have \(maximumEventBytes) bytes; shorten its payload")
+            throw NodeError(.tooLarge, "an event may have at most \(maximumEventBytes) bytes; shorten its payload")
         }
         return (kind, method, resource)
     }

@@ -204,7 +204,8 @@ extension Chats {
     func checkCapacity(for agent: Name) throws(NodeError) {
         guard index.chats(of: agent).count < ChatIndex.maximumPerAgent else {
             throw .conflict(
-                "\(agent.shown) is in \(ChatIndex.maximumPerAgent) chats already; it has to leave one first")
+                "the limit of \(ChatIndex.maximumPerAgent) chats for \(agent.shown) is reached; it must leave one first"
+            )
         }
     }
 
@@ -214,7 +215,7 @@ extension Chats {
     ) throws(NodeError) -> Response<ChatView> {
         let (id, type) = (index.id(of: chat), new.type)
         guard index[chat].type == type else {
-            throw .conflict("chat \(id.shown) exists already, and is of another type; choose another id")
+            throw .conflict("chat \(id.shown) already exists with a different type; choose another id")
         }
         guard type == .private || index[chat].creator == creator else {
             throw .conflict(
@@ -230,7 +231,8 @@ extension Chats {
             type == .private && new.topic ?? index[chat].topic == index[chat].topic
             && new.processor ?? index[chat].processor == index[chat].processor && new.roles.isEmpty && new.join != .open
         guard isRetry || isCurrent else {
-            throw .conflict("chat \(id.shown) exists with other settings; change it with PATCH /api/chats/{id}")
+            throw .conflict(
+                "chat \(id.shown) already exists with different settings; change it with PATCH /api/chats/{id}")
         }
         if type == .private {
             // A request to create a private chat names both agents, so add back either one that has left.

@@ -46,11 +46,13 @@ extension Chats {
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
         try checkMayJoin(agent, as: role ?? .member, chat, by: caller, tx)
         guard index[chat].memberCount < Self.maximumMembers else {
-            throw .conflict("the chat has reached its limit of \(Self.maximumMembers) members; remove one first")
+            throw .conflict("the limit of \(Self.maximumMembers) members in this chat is reached; remove one first")
         }
         guard index[chat].participants.count < Chat.maximumParticipants / 2 else {
             throw .conflict(
-                "more than \(Chat.maximumParticipants / 2) agents have been in this chat; create a new chat")
+                "the limit of \(Chat.maximumParticipants / 2) current and former members of this chat is reached; "
+                    + "create a new chat"
+            )
         }
         try checkCapacity(for: agent)
         let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
@@ -84,8 +86,9 @@ extension Chats {
             let highest: ChatRole = inviter.role >= .admin ? .admin : .member
             guard role <= highest else {
                 throw .forbidden(
-                    "\(caller?.shown ?? "") is \(inviter.role.rawValue) and may add others as \(highest.rawValue) at "
-                        + "most")
+                    "\(caller?.shown ?? "") has the role \(inviter.role.rawValue) and may not add agents with a role "
+                        + "above \(highest.rawValue)"
+                )
             }
             guard inviter.role >= .admin || !wasRemoved else {
                 throw .forbidden(

@@ -171,7 +171,8 @@ extension Chats {
         if let id = UUID(text) {
             guard let stamp = try message(id, in: chat, tx)?.stamp else {
                 throw .badQuery(
-                    "after", "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
+                    "after",
+                    "no message \(text) of this chat is stored at this node; use its stamp or timestamp instead")
             }
             return stamp
         }
@@ -206,7 +207,7 @@ extension Chats {
         guard let reader = try check(.read, chat, agent, tx) else { throw .unknownAgent(agent) }
         guard let uuid = UUID(message), let entry = try self.message(uuid, in: chat, tx)?.entry,
             index[chat].maySee(entry, reader)
-        else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
+        else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored at this node") }
         index[chat].readReceipts(id, tx)
         var stamp: HybridTimestamp?
         if index[chat][reader.participant].read < entry.time {

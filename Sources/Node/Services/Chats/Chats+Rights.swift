@@ -7,8 +7,9 @@ extension Chats {
     func chat(_ id: Name) throws(NodeError) -> Int {
         guard let chat = index.chat(id) else {
             throw .notFound(
-                "unknown chat \(id.shown): it does not exist, or has not reached this node; if it was created at "
-                    + "another node, send the Hypha-Clock of that response")
+                "unknown chat \(id.shown): create it with POST /api/chats; "
+                    + "if it was created at another node, send the Hypha-Clock of that response"
+            )
         }
         return chat
     }
@@ -34,8 +35,9 @@ extension Chats {
         guard let agent, let member = try member(chat, agent, tx) else { return nil }
         guard member.role.may(action, join: index[chat].join) else {
             throw .forbidden(
-                "\(agent.shown) is \(member.role.rawValue) in chat \(index.id(of: chat).shown) and may not "
-                    + "\(action.rawValue); ask \(membersAllowed(action, chat))")
+                "\(agent.shown) has the role \(member.role.rawValue) in chat \(index.id(of: chat).shown) and may not "
+                    + "\(action.rawValue); ask \(membersAllowed(action, chat))"
+            )
         }
         return member
     }

@@ -43,7 +43,7 @@ extension Chats {
             statuses: [
                 201: "The new chat.", 200: "The chat already exists.", 403: "`created_by` is not the calling agent.",
                 404: "Unknown agent.", 409: "Another chat has this id, or an agent is in too many chats.",
-                413: "Too many participants at once.", 507: "There are too many chats.",
+                413: "Too many participants at once.", 507: "The limit of chats is reached.",
             ], handler: served { try $0.create($1, &$2) }
         ).idempotent(.byID),
         Route(
@@ -70,7 +70,7 @@ extension Chats {
             statuses: [
                 201: "The new member.", 200: "The agent was already a member. The response has its current role.",
                 403: forbidden,
-                404: unknown, 409: "A limit is reached. The message says which one.",
+                404: unknown, 409: "A limit is reached. The message names it.",
             ], handler: served { try $0.setMember($1, &$2) }),
         Route(
             .delete, "/api/chats/{id}/members/{agent_id}", "Leave, or remove a member",

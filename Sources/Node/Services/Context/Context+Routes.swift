@@ -59,7 +59,7 @@ extension Contexts {
                 """, tag: tag, needs: [write],
             statuses: [
                 200: "The key existed, and has the new value.", 201: "The key is new.", 403: foreign, 412: changed,
-                413: tooLong, 507: "There are too many namespaces or keys.",
+                413: tooLong, 507: "The limit of namespaces or keys is reached.",
             ], coordinated: ifConditional
         ) { try $0.write(.set, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
         // Also needs read access, because the response contains the whole value.

@@ -171,8 +171,9 @@ package struct Contexts: Service {
         guard stored.count <= Self.maximumValueBytes else {
             throw NodeError(
                 .tooLarge,
-                "a value may have \(Self.maximumValueBytes) bytes, and this one would have \(stored.count); "
-                    + "spread it over several keys")
+                "a value may have at most \(Self.maximumValueBytes) bytes, and this one would have \(stored.count); "
+                    + "spread it over several keys"
+            )
         }
         let stamp = try tx.putOrCreate(
             key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
@@ -213,8 +214,8 @@ package struct Contexts: Service {
             message = "the limit of \(names.count) namespaces is reached; use an existing one"
         } else if count >= maximumKeys {
             message =
-                "namespace \(key.namespace.shown) has reached its limit of \(count) keys; delete some, or use another "
-                + "namespace"
+                "the limit of \(count) keys in namespace \(key.namespace.shown) is reached; "
+                + "delete some, or use another namespace"
         } else {
             return
         }

@@ -47,7 +47,7 @@ extension Events {
         Route(
             .get, "/api/events/{id}", "Get an event",
             about: "Returns a SEMP event or a bus event, as long as it is retained.",
-            tag: events, needs: [], statuses: [200: "The event.", 404: "No such event is stored here."]
+            tag: events, needs: [], statuses: [200: "The event.", 404: "No such event is stored at this node."]
         ) { (_, path: EventPath, tx) in .ok(try event(path.id, tx)) },
         Route(
             .get, "/api/signals", "Signals", about: "Ordered by scope and pattern.", tag: signals,
@@ -72,7 +72,7 @@ extension Events {
             traits: RequestTraits(.write, needsState: false, needsWritable: false),
             statuses: [
                 201: "The event as it was accepted.",
-                409: "The id already exists with different content, or `ack` asks for more nodes than there are.",
+                409: "The id already exists with different content, or `ack` requires more nodes than exist.",
             ], input: RequestLayout<NoInput>(pathNames: [], hasBody: false), output: AnyEvent.self)
         operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])

@@ -31,7 +31,7 @@ package struct Events: Service {
     static func event(_ text: String, _ tx: borrowing Transaction) throws(NodeError) -> Encoded<AnyEvent> {
         guard let id = UUID(text), let event = try tx.event(id),
             let json = tx.events.read(event, for: tx.caller, { EventKind(of: $0).isPrivate ? nil : $0.array })
-        else { throw .notFound("no event \(text.shown) is stored here; it may no longer be retained") }
+        else { throw .notFound("no event \(text.shown) is stored at this node; it may no longer be retained") }
         return Encoded(bytes: json)
     }
 

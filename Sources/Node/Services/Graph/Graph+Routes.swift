@@ -7,7 +7,7 @@ extension Graph {
     private static let reading = Tag("Graph", label: "nodes", readsAgent: false)
     private static let writing = Tag("Graph", label: "nodes_write", readsAgent: false)
     private static let read = Need.read(.memory, "graph"), write = Need.write(.memory, "graph")
-    private static let unknown = "No such graph node exists here."
+    private static let unknown = "There is no such graph node."
 
     package static let routes: [Route<Self>] = [
         Route(
@@ -21,7 +21,7 @@ extension Graph {
             tag: writing, needs: [write],
             statuses: [
                 201: "The node.", 200: "The node already exists with this content.",
-                409: "The node exists with different content, or `ack` asks for more nodes than there are.",
+                409: "The node exists with different content, or `ack` requires more nodes than exist.",
             ]
         ) { try response(post($1, &$2), $2) }.idempotent(.byID),
         Route(.get, "/api/graph/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown])
@@ -55,7 +55,7 @@ extension Graph {
         Route(
             .delete, "/api/graph/nodes/{id}/edges/{target}", "Remove edges",
             about: "Removes the edges to the target, either all or those of one type.", tag: writing, needs: [write],
-            statuses: [404: "There is no such node or edge here."]
+            statuses: [404: "There is no such graph node or edge."]
         ) { (_, edges: EdgeQuery, tx) -> Response<NoContent> in
             .noContent(stamp: try deleteEdges(from: edges.node.id, to: edges.target, edges.type, &tx).reply.stamp)
         },

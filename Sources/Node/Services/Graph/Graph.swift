@@ -62,7 +62,9 @@ package struct Graph: Service {
     }
 
     static func existing(_ text: String, _ tx: borrowing Transaction) throws(NodeError) -> UUID {
-        guard let id = UUID(text), exists(id, tx) else { throw .notFound("no graph node \(text.shown) exists here") }
+        guard let id = UUID(text), exists(id, tx) else {
+            throw .notFound("no graph node \(text.shown) exists at this node")
+        }
         return id
     }
 
@@ -191,7 +193,7 @@ package struct Graph: Service {
         }
         guard !found.isEmpty else {
             let kind = type.map { " of type \"\($0.shown)\"" } ?? ""
-            throw .notFound("no edge\(kind) from graph node \(id.text) to \(target.shown) exists here")
+            throw .notFound("no edge\(kind) from graph node \(id.text) to \(target.shown) exists at this node")
         }
         guard found.count <= DocumentMap.maximumChanges else {
             throw .conflict("\(found.count) edges are too many for one request; remove one type at a time with ?type=")

@@ -63,7 +63,10 @@ extension Mailboxes {
         if let id = UUID(text) {
             guard let position = tx.events.position(of: id),
                 tx.events.index.kind(at: position) == .message
-            else { throw .badQuery("after", "no message \(text) is stored here; use its stamp or timestamp instead") }
+            else {
+                throw .badQuery(
+                    "after", "no message \(text) is stored at this node; use its stamp or timestamp instead")
+            }
             return tx.events.stamp(at: position)
         }
         guard let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) else {

@@ -17,7 +17,7 @@ extension Mailboxes {
             tag: tag, needs: [], traits: RequestTraits(.write, needsState: false),
             statuses: [
                 201: "The message.", 200: "The id is known: the message as it was first stored.",
-                409: "The id already exists with different content, or `ack` asks for more nodes than there are.",
+                409: "The id already exists with different content, or `ack` requires more nodes than exist.",
                 507: "The limit of mailboxes is reached, or the disk is full.",
             ], rawBody: NewMessage.self
         ) { (mailboxes, _: NoInput, body, tx) in

@@ -79,7 +79,7 @@ extension Mailboxes {
         guard index.mailbox(of: agent, tx) != nil else {
             throw NodeError(
                 .limitReached,
-                "this node's mailbox index has reached its limit of agents; use another node, or restart this one")
+                "the limit of agents in this node's mailbox index is reached; use another node, or restart this one")
         }
         let node = coordinator(of: agent, tx)
         guard node != tx.cluster.me || tx.cluster.isStale else {

@@ -90,7 +90,7 @@ package struct Mailboxes: Service {
     mutating func close(_ agent: Name, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         let key = try Self.key(of: agent)
         guard tx.documents.exists(DocumentKind.mailbox.name(key)) else {
-            throw .notFound("\(agent.shown) has no mailbox here")
+            throw .notFound("\(agent.shown) has no mailbox at this node")
         }
         put(key, [.remove], &tx)
         return .noContent()

@@ -37,13 +37,15 @@ struct Limit: JSONRecord {
     var concurrency: Int?, requestsPerMinute: Int?, tokensPerMinute: Int?
 
     static let fields: [JSONField<Self>] = [
-        .ifSet("concurrency", \.concurrency, .integer(1...100_000), "The most calls at a time. Further calls wait."),
+        .ifSet(
+            "concurrency", \.concurrency, .integer(1...100_000),
+            "The maximum number of concurrent calls. Further calls wait."),
         .ifSet(
             "requests_per_minute", \.requestsPerMinute, .integer(1...100_000),
-            "The most calls in any 60 seconds. Further calls get 429 with `Retry-After`."),
+            "The maximum number of calls in any 60 seconds. Further calls get 429 with `Retry-After`."),
         .ifSet(
             "tokens_per_minute", \.tokensPerMinute, .integer(1...1 << 40),
-            "The most tokens in any 60 seconds. A running call counts with its estimate."),
+            "The maximum number of tokens in any 60 seconds. A running call counts with its estimate."),
     ]
 
     var hasRate: Bool { requestsPerMinute != nil || tokensPerMinute != nil }

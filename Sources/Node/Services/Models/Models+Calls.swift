@@ -18,7 +18,7 @@ extension Models {
         try tx.clients.checkOpen()
         guard calls.count < Self.maximumCalls, byteCount + body.byteCount <= Self.maximumBytes else {
             throw NodeError(
-                .unavailable, "this node is at its limit of open model calls; retry, or use another node",
+                .unavailable, "this node's limit of open model calls is reached; retry later or at another node",
                 retrySeconds: 1)
         }
         let task = tx.call.attachment as? ModelKey.TaskReference

@@ -217,7 +217,9 @@ extension Models {
             Route(
                 .put, path, "Set \(subject)", about: "It holds for the whole cluster, or for each side of a partition.",
                 tag: Spending.tag, needs: writing,
-                statuses: [200: "It was changed.", 201: "It was created.", 507: "There are too many."]
+                statuses: [
+                    200: "It was changed.", 201: "It was created.", 507: "The maximum number of limits is reached.",
+                ]
             ) { (_, request: Setting<Path, Limit>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
                 let isNew = try Spending.checkCapacity(for: scope.key, of: .modelLimit, "limits on model calls", tx)

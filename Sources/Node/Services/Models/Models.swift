@@ -213,7 +213,7 @@ package struct Models: Service {
         for session in pool.gateways.keys.sorted() {
             let silenceMs = pool.silenceMs(of: session, tx)
             if silenceMs >= Pool.lostMs || !Self.mayServe(session, tx) {
-                tx.clients.end(session, code: 1_008, "the gateway is silent, or has lost its grants")
+                tx.clients.end(session, code: 1_008, "the gateway has stopped responding, or has lost its grants")
             } else if silenceMs >= Pool.asleepMs {
                 for number in attempts.keys.sorted() where attempts[number]?.target.gateway == session {
                     moveOn(from: number, &tx)

@@ -37,7 +37,7 @@ extension Queues {
 
     /// Responds with a stream of all matching events, or of a share of a group's events.
     mutating func openStream(_ query: StreamQuery, _ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {
-        guard let request = tx.call.request else { throw .invalid("a stream needs a request of its own") }
+        guard let request = tx.call.request else { throw .invalid("a stream needs its own request") }
         let filter = try Filter(scope: query.scope, topic: query.topic, types: query.types, agents: query.agents)
         guard let name = query.group else {
             let cursor = query.lastEventID.isEmpty ? query.cursor : query.lastEventID

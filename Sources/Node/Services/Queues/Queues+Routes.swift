@@ -194,7 +194,7 @@ struct Settlement: JSONView {
     static let fields: [JSONField<Self>] = [
         .computed("acked", { $0.isAck ? $0.known : nil }, .optional(.count)).omittingNull,
         .computed("nacked", { $0.isAck ? nil : $0.known }, .optional(.count)).omittingNull,
-        .computed("unknown", \.unknown, .list(of: .uuid), "The ids of events that are unknown here."),
+        .computed("unknown", \.unknown, .list(of: .uuid), "The ids of events that are unknown at this node."),
     ]
 }
 

@@ -141,8 +141,9 @@ extension Queues {
         } else if !exchange(&paging.isUnavailable, with: true) {
             tx.log(
                 .error,
-                "group \(name): no reachable node has \(entries.count) entries of its backlog; it delivers newer events, and "
-                    + "these once a node with them returns")
+                "group \(name): no reachable node has \(entries.count) entries of its backlog; it delivers newer "
+                    + "events now, and the missing ones when a node that has them returns"
+            )
         }
         groups[name]?.paging = paging
     }

@@ -133,7 +133,8 @@ package struct Queues: Service {
     }
 
     private static func unknown(_ name: String) -> NodeError {
-        .notFound("no queue group \(name.prefix(128)) is known here; a group is created by its first subscriber")
+        .notFound(
+            "no queue group \(name.prefix(128)) is known at this node; a group is created by its first subscriber")
     }
 
     // MARK: - Following

@@ -74,7 +74,7 @@ package struct Replies: Service {
             traits: RequestTraits(.write, needsState: false, needsWritable: false),
             statuses: [
                 200: "The reply.",
-                409: "The id already exists with different content, or `ack` asks for more nodes than there are.",
+                409: "The id already exists with different content, or `ack` requires more nodes than exist.",
             ], rawBody: NewBusEvent.self
         ) { try $0.ask($2, $1, &$3) }.idempotent(.byID)
             .responding(504, "No reply arrived in time; the request stays published.", Pending.self)

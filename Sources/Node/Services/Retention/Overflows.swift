@@ -71,7 +71,7 @@ struct Overflows: Sendable {
                 }
                 continue
             }
-            let limit = "the space for them at the node \(name) (--log-bytes, and half of --history-bytes)"
+            let limit = "the space for pending events at the node \(name) (--log-bytes, and half of --history-bytes)"
             _ = Consumers.with(&tx) { consumers, tx in
                 var cursor = ByteCursor(value.span.bytes)
                 while let overflow = Overflow(&cursor, value.span.bytes) {

@@ -121,7 +121,7 @@ extension Retention {
         guard tx.documents.fieldCount(of: document) < limit || tx.documents.value(of: field, in: document) != nil else {
             throw NodeError(
                 .limitReached,
-                "\(document) has reached its limit of \(limit) entries; use a wider pattern, or one that is already there"
+                "the limit of \(limit) entries in \(document) is reached; use a wider pattern, or an existing one"
             )
         }
         return try tx.putOrCreate(document, [.set(field: field, value: value)])

@@ -58,8 +58,9 @@ struct Budget: JSONRecord {
     static let dollars = JSONType<Double>.number(0...1_000_000).converting(
         read: { UInt64(($0 * 1_000_000).rounded()) }, write: { Double($0) / 1_000_000 })
     static let fields: [JSONField<Self>] = [
-        .ifSet("usd", \.microdollars, dollars, "The most dollars. Models without a price are then refused."),
-        .ifSet("tokens", \.tokens, .integer(0...1_000_000_000_000), "The most prompt and completion tokens."),
+        .ifSet(
+            "usd", \.microdollars, dollars, "The limit in dollars. If it is set, models without a price are refused."),
+        .ifSet("tokens", \.tokens, .integer(0...1_000_000_000_000), "The limit on prompt and completion tokens."),
         .field(
             "per", \.period, .choice,
             "Days and months are in UTC. `execution` gives each execution of a workflow the full amounts."),

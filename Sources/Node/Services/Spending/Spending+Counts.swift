@@ -105,7 +105,7 @@ struct CostSummary: JSONView {
         .computed("unpriced_tokens", \.total.unpricedTokens, .count),
         .computed("by_model", \.byModel, .map(of: .record)), .computed("by_agent", \.byAgent, .map(of: .record)),
         .computed("by_day", \.byDay, .map(of: .record)),
-        .computed("by_workflow", \.byWorkflow, .map(of: .record), "Without the calls outside executions."),
+        .computed("by_workflow", \.byWorkflow, .map(of: .record), "Excludes calls outside executions."),
     ]
 
     init(_ tx: borrowing Transaction) throws(NodeError) {

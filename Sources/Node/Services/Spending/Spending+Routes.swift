@@ -46,7 +46,7 @@ extension Spending {
     ) throws(NodeError) -> Bool {
         guard !tx.documents.exists(kind.name(key)) else { return false }
         guard tx.keys(of: kind).count < maximumSettings else {
-            throw NodeError(.limitReached, "there are \(maximumSettings) \(plural), which is the limit; delete some")
+            throw NodeError(.limitReached, "the limit of \(maximumSettings) \(plural) is reached; delete some")
         }
         return true
     }
@@ -73,7 +73,7 @@ extension Spending {
                 .put, path, "Set \(subject)",
                 about: "A change keeps the spending so far. An amount of 0 also stops the calls that are running.",
                 tag: tag, needs: writing,
-                statuses: [200: "It was changed.", 201: "It was created.", 507: "There are too many."]
+                statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of budgets is reached."]
             ) { (spending, request: Setting<Path, Budget>, tx) in
                 try spending.set(request.value, for: scope(request.path), &tx)
             }.example(#"{"usd": 5, "per": "day"}"#),
@@ -83,7 +83,8 @@ extension Spending {
                 return .ok(view)
             },
             Route(
-                .delete, path, "Delete \(subject)", about: "This lifts the limit, and forgets the spending against it.",
+                .delete, path, "Delete \(subject)",
+                about: "This removes the limit and resets the spending counted against it.",
                 tag: tag, needs: writing, traits: .end, statuses: [404: missing]
             ) { (_, path: Path, tx) in try delete(scope(path), &tx) },
         ]
@@ -176,7 +177,7 @@ extension Spending {
         Route(
             .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
             tag: tag, needs: [.write(.cluster, "prices")],
-            statuses: [200: "It was changed.", 201: "It was created.", 507: "There are too many."]
+            statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."]
         ) { (_, request: Setting<PricePath, Price>, tx) -> Response<PriceView> in
             let isNew = try checkCapacity(for: request.path.model, of: .price, "prices", tx)
             let stamp = try tx.set(Price.stored, in: request.path.model, to: request.value)

@@ -146,7 +146,8 @@ package struct Spending: Service {
         let reason =
             shares.left < wanted
             ? "has \(text(shares.left)) left, and this call may use \(text(wanted)); lower the call's length limit, or raise"
-            : "is used up, except for the share of a node that lost its data and may have spent it; delete and set again"
+            : "is used up, except for the share of a node that lost its data and may have spent it; "
+                + "delete and re-create"
         return NodeError(.budgetExceeded, "the budget of \(scope) \(reason) the budget at \(scope.path)")
     }
 

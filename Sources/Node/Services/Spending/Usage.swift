@@ -37,7 +37,9 @@ package struct Usage: Equatable, JSONRecord {
         .field("model", \.model, .name), .field("prompt_tokens", \.promptTokens, count),
         .field("completion_tokens", \.completionTokens, count),
         .field("cached_tokens", \.cachedTokens, count).omitting(json: "0"),
-        .ifSet("cost", \.cost, .number, "In dollars, at the price of the moment. Missing if the model had no price."),
+        .ifSet(
+            "cost", \.cost, .number,
+            "In dollars, at the price when the call was made. Missing if the model had no price."),
     ]
 
     var tokens: Int { promptTokens + completionTokens }

@@ -97,7 +97,8 @@ struct TaskDecider: Sendable {
         case .claim(let agent, let leaseMs, let seat): try claim(agent, leaseMs, seat, into: &effects)
         case .award(let agent): try claim(agent, nil, nil, isAward: true, into: &effects)
         case .confirm: confirm(into: &effects)
-        case .lost: if let claimed = state.claimed { lose(claimed, "\(claimed.agent.shown) is gone", into: &effects) }
+        case .lost:
+            if let claimed = state.claimed { lose(claimed, "\(claimed.agent.shown) has disconnected", into: &effects) }
         case .heartbeat(let agent, let token): try heartbeat(agent, token, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
         case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
@@ -119,15 +120,17 @@ struct TaskDecider: Sendable {
         if let claimed = state.claimed {
             guard claimed.agent == agent else {
                 throw .conflict(
-                    "task \(id.shown) is claimed by \(claimed.agent.shown) until \(claimed.lease.text); claim another, "
-                        + "or this one if it is open again then")
+                    "task \(id.shown) is claimed by \(claimed.agent.shown) until \(claimed.lease.text); claim another "
+                        + "task, or retry after that time"
+                )
             }
             return try renew(claimed, forMs: leaseMs, at: seat, into: &effects)
         }
         if state.status == .waiting, let highest = state.highest {
             throw .conflict(
-                "task \(id.shown) has failed \(highest.attempt) of \(state.terms.maxAttempts) times, and is open again "
-                    + "at \(highest.lease.text); claim it then")
+                "task \(id.shown) has failed \(highest.attempt) of \(state.terms.maxAttempts) times, and reopens at "
+                    + "\(highest.lease.text); claim it then"
+            )
         }
         try checkBids(agent)
         guard state.isAvailable else {
@@ -226,11 +229,13 @@ struct TaskDecider: Sendable {
     private func checkBids(_ agent: Name) throws(NodeError) {
         if let until = state.bidsUntilMs {
             throw .conflict(
-                "task \(id.shown) takes bids until \(ISOTime.text(milliseconds: until)); bid with POST /api/tasks/{id}/bids"
+                "task \(id.shown) accepts bids until \(ISOTime.text(milliseconds: until)); "
+                    + "bid with POST /api/tasks/{id}/bids"
             )
         }
         guard state.bids.isEmpty || state.bids.contains(where: { $0.agent == agent }) else {
-            throw .conflict("task \(id.shown) goes to one of the \(state.bids.count) agents that have bid for it")
+            throw .conflict(
+                "task \(id.shown) will be assigned to one of the \(state.bids.count) agents that have bid for it")
         }
     }
 
@@ -287,7 +292,7 @@ struct TaskDecider: Sendable {
             return
         }
         let claim = try checkHolds(agent, token)
-        if failure.isLost { return lose(claim, failure.reason ?? "\(agent.shown) is gone", into: &effects) }
+        if failure.isLost { return lose(claim, failure.reason ?? "\(agent.shown) has disconnected", into: &effects) }
         end(claim, failure.reason ?? "\(agent.shown) failed", report: failure, into: &effects)
     }
 
@@ -332,13 +337,13 @@ struct TaskDecider: Sendable {
     ) throws(NodeError) {
         guard let result = state.result else {
             throw .conflict(
-                "task \(id.shown) is \(state.status.rawValue); what is rated is the work on a completed task")
+                "task \(id.shown) is \(state.status.rawValue); only a completed task can be rated")
         }
         // The poster and the worker may rate each other.
         let isOfPoster = by == result.agent && by != state.terms.createdBy
         if let known = (isOfPoster ? state.record.posterRating : state.record.rating)?.rating {
             if known == rating { return }
-            throw .conflict("task \(id.shown) was rated \(known) already; a task is rated once")
+            throw .conflict("task \(id.shown) was already rated \(known); a task can be rated only once")
         }
         let value = TaskRating(rating: rating, by: by, atMs: cluster.nowMs, note: note)
         let judged = isOfPoster ? state.terms.createdBy : result.agent
@@ -356,13 +361,14 @@ struct TaskDecider: Sendable {
         case .open, .claimed, .waiting: return
         case .completed:
             let agent = state.result?.agent.shown ?? "somebody"
-            throw .conflict("task \(id.shown) was completed by \(agent); there is nothing left to do")
+            throw .conflict("task \(id.shown) was completed by \(agent); claim another task")
         case .failed:
             throw .conflict(
-                "task \(id.shown) has failed \(state.attempts) times (\(state.highest?.reason ?? "no reason")), and is not "
-                    + "tried again")
+                "task \(id.shown) has failed \(state.attempts) times (\(state.highest?.reason ?? "no reason")), and "
+                    + "will not be retried"
+            )
         case .expired: throw .conflict("the deadline of task \(id.shown) has passed; post another one")
-        case .cancelled: throw .conflict("task \(id.shown) was cancelled; nobody needs it any more")
+        case .cancelled: throw .conflict("task \(id.shown) was cancelled; stop working on it")
         }
     }
 
@@ -382,14 +388,15 @@ struct TaskDecider: Sendable {
     private func refusal(of agent: Name, _ token: FencingToken) -> NodeError {
         guard let highest = state.highest, token <= highest.token else {
             return .conflict(
-                "unknown token \(token.rawValue): as far as this node has read, task \(id.shown) was not claimed under "
-                    + "it; send the Hypha-Clock of the response that granted it")
+                "unknown token \(token.rawValue) for task \(id.shown); "
+                    + "if it was granted at another node, send the Hypha-Clock of that response"
+            )
         }
         guard token >= highest.firstToken else {
             return .staleToken(token, highest.token, "task \(id.shown)", whose: whose)
         }
         guard highest.agent == agent else {
-            return .conflict("token \(token.rawValue) is not \(agent.shown)'s: \(whose)")
+            return .conflict("token \(token.rawValue) does not belong to \(agent.shown): \(whose)")
         }
         return .conflict("your claim under token \(token.rawValue) has ended: \(whose)")
     }
@@ -397,10 +404,10 @@ struct TaskDecider: Sendable {
     /// The task's holder or outcome, for messages.
     private var whose: String {
         if let result = state.result { return "it was completed by \(result.agent.shown)" }
-        guard let highest = state.highest else { return "nobody has claimed it" }
+        guard let highest = state.highest else { return "no agent has claimed it" }
         switch state.status {
         case .claimed: return "it is claimed by \(highest.agent.shown) until \(highest.lease.text)"
-        case .waiting: return "\(highest.reason ?? "the attempt failed"); it is open again at \(highest.lease.text)"
+        case .waiting: return "\(highest.reason ?? "the attempt failed"); it reopens at \(highest.lease.text)"
         case .open: return "it is open; claim it again"
         case .completed, .failed, .expired, .cancelled: return highest.reason ?? "it is \(state.status.rawValue)"
         }
@@ -434,7 +441,7 @@ struct TaskDecider: Sendable {
             // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
             if state.status == .waiting, state.dueMs == moment { reopen("its pause is over", into: &effects) }
         } else {
-            reopen(state.highest == nil ? "the time for bids is over" : "its pause is over", into: &effects)
+            reopen(state.highest == nil ? "bidding has closed" : "its pause is over", into: &effects)
         }
     }
 
@@ -492,7 +499,7 @@ struct TaskDecider: Sendable {
         if hasRetired {
             reopen("\(claimed.agent.shown) has retired", into: &effects)
         } else if state.isReturned {
-            returnTask("\(claimed.agent.shown) did not wait any longer", into: &effects)
+            returnTask("\(claimed.agent.shown) stopped waiting for the task", into: &effects)
         }
     }
 
@@ -514,7 +521,7 @@ struct TaskDecider: Sendable {
             write(result, into: &effects)
             let revoked = TaskEvent(
                 kind: .revoked, agent: result.agent, token: result.token, attempt: result.attempt,
-                reason: "completed by \(kept.agent.shown), too, whose result counts")
+                reason: "also completed by \(kept.agent.shown), whose result is kept")
             effects.append(.publish(revoked))
         }
     }

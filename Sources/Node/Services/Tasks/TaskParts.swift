@@ -11,7 +11,7 @@ package struct TaskInput: Equatable, JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .field("input", \.value, .optional(.json), "The input for the agent; `description` by default.").omittingNull,
-        .field("parts", \.parts, TaskPart.list, "Texts, data and files for the agent.").omitting(json: "[]"),
+        .field("parts", \.parts, TaskPart.list, "Text, data and files for the agent.").omitting(json: "[]"),
         .ifSet("conversation_id", \.conversation, .name, "Groups the tasks of one conversation."),
         .ifSet("metadata", \.metadata, .object, "The client's own fields, which the agent receives."),
     ]

@@ -87,7 +87,7 @@ struct CompletionReport: ReportBody {
         .field(
             "result", \.result, .optional(.json),
             "The result, which may be null. If it is missing, the attempt's `output`."),
-        .field("parts", \.parts, TaskPart.list, "Texts, data and files that belong to the result."),
+        .field("parts", \.parts, TaskPart.list, "Text, data and files that belong to the result."),
         .ifSet("metadata", \.metadata, .object, "The agent's own fields."), .usage(\.usage),
     ]
 
@@ -106,7 +106,7 @@ struct FailureReport: ReportBody {
         .token(\.token, isRequired: true), .ifSet("reason", \.reason, .shortText),
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
         .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
-        .field("retry", \.mayRetry, .bool, "False if another attempt is useless."), .usage(\.usage),
+        .field("retry", \.mayRetry, .bool, "False if the task should not be retried."), .usage(\.usage),
     ]
 
     var statement: Statement { .fail(self) }
@@ -114,7 +114,9 @@ struct FailureReport: ReportBody {
     func validate() throws(NodeError) {
         guard retryMs == nil || mayRetry else { throw .invalid(field: "retry_after_ms", "excludes retry: false") }
         guard !isLost || mayRetry && retryMs == nil else {
-            throw .invalid(field: "lost", "excludes retry and retry_after_ms; a lost task is offered again at once")
+            throw .invalid(
+                field: "lost",
+                "cannot be combined with retry or retry_after_ms; a lost task is offered again immediately")
         }
     }
 }
@@ -141,7 +143,9 @@ struct SuspensionReport: ReportBody {
         .token(\.token, isRequired: true),
         .field(
             "until", \.calls, .distinct(.callName, count: 0...Offer.maximumCalls),
-            "Names of the step's calls. It is offered again when one of them has ended, or at once if there are none."),
+            "The calls to wait for. The step is offered again when one of them has ended, or immediately if the list "
+                + "is empty."
+        ),
     ]
 
     var statement: Statement { .suspend(until: calls) }
@@ -183,7 +187,7 @@ struct OutputReport: ReportBody {
     var data: JSONValue?
 
     static let fields: [JSONField<Self>] = [
-        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "In place of `text`."), .token(\.token),
+        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "An alternative to `text`."), .token(\.token),
     ]
 
     var statement: Statement { .remark(.output(text.map { .string($0) } ?? data ?? .null)) }

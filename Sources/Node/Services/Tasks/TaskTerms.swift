@@ -21,7 +21,9 @@ package struct AttemptSettings: Equatable, JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .ifSet(
-            "timeout_ms", \.timeoutMs, .integer(1...longestMs), "The longest time for one attempt. Nothing extends it."),
+            "timeout_ms", \.timeoutMs, .integer(1...longestMs),
+            "The time limit of one attempt. It cannot be "
+                + "extended."),
         .ifSet(
             "lease_ms", \.leaseMs, .integer(leases),
             "How long a claim lasts unless it is renewed. By default until the timeout, or 300,000 without one."),
@@ -30,7 +32,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
             "How long a claim lasts after a heartbeat; 12,000 by default. If it is set, checkpoints count as heartbeats."
         ),
         .field(
-            "strict", \.isStrict, .bool, "Only a majority of the nodes grants it, and superseded tokens are refused."),
+            "strict", \.isStrict, .bool, "A claim needs a majority of the nodes, and superseded tokens are refused."),
         .field("priority", \.priority, .integer(-100...100), "Waiting agents get the tasks with higher values first."),
     ]
 
@@ -97,24 +99,26 @@ package struct TaskTerms: Equatable, JSONRecord {
         .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly,
         .computed("id", \.id, .anyName),
         .field("created_by", \.createdBy, .name, "The agent that posts the task; the caller by default."),
-        .field("assigned_to", \.reservedFor, namesOrOne, "Only these agents may claim it, or only this one.").inputOnly,
+        .field("assigned_to", \.reservedFor, namesOrOne, "The agent or agents that may claim the task.").inputOnly,
         .computed(
-            "assigned_to", \.reservedFor, names, "Only these agents may claim it; later, the agent that does it."),
+            "assigned_to", \.reservedFor, names,
+            "The agents that may claim the task; after a claim, the assigned agent."),
         .required("description", \.description, .text(bytes: 1...(64 << 10))),
         .field("skills_required", \.skills, names, "The capabilities or resources that an agent needs to claim it."),
-        .field("deadline_at", \.deadlineMs, .optional(.time), "When it must be done; not in the past."),
+        .field("deadline_at", \.deadlineMs, .optional(.time), "The deadline, which must be in the future."),
         .inline(\.settings),
         .field(
             "retry_ms", \.retryMs, .integer(0...3_600_000),
-            "The pause after the first failure. Each further one doubles."),
+            "The delay after the first failure. It doubles with each further failure."),
         .field("max_attempts", \.maxAttempts, .integer(1...1_000)),
         .field(
             "reward", \.reward, .integer(rewards),
-            "Credits for the agent that does it, reserved from the poster's account."),
+            "Credits for the agent that completes the task, reserved from the poster's account."),
         .field(
             "choose", \.choice, .choice,
-            "Which waiting agent gets it: the `best` one by reputation, load and price, one by `signals`, or the one that "
-                + "`bids` the least."),
+            "How the agent is chosen: `best` by reputation, load and price, `signals` by signal strength, or `bids` by "
+                + "the lowest bid."
+        ),
         .field(
             "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
             "With `choose: bids`, how long agents may bid; 5,000 by default."
@@ -134,9 +138,12 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     package mutating func validate() throws(NodeError) {
         guard !id.isOfferedTask else {
-            throw .invalid(field: "id", "ids with a colon name the steps of executions; choose one without")
+            throw .invalid(
+                field: "id", "ids with a colon are reserved for the steps of executions; choose an id without a colon")
         }
-        guard id != "claim" else { throw .invalid(field: "id", "/api/tasks/claim is another route; choose another id") }
+        guard id != "claim" else {
+            throw .invalid(field: "id", "the id claim is reserved for the route /api/tasks/claim; choose another id")
+        }
         guard choice == .bids || bidMs == nil else { throw .invalid(field: "bid_ms", "needs \"choose\": \"bids\"") }
         if choice == .bids { bidMs = bidMs ?? 5_000 }
         if settings.timeoutMs == nil { settings.leaseMs = settings.leaseMs(hasHeartbeats: false) }
@@ -146,8 +153,9 @@ package struct TaskTerms: Equatable, JSONRecord {
     func checkIsFor(_ agent: Name) throws(NodeError) {
         guard reservedFor.isEmpty || reservedFor.contains(agent) else {
             throw .forbidden(
-                "task \(id.shown) is for \(reservedFor.map(\.shown).joined(separator: ", ")) alone; claim one that is "
-                    + "for anybody")
+                "task \(id.shown) is reserved for \(reservedFor.map(\.shown).joined(separator: ", ")); "
+                    + "claim another task"
+            )
         }
     }
 

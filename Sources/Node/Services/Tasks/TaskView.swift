@@ -20,7 +20,8 @@ package struct TaskView: JSONView {
         static let schemaName: String? = "TaskAttempt"
         static let fields: [JSONField<Self>] = [
             .computed(
-                "attempt", \.attempt.number, .integer, "An attempt whose agent was lost is repeated under its number."),
+                "attempt", \.attempt.number, .integer,
+                "An attempt whose agent was lost is repeated with the same number."),
             .computed("agent_id", \.attempt.agent, .anyName), .computed("started_at", \.attempt.startedMs, .time),
             .computed("ended_at", \.attempt.endedMs, .optional(.time)),
             .computed("error", \.attempt.error, .optional(.text)),
@@ -57,7 +58,7 @@ package struct TaskView: JSONView {
             "The fencing token of the claim, while it lasts."),
         .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
         .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
-        .computed("reason", \.reason, .optional(.text), "Why it is not done, if it was tried."),
+        .computed("reason", \.reason, .optional(.text), "The reason why the last attempt did not complete the task."),
         .computed("result", { $0.result?.output.value ?? .null }, .json),
         .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
         .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,
@@ -68,7 +69,7 @@ package struct TaskView: JSONView {
             "The worker's rating of the poster."),
         .computed("paid", \.state.record.paid, .optional(.record), "The agent that got the reward."),
         .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
-        .computed("question", { $0.state.question ?? .null }, .json, "The question that its agent waits on, or null."),
+        .computed("question", { $0.state.question ?? .null }, .json, "The agent's pending question, or null."),
         .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
     ]
@@ -154,8 +155,9 @@ extension Tasks {
         static let fields: [JSONField<Self>] =
             [
                 .computed("agent_id", \.agent, .anyName),
-                .computed("score", \.reputation.score, .integer, "The good marks minus the bad ones."),
-                .computed("reasons", \.reasons, .record, "The last ones, the newest first."),
+                .computed(
+                    "score", \.reputation.score, .integer, "The number of good ratings minus the number of bad ones."),
+                .computed("reasons", \.reasons, .record, "The latest ratings, newest first."),
             ] + merits.map { name, merit in .computed(name, { $0.reputation[merit] }, .count) }
 
         init(of agent: Name, _ tx: borrowing Transaction) throws(NodeError) {

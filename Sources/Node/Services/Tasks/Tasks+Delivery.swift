@@ -35,9 +35,12 @@ struct Assignment: JSONView {
         .computed(
             "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,
             "The timeout of the attempt; without one, the end of its lease."),
-        .computed("lease_expires_at", \.claim.lease.untilMs, .time, "Heartbeats move this time."),
-        .computed("agent_id", { $0.prompt?.agent }, .optional(.anyName), "For a gateway: the agent whose work it does.")
-            .omittingNull,
+        .computed("lease_expires_at", \.claim.lease.untilMs, .time, "Each heartbeat extends this time."),
+        .computed(
+            "agent_id", { $0.prompt?.agent }, .optional(.anyName),
+            "For a gateway: the prompt agent that the task is for."
+        )
+        .omittingNull,
         .computed(
             "prompt", { $0.prompt?.settings }, .optional(.record), "For a gateway: that agent's model and prompt."
         ).omittingNull,
@@ -85,7 +88,8 @@ extension Tasks {
         var most = 1, waitMs = 0
 
         static let fields: [JSONField<Self>] = [
-            .agent(\.agent), .field("max", \.most, .integer(1...1_000), "The most tasks."), .waitMs(\.waitMs),
+            .agent(\.agent), .field("max", \.most, .integer(1...1_000), "The maximum number of tasks."),
+            .waitMs(\.waitMs),
         ]
     }
 
@@ -126,7 +130,7 @@ extension Tasks {
         let (agent, nowMs) = (try tx.agent(or: claim.agent), tx.nowMs)
         if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
         guard let request = tx.call.request, tx.call.canWait else {
-            throw NodeError.unavailable("too many requests wait here already; retry later or at another node")
+            throw NodeError.unavailable("too many requests are waiting at this node; retry later or at another node")
         }
         let session = lastPoll.map { SessionID($0.rawValue + 1) } ?? .firstPoll(&tx)
         lastPoll = session

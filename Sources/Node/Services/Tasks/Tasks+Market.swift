@@ -70,15 +70,18 @@ extension Tasks {
         let nowMs = tx.nowMs
         guard let until = state.bidsUntilMs, nowMs < until else {
             throw .conflict(
-                "task \(task.shown) takes no bids \(state.terms.choice == .bids ? "any more" : "(choose: bids)")"
-                    + "; it is \(state.status.rawValue)")
+                "task \(task.shown) accepts no bids \(state.terms.choice == .bids ? "any more" : "(choose: bids)"); "
+                    + "it is \(state.status.rawValue)"
+            )
         }
         guard price <= state.terms.reward || state.terms.reward == 0 else {
-            throw .conflict("task \(task.shown) pays \(state.terms.reward) at the most, and \(price) is more")
+            throw .conflict(
+                "the bid of \(price) exceeds the reward of task \(task.shown); bid at most \(state.terms.reward)")
         }
         guard state.bids.count < TaskState.maximumBids || state.bids.contains(where: { $0.agent == agent })
         else {
-            throw .conflict("\(state.bids.count) agents have bid for task \(task.shown), which is the most")
+            throw .conflict(
+                "the limit of \(state.bids.count) bids for task \(task.shown) is reached; bid for another task")
         }
         let stamp = try tx.set(TaskField.bids[agent], in: task, to: Bid(price: price, note: offer.note, atMs: nowMs))
         let data: JSONValue = ["task_id": .name(task), "agent_id": .name(agent), "price": .number(price)]

@@ -64,7 +64,7 @@ extension Tasks {
         do throws(NodeError) {
             try publish("chunk", task, output.fields, like: output, &tx)
         } catch {
-            tx.log(.warning, "task \(task.shown): its output is not published: \(error.message)")
+            tx.log(.warning, "task \(task.shown): cannot publish its output: \(error.message)")
         }
     }
 

@@ -27,12 +27,12 @@ extension Tasks {
             "The first result of any agent that has held a claim counts. A `strict` task refuses superseded tokens."),
         route(
             ending: FailureReport.self, "Give up a task",
-            "After a pause it is open again, until it has failed `max_attempts` times."),
+            "The task reopens after a delay, until it has failed `max_attempts` times."),
         route(
             ending: SuspensionReport.self, "Suspend a step until one of its calls has ended",
             "The step needs no agent in the meantime. That does not count as an attempt."),
         route(
-            HeartbeatReport.self, "Show that a task's agent is alive",
+            HeartbeatReport.self, "Send a heartbeat for a task",
             "From the first heartbeat on, the claim lasts `heartbeat_ms` after the latest one. Send one every 3 seconds."
         ),
         route(CheckpointReport.self, "Save the progress of a task", "The next attempt gets `value`."),
@@ -140,8 +140,10 @@ extension Tasks {
     {
         guard let claim = state.claimed, claim.isGranted, claim.covers(agent, token ?? claim.token) else {
             throw .conflict(
-                "\(agent.shown) does not hold task \(state.id.shown) under this token, as far as this node has read; the task "
-                    + "is \(state.status.rawValue)")
+                "\(agent.shown) does not hold task \(state.id.shown) under this token, and the task is "
+                    + "\(state.status.rawValue); if it was claimed at another node, send the Hypha-Clock of that "
+                    + "response"
+            )
         }
         return claim
     }
@@ -151,7 +153,10 @@ extension Tasks {
         let (task, agent) = (report.task, try Self.reporter(report.agent, tx))
         try check([.write, .read], task, tx)
         guard let state = try find(task, tx) else {
-            throw NodeError.conflict("\(agent.shown) was not given \(task.shown), as far as this node has read")
+            throw NodeError.conflict(
+                "\(agent.shown) was not given \(task.shown); if it was claimed at another node, send "
+                    + "the Hypha-Clock of that response"
+            )
         }
         var token: FencingToken {
             get throws(NodeError) {
@@ -236,7 +241,9 @@ extension Tasks {
                     ?? record.attempts.last(where: { $0.agent == agent })
             else {
                 throw .conflict(
-                    "\(agent.shown) was not given \(state.id.shown) under this token, as far as this node has read")
+                    "\(agent.shown) was not given \(state.id.shown) under this token; if it was claimed "
+                        + "at another node, send the Hypha-Clock of that response"
+                )
             }
             try line.publish(
                 execution: state.offer.map { ($0.execution, $0.workflow) },

@@ -11,19 +11,21 @@ extension Tasks {
     static let changing: [Need] = [.write(.task), .read(.task)]
     private static let statuses: KeyValuePairs = [
         200: "The updated task.", 403: "The agent lacks the named skills, or may not do this.",
-        404: "Unknown task or agent.", 409: "The task is claimed (by whom, until when) or over, or the token is stale.",
-        503: "The task is `strict` and this is the smaller side of a partition, or its coordinator did not respond.",
+        404: "Unknown task or agent.", 409: "The task is claimed by another agent or has ended, or the token is stale.",
+        503:
+            "The task is `strict` and this node is on the minority side of a partition, or its coordinator did not "
+            + "respond.",
     ]
 
     package static let routes = taskRoutes + reportRoutes + [usageRoute]
 
     private static let taskRoutes: [Route<Self>] = [
         Route(
-            .post, "/api/tasks", "Post a task", about: "With an `id` of the client's own, it may be sent again.",
+            .post, "/api/tasks", "Post a task", about: "With your own `id`, the request is safe to repeat.",
             tag: tag, needs: [.write(.task)],
             statuses: [
-                201: "The task.", 200: "It was posted before under this id.", 404: "Unknown agent.",
-                409: "Another task has this id.", 507: "There are 1,000,000 tasks already.",
+                201: "The task.", 200: "A task with this id and content already exists.", 404: "Unknown agent.",
+                409: "Another task has this id.", 507: "The limit of 1,000,000 tasks is reached.",
             ],
             coordinated: .once { (terms: TaskTerms) in terms.reward > 0 && !terms.id.isEmpty ? terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
@@ -34,7 +36,7 @@ extension Tasks {
         Route(
             .get, "/api/tasks/{id}", "Read a task, or wait for its end",
             about:
-                "With `wait_ms`, the response comes once the task is over or its agent asks a question, or after that time.",
+                "With `wait_ms`, the request waits until the task ends, its agent asks a question, or the time is up.",
             tag: tag, needs: [.read(.task)], statuses: [200: "The task.", 404: "Unknown task."]
         ) { try $0.show($1, $2) },
         Route(
@@ -46,7 +48,8 @@ extension Tasks {
             tag: tag, needs: [.read(.task)], statuses: [200: "The events, and the task.", 404: "Unknown task."]
         ) { try $0.follow($1, &$2) },
         Route(
-            .delete, "/api/tasks/{id}", "Cancel a task", about: "Only its poster may. It stays readable for a week.",
+            .delete, "/api/tasks/{id}", "Cancel a task",
+            about: "Only the agent that posted the task may cancel it. It stays readable for a week.",
             tag: tag, needs: changing, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
                 try tasks.coordinator(of: target.task, tx)
@@ -80,7 +83,8 @@ extension Tasks {
         ) { try $0.tell($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .post, "/api/tasks/{id}/rate", "Rate a task's worker or poster",
-            about: "The poster of a completed task rates the work, and the worker rates the poster; each once.",
+            about:
+                "The poster of a completed task rates the worker, and the worker rates the poster. Each can rate once.",
             tag: tag, needs: changing, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, rating: Rate, tx) in
                 _ = try rating.action.sender(tx)
@@ -89,7 +93,7 @@ extension Tasks {
         ) { try $0.rate($1, &$2) },
         Route(
             .post, "/api/tasks/{id}/bids", "Offer to do a task",
-            about: "While it takes bids (`choose: bids`). A later bid replaces an earlier one.", tag: tag,
+            about: "Only while the task accepts bids (`choose: bids`). A later bid replaces an earlier one.", tag: tag,
             needs: changing, statuses: statuses
         ) { try $0.bid($1, &$2) },
         Route(
@@ -117,10 +121,10 @@ extension Tasks {
         static let fields: [JSONField<Self>] = [
             .field("status", \.status, .optional(.choice), "Only tasks with this status."),
             .field("skill", \.skill, .optional(.anyName), "Only tasks that require this skill."),
-            .field("agent_id", \.agent, .optional(.anyName), "Only tasks that this agent does, or did last."),
+            .field("agent_id", \.agent, .optional(.anyName), "Only tasks whose current or last worker is this agent."),
             .field(
                 "for", \.assignee, .optional(.anyName),
-                "Only tasks that are for this agent, or that it does or did last."),
+                "Only tasks that are reserved for this agent, or whose current or last worker it is."),
             .field("conversation_id", \.conversation, .optional(.anyName), "Only tasks of this conversation."),
             .inline(\.page),
         ]
@@ -148,7 +152,7 @@ extension Tasks {
 
         static let fields: [JSONField<Self>] = [
             .inline(\.read),
-            .field("cursor", \.cursor, .optional(.text), "Only later events; by default all that are kept."),
+            .field("cursor", \.cursor, .optional(.text), "Only later events; by default all retained events."),
         ]
     }
 
@@ -175,7 +179,7 @@ extension Tasks {
 
         static let fields: [JSONField<Self>] = [
             .inline(\.action),
-            .field("lease_ms", \.leaseMs, .optional(.integer(AttemptSettings.leases)), "The task's by default."),
+            .field("lease_ms", \.leaseMs, .optional(.integer(AttemptSettings.leases)), "The task's value by default."),
         ]
     }
 
@@ -184,8 +188,9 @@ extension Tasks {
         var parts: [TaskPart] = [], metadata: JSONValue?
 
         static let fields: [JSONField<Self>] = [
-            .inline(\.action), .field("text", \.text, .json), .field("data", \.data, .json, "In place of `text`."),
-            .field("parts", \.parts, TaskPart.list, "Texts, data and files that belong to the input."),
+            .inline(\.action), .field("text", \.text, .json),
+            .field("data", \.data, .json, "An alternative to `text`."),
+            .field("parts", \.parts, TaskPart.list, "Text, data and files that belong to the input."),
             .ifSet("metadata", \.metadata, .object, "The client's own fields."),
         ]
     }

@@ -36,7 +36,7 @@ extension Tasks {
         let state = try state(of: task, tx)
         let status = state.status
         guard !status.isFinal else {
-            throw .conflict("task \(task.shown) is \(status.rawValue); nobody works on it any more")
+            throw .conflict("task \(task.shown) is \(status.rawValue); no agent is working on it")
         }
         guard (input.text == .null) != (input.data == .null) else {
             throw input.text == .null
@@ -77,7 +77,7 @@ extension Tasks {
         var covered = VersionVector()
         if let cursor = query.cursor {
             do throws(DecodeError) { covered = try tx.events.vector(ofCursor: cursor) } catch {
-                throw .badQuery("cursor", "expected the cursor of an earlier answer, unchanged (\(error))")
+                throw .badQuery("cursor", "expected the cursor of an earlier response, unchanged (\(error))")
             }
         }
         let (events, next) = page(of: task, after: covered, for: tx.caller, tx)

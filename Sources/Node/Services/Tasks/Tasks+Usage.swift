@@ -25,10 +25,10 @@ extension Tasks {
             .post, "/api/costs", "Count a model call that did not pass through the cluster",
             about: "It counts toward costs, and not toward budgets. A request with an `id` can be repeated.",
             tag: Spending.tag, needs: [.write(.cluster, "gateway")],
-            statuses: [201: "The call is counted.", 200: "It was counted before."]
+            statuses: [201: "The call is counted.", 200: "A call with this id was already counted."]
         ) { (tasks, report: CallReport, tx) -> Response<MessageView> in
             if let id = report.id, tx.events.position(of: id) != nil {
-                return .ok(MessageView(message: "It was counted before"))
+                return .ok(MessageView(message: "The call was already counted"))
             }
             // The call is recorded in its task.
             if let task = report.task, try tasks.find(task, tx) != nil { _ = try tasks.check([.write], task, tx) }

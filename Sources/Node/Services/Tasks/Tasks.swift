@@ -81,19 +81,19 @@ package struct Tasks: Service {
             try tx.check(.read, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(
-                    "task \(terms.id.shown) exists with another content; post a different one under a new id")
+                    "task \(terms.id.shown) already exists with different content; use a new id for a different task")
             }
             return .done(.ok(TaskView(known, tx), stamp: known.created))
         }
         if let deadline = terms.deadlineMs, deadline <= tx.nowMs {
-            throw .invalid(field: "deadline_at", "has passed: it is \(ISOTime.text(milliseconds: tx.nowMs)) here")
+            throw .invalid(
+                field: "deadline_at", "has passed: the time at this node is \(ISOTime.text(milliseconds: tx.nowMs))")
         }
         guard index.hasCapacity else {
             counters.refused += 1
             throw NodeError(
                 .limitReached,
-                "there are \(TaskIndex.maximum) tasks already, which is the most; those that have ended are "
-                    + "forgotten after a week")
+                "the limit of \(TaskIndex.maximum) tasks is reached; tasks are deleted a week after they end")
         }
         let name = DocumentKind.task.name(terms.id)
         var changes = [.create, TaskField.terms.set(terms)]
@@ -181,9 +181,11 @@ package struct Tasks: Service {
     private static func unknown(_ task: Name) -> NodeError {
         let hint =
             task.isOfferedTask
-            ? "no execution has reached a step of this name that an agent does" : "post it with POST /api/tasks"
+            ? "no execution has reached an agent step with this name" : "post it with POST /api/tasks"
         return .notFound(
-            "unknown task \(task.shown): \(hint); if that was done at another node, send that response's Hypha-Clock")
+            "unknown task \(task.shown): \(hint); if it was created at another node, send the Hypha-Clock of that "
+                + "response"
+        )
     }
 
     // MARK: - Deciding
@@ -228,7 +230,7 @@ package struct Tasks: Service {
         if state.offer == nil || state.claimed?.agent != agent { try Self.checkSkills(of: agent, state.terms, tx) }
         if state.isAvailable, let offer = state.offer {
             guard !offer.isDispatched, offer.refusal == nil, state.need(tx).fits(agent, tx) else {
-                throw .forbidden("the execution of task \(state.id.shown) may not give it to \(agent.shown)")
+                throw .forbidden("the execution of task \(state.id.shown) may not assign it to \(agent.shown)")
             }
             _ = try hasValidInput(&decider, &tx)
         }
@@ -267,7 +269,7 @@ package struct Tasks: Service {
     private static func checkIsPoster(_ agent: Name?, of terms: TaskTerms, to verb: String) throws(NodeError) {
         guard let agent, agent != terms.createdBy else { return }
         throw .forbidden(
-            "task \(terms.id.shown) was posted by \(terms.createdBy.shown), who alone may \(verb) it; \(agent.shown) may not"
+            "\(agent.shown) may not \(verb) task \(terms.id.shown); only its poster, \(terms.createdBy.shown), may"
         )
     }
 
@@ -276,10 +278,10 @@ package struct Tasks: Service {
         let missing = terms.skills.filter { !tx.agents.hasSkill($0, agent) }
         guard !missing.isEmpty else { return }
         throw .forbidden(
-            "\(agent.shown) lacks what task \(terms.id.shown) requires: "
+            "\(agent.shown) lacks skills that task \(terms.id.shown) requires: "
                 + missing.prefix(10).map { $0.shown }.joined(separator: ", ")
                 + (missing.count > 10 ? " and \(missing.count - 10) more" : "")
-                + "; add it to its capabilities or available_resources if it has it")
+                + "; add them to its capabilities or available_resources")
     }
 
     // MARK: - Writing
@@ -536,8 +538,9 @@ package struct Tasks: Service {
     package func measure(into out: inout MetricsWriter) {
         out.family("tasks", .gauge, "Posted tasks, by status.")
         for status in TaskState.Status.allCases { out.sample(["status": status.rawValue], index.all.count(of: status)) }
-        out.gauge("tasks_timed", "Claims, pauses and deadlines whose end this node decides.", documents.timedCount)
-        out.gauge("workers", "Connections over which agents take work.", workers.count)
+        out.gauge(
+            "tasks_timed", "Claims, pauses and deadlines whose timeout this node coordinates.", documents.timedCount)
+        out.gauge("workers", "Connections over which agents receive tasks.", workers.count)
         out.gauge(
             "tasks_waiting", "Tasks and steps for which this node waits for an agent with capacity.",
             workers.waitingCount)
@@ -550,8 +553,8 @@ package struct Tasks: Service {
         out.counter("tasks_posted_total", "Tasks accepted from clients.", published["TaskPosted"] ?? 0)
         out.counter("tasks_refused_total", "Tasks refused at the limit.", counters.refused)
         out.counter("tasks_claimed_total", "Claims granted by this node.", published["TaskClaimed"] ?? 0)
-        out.counter("tasks_completed_total", "Results taken by this node.", published["TaskCompleted"] ?? 0)
-        out.counter("tasks_failed_total", "Attempts that failed, as decided here.", published["TaskFailed"] ?? 0)
+        out.counter("tasks_completed_total", "Results accepted by this node.", published["TaskCompleted"] ?? 0)
+        out.counter("tasks_failed_total", "Failed attempts recorded by this node.", published["TaskFailed"] ?? 0)
         out.counter("tasks_revoked_total", "Claims and results revoked by this node.", published["TaskRevoked"] ?? 0)
     }
 }

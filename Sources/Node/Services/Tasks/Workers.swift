@@ -188,11 +188,11 @@ package struct Workers: Sendable {
     /// A human-readable reason why an open task has no agent.
     package func shortage(of need: Need, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count
-        if !connectedAgents(for: need, tx).isEmpty { return "no \(need.text) has room" }
+        if !connectedAgents(for: need, tx).isEmpty { return "no \(need.text) has free capacity" }
         if need.isPrompt {
-            return "its agent is a model and a prompt, and waits for a gateway: start one with hypha llm"
+            return "its agent is a prompt agent and needs a gateway: start one with hypha llm"
         }
-        return "no \(need.text) takes work at any of \(nodes) node\(nodes == 1 ? "" : "s")"
+        return "no \(need.text) accepts tasks at any of \(nodes) node\(nodes == 1 ? "" : "s")"
     }
 
     // MARK: - Queues

@@ -66,7 +66,7 @@ extension Votes {
             statuses: [
                 201: current, 200: "A vote with this id and content already exists.",
                 403: "Only members of a chat may open a vote in it.",
-                404: unknown, 409: "Another vote has this id.", 507: "There are too many votes.",
+                404: unknown, 409: "Another vote has this id.", 507: "The limit of votes is reached.",
             ]
         ) { try $0.open($1, &$2) }.idempotent(.byID),
         Route(.get, "/api/votes", "List votes, the newest first", tag: tag, needs: []) { try $0.list($1, $2) },

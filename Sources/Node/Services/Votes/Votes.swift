@@ -60,7 +60,9 @@ package struct Votes: Service {
             throw .forbidden("vote \(id.shown) was opened by \(state.terms.by.shown); only that agent may cancel it")
         }
         if state.status == .cancelled { return .ok(state) }
-        guard state.status == .open else { throw .conflict("vote \(id.shown) is over: it is \(state.status.rawValue)") }
+        guard state.status == .open else {
+            throw .conflict("vote \(id.shown) has ended: it is \(state.status.rawValue)")
+        }
         let stamp = try tx.set(VoteState.cancelledField, in: id, to: tx.caller.agent ?? Name(tx.settings.name))
         let cancelled = try self.state(of: id, tx)
         try publish("VoteCancelled", cancelled, &tx)
@@ -113,7 +115,7 @@ package struct Votes: Service {
         guard terms.deadlineMs > nowMs, terms.deadlineMs <= nowMs + UInt64(VoteTerms.times.upperBound) else {
             throw .invalid(
                 field: "deadline_at",
-                "expected a time within a year from now; it is \(ISOTime.text(milliseconds: nowMs)) here")
+                "expected a time within a year from now; the time at this node is \(ISOTime.text(milliseconds: nowMs))")
         }
         guard all.count < Self.maximum else {
             refused += 1

@@ -237,7 +237,7 @@ extension Execution {
         guard let result = result(part.name) else { return failure(part.name)?.reason }
         guard workflow.steps[part.step].isApproval, result.value["approved"] != .bool(true) else { return nil }
         return result.value["by"]?.string.map { "rejected by \($0.isEmpty ? "an operator" : $0)" }
-            ?? "nobody approved in time"
+            ?? "no approval arrived in time"
     }
 
     /// Ends a step that has begun, or opens its parts. The first failure ends it, unless its `on_fail` lets the other

@@ -121,7 +121,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// Refuses a child that would be nested too deeply.
     func checkDepth() throws(NodeError) {
         guard depth >= Workflows.maximumDepth else { return }
-        throw .conflict("workflows within workflows may be \(Workflows.maximumDepth) deep")
+        throw .conflict(
+            "the limit of \(Workflows.maximumDepth) levels of nested workflows is reached; use fewer levels")
     }
 
     /// The author is the only definer unless others are stored.

@@ -356,7 +356,7 @@ struct Expression: Equatable, Sendable {
                 }
                 at += 1
             }
-            guard at < text.count else { throw problem("the text does not end") }
+            guard at < text.count else { throw problem("the string has no closing quote") }
             at += 1
             return String(decoding: found, as: UTF8.self)
         }

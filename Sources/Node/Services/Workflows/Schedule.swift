@@ -53,9 +53,9 @@ struct Schedule: JSONRecord {
         .ifSet(
             "timezone", \.zoneName, .text(bytes: 1...64),
             "The IANA time zone of `cron`, such as `Europe/Berlin`; UTC by default."),
-        .ifSet("every_ms", \.everyMs, .integer(1_000...31_536_000_000), "In place of `cron`."),
-        .field("overlap", \.overlap, .choice, "What happens while the previous execution still runs."),
-        .field("missed", \.missed, .choice, "Which of the times run that have passed while no node was up."),
+        .ifSet("every_ms", \.everyMs, .integer(1_000...31_536_000_000), "An alternative to `cron`."),
+        .field("overlap", \.overlap, .choice, "The action if the previous execution is still running."),
+        .field("missed", \.missed, .choice, "Which missed runs to start after all nodes were down."),
     ]
 
     mutating func validate() throws(NodeError) {
@@ -64,10 +64,10 @@ struct Schedule: JSONRecord {
         }
         guard zoneName == nil || cron != nil else { throw .invalid(field: "timezone", "applies to cron; set cron") }
         guard missed != .all || overlap == .allow else {
-            throw .invalid(field: "missed", "all starts several executions at once; set overlap to allow")
+            throw .invalid(field: "missed", "`all` starts several executions at once; set overlap to allow")
         }
         guard input["scheduled_at"] == nil else {
-            throw .invalid(field: "input", "the node sets its field scheduled_at; use another name")
+            throw .invalid(field: "input", "the field scheduled_at is set by the node; use another name")
         }
     }
 

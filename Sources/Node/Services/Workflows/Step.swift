@@ -97,7 +97,7 @@ struct Step: Sendable {
             throw .invalid(field: "id", "expected letters, digits and _, as in write_report")
         }
         guard !Self.ownNames.contains(id) else {
-            throw .invalid(field: "id", "\(id) has a meaning in expressions; choose another id")
+            throw .invalid(field: "id", "\(id) is a reserved word in expressions; choose another id")
         }
         work = try given.action.work()
         var defaultInput: JSONValue = ["initial": "{{input}}", "previous_steps": "{{previous_steps}}"]

@@ -58,7 +58,7 @@ struct StepDefinition: JSONRecord {
         guard case .object(let fields) = unused.json else { return }
         if let field = retry != nil ? "retry" : fields.first(where: { AttemptSettings().json[$0.key] != $0.value })?.key
         {
-            throw .invalid(field: "\(field)", "applies only to steps that an agent does; limit a wait with within_ms")
+            throw .invalid(field: "\(field)", "applies only to agent steps; limit a wait with within_ms")
         }
     }
 
@@ -137,7 +137,8 @@ struct StepDefinition: JSONRecord {
             if let forMs {
                 guard topic == nil, correlation == nil, withinMs == nil else {
                     throw .invalid(
-                        field: "for_ms", "excludes the other fields; limit a wait for an event with within_ms")
+                        field: "for_ms",
+                        "cannot be combined with the other fields; limit a wait for an event with within_ms")
                 }
                 return work = .pause(ms: forMs)
             }

@@ -44,8 +44,9 @@ struct Workflow: Sendable {
         guard expressionBytes <= Self.maximumExpressionBytes else {
             throw NodeError(
                 .tooLarge,
-                "steps: the expressions have \(expressionBytes) bytes together, and may have "
-                    + "\(Self.maximumExpressionBytes); split the workflow")
+                "steps: the expressions have \(expressionBytes) bytes in total, and the limit is "
+                    + "\(Self.maximumExpressionBytes); split the workflow"
+            )
         }
         var steps = try list.indices.map { (at) throws(NodeError) in
             do throws(NodeError) { return try Step(list[at]) } catch { throw error.located(at: "steps[\(at)]") }
@@ -53,7 +54,7 @@ struct Workflow: Sendable {
         var numbers: [String: Int] = [:]
         for (number, step) in steps.enumerated() {
             guard numbers.updateValue(number, forKey: step.id) == nil else {
-                throw .invalid(field: "steps[\(number)].id", "there is another step \(step.id)")
+                throw .invalid(field: "steps[\(number)].id", "another step already has the id \(step.id)")
             }
         }
         func number(_ id: String, _ place: String) throws(NodeError) -> Int {

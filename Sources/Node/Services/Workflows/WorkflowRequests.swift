@@ -161,7 +161,7 @@ extension Workflows {
         var agent: Name?
 
         static let fields: [JSONField<Self>] = [
-            .execution(\.id), .required("step", \.step, .shortText, "The step that asks."),
+            .execution(\.id), .required("step", \.step, .shortText, "The step that is waiting for an approval."),
             .required("approved", \.isApproved, .bool),
             .field("data", \.data, .json, "Becomes part of the step's output."),
             .agent(\.agent),
@@ -183,7 +183,7 @@ extension JSONField {
                 }
                 return id
             }, write: { $0 })
-        return ifSet("id", path, type, "With an id, the request can be repeated at any node.")
+        return ifSet("id", path, type, "With an id, the request is safe to repeat at any node.")
     }
 }
 

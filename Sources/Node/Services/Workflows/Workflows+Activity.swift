@@ -144,7 +144,8 @@ private struct AgentActivity: JSONView {
 
     static let schemaName: String? = "AgentActivity"
     static let fields: [JSONField<Self>] = [
-        .computed("agent_id", \.agent, .anyName), .computed("steps", \.steps, .record, "At most 20 that it works on."),
+        .computed("agent_id", \.agent, .anyName),
+        .computed("steps", \.steps, .record, "At most 20 of the agent's running steps."),
         .computed("completed", \.completed, .count), .computed("failed", \.failed, .count),
     ]
 }

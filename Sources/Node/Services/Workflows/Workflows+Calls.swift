@@ -65,7 +65,7 @@ extension Workflows {
         }
         let execution = try execution(id, for: tx.caller, tx)
         guard let part = execution.part(name), execution.work(part).isTask else {
-            throw .notFound("execution \(id.shown) has no step \(name.shown) that an agent does")
+            throw .notFound("execution \(id.shown) has no agent step \(name.shown)")
         }
         return (execution, part)
     }
@@ -80,7 +80,8 @@ extension Workflows {
         guard execution.openParts[part.name] != nil, execution.task(part.name)?.isHeld(by: agent, request.token) == true
         else {
             throw .conflict(
-                "\(agent.shown) does not hold task \(request.task.shown) under this token, as far as this node has read"
+                "\(agent.shown) does not hold task \(request.task.shown) under this token; if it was "
+                    + "claimed at another node, send the Hypha-Clock of that response"
             )
         }
         return (execution, part)
@@ -145,7 +146,7 @@ extension Workflows {
             if let known = execution.calls.started[key] ?? new.first(where: { $0.key == key })?.call {
                 guard known.digest != call.digest else { continue }
                 throw .conflict(
-                    "the call \(given.name.shown) exists with other steps or another input; choose another name")
+                    "the call \(given.name.shown) already exists with different steps or input; choose another name")
             }
             while tx.documents.exists(
                 DocumentKind.execution.name(execution.child(forCall: key, generation: call.generation)))
@@ -166,7 +167,10 @@ extension Workflows {
             let key = execution.callKey($0, of: part.name)
             return execution.calls.started[key] == nil && !names.contains(key)
         }) {
-            throw .conflict("until: the step has no call \(unknown.shown), as far as this node has read")
+            throw .conflict(
+                "until: unknown call \(unknown.shown); "
+                    + "if it was started at another node, send the Hypha-Clock of that response"
+            )
         }
         guard !new.isEmpty else { return }
         try checkMayStart(new.count, callsOf: execution, tx)
@@ -192,16 +196,20 @@ extension Workflows {
                 "execution \(execution.id.shown) is paused; suspend the step, and it is offered again afterwards")
         }
         guard execution.calls.started.count + count <= Offer.maximumCalls else {
-            throw NodeError(.tooLarge, "an execution may make \(Offer.maximumCalls) calls; split the workflow")
+            throw NodeError(
+                .tooLarge, "the limit of \(Offer.maximumCalls) calls in one execution is reached; split the workflow")
         }
         guard execution.terms.depth < Self.maximumDepth else {
             throw NodeError(
-                .tooLarge, "executions may be nested \(Self.maximumDepth) deep, and a called workflow takes two levels")
+                .tooLarge,
+                "the limit of \(Self.maximumDepth) levels of nested executions is reached; "
+                    + "use fewer levels (a called workflow takes two)"
+            )
         }
         let own = execution.terms.author.account.flatMap { index.running[$0]?.count } ?? 0
         guard index.runningCount + count <= Self.maximumExecutions, own + count <= Self.maximumExecutions / 4 * 3 else {
             throw NodeError(
-                .limitReached, "too many executions are running, in all or for their author; try again later")
+                .limitReached, "the limit of running executions, in total or for their author, is reached; retry later")
         }
     }
 
@@ -247,7 +255,7 @@ extension Workflows {
         // A child's id is not a cryptographic hash, so it may collide.
         guard child.parent?.id == parent.id, child.parent?.callKey == key, child.terms.author == parent.terms.author
         else {
-            return CallOutcome(error: "another execution has the id \(id) of its child", atMs: tx.nowMs)
+            return CallOutcome(error: "the id \(id) of its child is in use by another execution", atMs: tx.nowMs)
         }
         // An orphan whose parent needs it again is about to continue.
         guard let end = child.end, !child.isOrphan || end.status == .completed else { return nil }

@@ -116,8 +116,8 @@ package struct CostQuery: JSONRecord {
     package static let fields: [JSONField<Self>] = [
         .ifSet("agent_id", \.agent, .anyName, "Only calls of this agent."),
         .ifSet("workflow", \.workflow, .anyName, "Only calls of this workflow."),
-        .ifSet("start_at", \.fromMs, .time, "Only executions that began at this time or later."),
-        .ifSet("end_at", \.toMs, .time, "Only executions that began at this time or earlier."), .inline(\.page),
+        .ifSet("start_at", \.fromMs, .time, "Only executions that started at this time or later."),
+        .ifSet("end_at", \.toMs, .time, "Only executions that started at this time or earlier."), .inline(\.page),
     ]
 
     package init() {}

@@ -187,7 +187,7 @@ extension Workflows {
         else { return nil }
         // A child's id is not a cryptographic hash, so it may collide.
         guard child.terms.parent == "\(execution.id)/\(part.name)", child.terms.author == execution.terms.author else {
-            return .failure("another execution has the id \(id) of its child; start it again under a new id")
+            return .failure("the id \(id) of its child is in use by another execution; start it again with a new id")
         }
         return .child(
             .init(

@@ -105,7 +105,7 @@ extension Workflows {
         guard text.count > maximumValueBytes else { return text }
         throw NodeError(
             .tooLarge,
-            "\(subject) has \(text.count) bytes and may have \(maximumValueBytes); pass a reference instead")
+            "\(subject) has \(text.count) bytes, and the limit is \(maximumValueBytes); pass a reference instead")
     }
 
     /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.
@@ -119,8 +119,9 @@ extension Workflows {
         let share = parent.descendants / max(1, execution.workflow.childSteps) / max(1, siblings)
         guard share > 0 else {
             throw .conflict(
-                "a tree of executions has at most \(Self.maximumDescendants), and this branch has \(parent.descendants) of "
-                    + "them left; use fewer levels or shorter lists")
+                "a tree may have at most \(Self.maximumDescendants) executions, and this branch has "
+                    + "\(parent.descendants) left; use fewer levels or shorter lists"
+            )
         }
         let (version, _) = try workflow(name, tx)
         let definer = try Self.definer(of: name, tx)

@@ -17,8 +17,8 @@ extension Workflows {
 
         static let fields: [JSONField<Self>] = [
             .execution(\.id), .required("from", \.from, .shortText, "The first step that runs again."),
-            .ifSet("input", \.input, .json, "The input; by default the same."),
-            .field("outputs", \.outputs, .entries(of: .json), "Outputs that steps count as having returned."),
+            .ifSet("input", \.input, .json, "The input; by default that of the original execution."),
+            .field("outputs", \.outputs, .entries(of: .json), "Outputs that replace the results of these steps."),
             .newExecutionID(\.newID), .traceparent(\.trace),
         ]
     }
@@ -59,7 +59,7 @@ extension Workflows {
                 throw .invalid(field: "outputs", "execution \(id.shown) has no step \(step.shown)")
             }
             guard !asks[at] else {
-                throw .forbidden("outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
+                throw .forbidden("outputs: step \(step) needs an approval, which the fork requests again; leave it out")
             }
             results.removeAll { $0.part == step }
             let token = old.result(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
@@ -69,7 +69,7 @@ extension Workflows {
         guard !tx.documents.exists(DocumentKind.execution.name(new)) else {
             guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkOf == id,
                 known.terms.input.means(terms.input)
-            else { throw .conflict("execution \(new.shown) exists, and is not this fork; choose another id") }
+            else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
             return .ok(view(of: known, tx))
         }
         let fields = results.map { part, result in

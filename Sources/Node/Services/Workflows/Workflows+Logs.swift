@@ -15,7 +15,7 @@ extension Workflows {
             .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
             tag: traceTag, needs: [.write(.task, unnamed)],
             statuses: [
-                201: "The line is logged.", 200: "It was logged before with this id.",
+                201: "The line is logged.", 200: "A line with this id was already logged.",
                 404: "There is no such execution.",
             ]
         ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
@@ -26,7 +26,7 @@ extension Workflows {
                 guard stored?["topic"]?.string?.hasPrefix(logTopic) == true,
                     stored?["data"]?["message"]?.string == new.line.scrubbedMessage
                 else { throw NodeError.conflict("another event has the id \(id.text); choose another id") }
-                return .ok(MessageView(message: "It was logged before"))
+                return .ok(MessageView(message: "The line was already logged"))
             }
             if let known { try tx.check(.write, .task, known.terms.workflow) }
             try new.line.publish(execution: known.map { ($0.id, $0.terms.workflow) }, id: new.id, by: agent, &tx)
@@ -41,7 +41,7 @@ private struct NewLine: JSONRecord {
     var agent: Name?, execution: Name?, id: UUID?
 
     static let fields: [JSONField<Self>] = [
-        .ifSet("id", \.id, .uuid, "With an id, the request can be repeated at any node."), .inline(\.line),
+        .ifSet("id", \.id, .uuid, "With an id, the request is safe to repeat at any node."), .inline(\.line),
         .agent(\.agent), .ifSet("execution_id", \.execution, .name),
     ]
 }

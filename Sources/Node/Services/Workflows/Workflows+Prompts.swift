@@ -31,7 +31,8 @@ extension Workflows {
     package mutating func run(_ request: RunAgent, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView>
     {
         guard canRun(request.agent, tx) else {
-            throw .notFound("there is no agent \(request.agent.shown); start it, or introduce it with a manifest")
+            throw .notFound(
+                "there is no agent \(request.agent.shown); start it, or register it with PUT /api/agents/{agent_id}")
         }
 
         let step = JSONValue.object([("id", "answer"), ("agent_id", .name(request.agent)), ("input", "{{input}}")])

@@ -82,7 +82,7 @@ extension Caller {
     }
 
     fileprivate func lacking(_ grant: String) -> NodeError {
-        .forbidden("its author \(rights.subject.shown) lacks the grant `\(grant)`; an operator can give it")
+        .forbidden("its author \(rights.subject.shown) lacks the grant `\(grant)`; ask an operator for it")
     }
 }
 
@@ -117,7 +117,8 @@ extension Workflows {
     ) throws(NodeError) {
         guard approvers.isEmpty else {
             guard !approvers.contains(agent) else { return }
-            throw .forbidden("\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
+            throw .forbidden(
+                "only \(approvers.map(\.shown).joined(separator: ", ")) may answer this step; \(agent.shown) may not")
         }
         let definer = terms.definer
         let isDefiner = definer.account == Name(caller.rights.account) && definer.subject == Name(caller.rights.subject)

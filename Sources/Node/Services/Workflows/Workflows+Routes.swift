@@ -10,15 +10,16 @@ extension Workflows {
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)
-    static let unknown = "There is none of that name."
+    static let unknown = "There is no such workflow."
 
     /// The handler checks once that the node can write. Afterwards the request only waits, also on a node that cannot.
     package static let writesThenWaits = RequestTraits(.write, needsWritable: false)
     package static let defined: KeyValuePairs = [
-        201: "A new version.", 200: "A known version.", 507: "There are too many workflows.",
+        201: "A new version.", 200: "A known version.", 507: "The limit of workflows is reached.",
     ]
     package static let started: KeyValuePairs = [
-        200: "The execution has ended.", 202: "The execution still runs.", 404: "The workflow or agent is unknown.",
+        200: "The execution has ended.", 202: "The execution is still running.",
+        404: "The workflow or agent is unknown.",
         409: "Another execution has this id.", 507: "Too many executions are running.",
     ]
 
@@ -28,7 +29,7 @@ extension Workflows {
         },
         Route(
             .post, "/api/workflows", "Create a workflow, or a new version of it",
-            about: "Running executions keep the version that they began with.", tag: tag, needs: [.write(.task)],
+            about: "Running executions keep the version that they started with.", tag: tag, needs: [.write(.task)],
             statuses: defined
         ) { (service: inout Self, request: NamedDefinition, tx) in
             try service.define(request.name, request.definition, &tx)
@@ -79,10 +80,11 @@ extension Workflows {
             needs: [.read(.task)]
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.list(query, tx) },
         Route(
-            .get, "/api/executions/{id}", "Read an execution", about: "With its steps, and what it waits for.",
+            .get, "/api/executions/{id}", "Read an execution",
+            about: "Includes its steps and the reasons why they are waiting.",
             tag: tag,
             needs: [.read(.task)],
-            statuses: [200: "The execution.", 202: "It still runs after `wait_ms`.", 404: unknown]
+            statuses: [200: "The execution.", 202: "The execution is still running after `wait_ms`.", 404: unknown]
         ) { (service: inout Self, read: Read, tx) -> Response<ExecutionView> in
             guard read.waitMs == 0 else { return try service.wait(for: read.id, ms: read.waitMs, tx) }
             return .ok(try service.view(of: read.id, for: tx.caller, tx))
@@ -91,17 +93,20 @@ extension Workflows {
             .get, "/api/approvals", "List the pending approvals", about: "By execution, the newest first.", tag: tag,
             needs: [.read(.task)]
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, tx) },
-        wish("cancel", "Cancel an execution", .cancelled), wish("pause", "Begin no further steps", .paused),
-        wish("resume", "Continue after a pause", .running),
+        wish("cancel", "Cancel an execution", .cancelled), wish("pause", "Pause an execution", .paused),
+        wish("resume", "Resume a paused execution", .running),
         Route(
-            .post, "/api/executions/{id}/fork", "Start again from a step",
-            about: "The new execution takes over the results that do not depend on that step.", tag: tag,
+            .post, "/api/executions/{id}/fork", "Restart an execution from a step",
+            about: "The new execution reuses the results that do not depend on that step.", tag: tag,
             needs: [.write(.task)],
-            statuses: [201: "The new execution.", 200: "It was started before with this id.", 404: unknown]
+            statuses: [201: "The new execution.", 200: "An execution with this id was already started.", 404: unknown]
         ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) }.idempotent(.byID),
         Route(
             .post, "/api/executions/{id}/steps/{step}/answer", "Answer a question", tag: tag, needs: [.write(.task)],
-            statuses: [403: "The step asks others.", 404: unknown, 409: "It has another answer already."]
+            statuses: [
+                403: "The caller is not an approver of this step.", 404: unknown,
+                409: "The step already has a different answer.",
+            ]
         ) { (service: inout Self, answer: Answer, tx) in try service.answer(answer, &tx) },
 
     ]

@@ -22,13 +22,14 @@ extension Workflows {
         static let fields: [JSONField<Self>] = [
             .required("name", \.name, .anyName, "The schedule's name."), .inline(\.schedule),
             .computed(
-                "last_at", \.schedule.lastMs, .time, "The last time that has come; at first, when the schedule was set."
+                "last_at", \.schedule.lastMs, .time,
+                "The latest scheduled time that has passed; initially, the time when the schedule was set."
             ),
             .computed("next_at", \.nextMs, .optional(.time)),
             .computed("author", \.schedule.author.name, .anyName, "The caller with whose grants its executions run."),
             .computed(
                 "stopped", \.schedule.stopped, .optional(.text),
-                "Why it starts no more executions. Setting it again resumes it."),
+                "The reason why the schedule has stopped. Setting it again resumes it."),
             .computed("paused", \.schedule.isPaused, .bool), .computed("last_execution", \.lastExecution, .anyName),
         ]
 
@@ -49,7 +50,7 @@ extension Workflows {
         static let fields: [JSONField<Self>] = [
             .required("name", \.name, .anyName, "The schedule's name."),
             .ifSet("start_at", \.startMs, .time, "The earliest time to list; now by default."),
-            .field("count", \.count, .integer(1...100), "The number of times."),
+            .field("count", \.count, .integer(1...100), "The number of run times to list."),
         ]
     }
 
@@ -71,12 +72,14 @@ extension Workflows {
             }
         },
         Route(
-            .put, "/api/schedules/{name}", "Run a workflow at certain times",
-            about: "Once for each time, also after a partition: the execution's id follows from the name and the time.",
+            .put, "/api/schedules/{name}", "Run a workflow on a schedule",
+            about:
+                "Each run has an id derived from the schedule's name and the time, so it starts only once even after a "
+                + "partition.",
             tag: tag, needs: [.write(.task)],
             statuses: [
                 201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
-                507: "There are too many schedules.",
+                507: "The limit of schedules is reached.",
             ]
         ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request.schedule, request.name, &tx) }
         .example(#"{"workflow":"builders","cron":"0 8 * * *"}"#),
@@ -96,7 +99,8 @@ extension Workflows {
             return .noContent(stamp: try tx.put(DocumentKind.schedule.name(request.name), [.remove]))
         },
         Route(
-            .get, "/api/schedules/{name}/times", "List the next times of a schedule", about: "Also for a paused one.",
+            .get, "/api/schedules/{name}/times", "List the next run times of a schedule",
+            about: "Also works for a paused schedule.",
             tag: tag, needs: [.read(.task)], statuses: [404: unknown]
         ) {
             (_, query: TimesQuery, tx) -> Response<Times> in
@@ -109,7 +113,7 @@ extension Workflows {
             return .ok(Times(times: times.filter { $0 < TimesQuery.endMs }))
         },
         pausing(true, "pause", "Pause a schedule"),
-        pausing(false, "resume", "Resume a schedule, without the times that have passed"),
+        pausing(false, "resume", "Resume a schedule, skipping missed runs"),
     ]
 
     private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
@@ -153,7 +157,7 @@ extension Workflows {
         let isNew = !tx.documents.exists(document)
         guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
             throw NodeError(
-                .limitReached, "there are \(Self.maximumWorkflows) schedules, which is the most; delete some")
+                .limitReached, "the limit of \(Self.maximumWorkflows) schedules is reached; delete some")
         }
         let stamp = try tx.putOrCreate(
             document, [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset])
@@ -164,7 +168,7 @@ extension Workflows {
 
     private static func schedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule {
         guard let schedule = try findSchedule(name, tx) else {
-            throw .notFound("there is no schedule \(name.shown); make it with PUT /api/schedules/\(name)")
+            throw .notFound("there is no schedule \(name.shown); create it with PUT /api/schedules/\(name)")
         }
         return schedule
     }

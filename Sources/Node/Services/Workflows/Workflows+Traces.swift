@@ -53,7 +53,7 @@ extension Workflows {
             if let event = TracedEvent(json, atMs: atMs) { events.append(event) }
         }
         guard !events.isEmpty else {
-            throw .notFound("no event of trace \(id.shown) is stored here; it may be older than what is kept")
+            throw .notFound("no event of trace \(id.shown) is stored at this node; it may no longer be retained")
         }
         return TraceTree(id.text, events)
     }
@@ -66,7 +66,7 @@ extension Workflows {
             let spans = TraceTree(execution.id.text, events, context: execution.terms.trace).resourceSpans
             tx.export(spans: Array(spans.map { $0.encoded() }.joined(separator: ",".utf8)))
         } catch {
-            tx.log(.warning, "execution \(execution.id.shown): its trace is not exported: \(error.message)")
+            tx.log(.warning, "execution \(execution.id.shown): cannot export its trace: \(error.message)")
         }
     }
 

@@ -23,7 +23,9 @@ package struct ExecutionView: JSONView {
         .computed("status", \.execution.status, .choice), .computed("started_at", \.execution.createdMs, .time),
         .computed("completed_at", { $0.execution.end?.atMs }, .optional(.time)),
         .computed("duration_ms", \.durationMs, .optional(.count)),
-        .computed("output", \.output, .json, "The output of the last step; if there are several, of each by its id."),
+        .computed(
+            "output", \.output, .json,
+            "The output of the last step; if there are several, an object with each output by step id."),
         .computed("author", \.execution.terms.author.name, .anyName, "The caller with whose grants its steps run."),
         .computed("error", \.error, .optional(.record)),
         .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
@@ -40,7 +42,8 @@ package struct ExecutionView: JSONView {
         .computed("input", \.input, .optional(.json)),
         .computed("step_results", \.results, .optional(.entries(of: .json))).omittingNull,
         .computed("steps", \.steps, .optional(.list(of: .record))).omittingNull,
-        .computed("waiting", \.waiting, .optional(.list(of: .record)), "What it waits for, in words.").omittingNull,
+        .computed("waiting", \.waiting, .optional(.list(of: .record)), "The reason why it is waiting, as text.")
+            .omittingNull,
     ]
 
     private var durationMs: UInt64? { execution.end.map { $0.atMs - min($0.atMs, execution.createdMs) } }
@@ -168,9 +171,9 @@ extension Workflows {
             // Every question is in its event `asked`, too.
             guard !tx.meter.isOver(slice),
                 let text = try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
-            else { return "\(who) is to answer" }
-            return "\(who) is to answer: \(text.plain)"
-        case (.pause, _?): return "goes on at \(ISOTime.text(milliseconds: decision?.untilMs ?? 0))"
+            else { return "waiting for \(who) to answer" }
+            return "waiting for \(who) to answer: \(text.plain)"
+        case (.pause, _?): return "resumes at \(ISOTime.text(milliseconds: decision?.untilMs ?? 0))"
         case (.event, _?): return "an event on \(part.target ?? "")"
         case (.workflow(let name), _): return "workflow \(name)"
         default: return "the coordinating node is about to start it"
@@ -182,12 +185,12 @@ extension Workflows {
     {
         let (record, work) = (execution.task(part.name), execution.work(part))
         if let claim = record?.claimed {
-            if case .request(let type, _) = work { return "an answer to the event \(type)" }
+            if case .request(let type, _) = work { return "a reply to the event \(type)" }
             let isGone = tx.reading(Tasks.self) { $0.workers.hasDisconnected(claim) }
-            return isGone ? "\(claim.agent) is gone, and may come back" : "\(claim.agent) works on it"
+            return isGone ? "\(claim.agent) has disconnected, and may reconnect" : "\(claim.agent) is working on it"
         }
         if let claim = record?.decision, claim.state == .waiting {
-            return "tried again at \(claim.lease.text): \(claim.reason ?? "")"
+            return "will be retried at \(claim.lease.text): \(claim.reason ?? "")"
         }
         if execution.status == .paused { return "the execution is paused" }
         if isSuspended(part.name, of: execution, tx), let names = record?.decision?.awaitedCalls {

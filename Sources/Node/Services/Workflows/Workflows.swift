@@ -83,12 +83,13 @@ package struct Workflows: Service {
     ) throws(NodeError) -> (version: String, Workflow) {
         guard let version = version == nil ? try Self.current.value(of: name, tx) : version else {
             throw .notFound(
-                "there is no workflow \(name.shown); make it with POST /api/workflows; if that was done at another node, send "
-                    + "that answer's Hypha-Clock along")
+                "there is no workflow \(name.shown); create it with POST /api/workflows; if it was created at another "
+                    + "node, send the Hypha-Clock of that response"
+            )
         }
         if let known = parsed["\(name)/\(version)"] { return (version, known) }
         guard let value = try Self.versions[Name(version)].value(of: name, tx) else {
-            throw .notFound("version \(version.shown) of workflow \(name.shown) is not here")
+            throw .notFound("version \(version.shown) of workflow \(name.shown) is not stored at this node")
         }
         return (version, try parsed.parse(value, as: "\(name)/\(version)", tx.meter))
     }
@@ -138,7 +139,7 @@ package struct Workflows: Service {
         let current = try? Self.current.value(of: name, tx)
         guard current != nil || Self.hasCapacityForWorkflow(tx) else {
             throw NodeError(
-                .limitReached, "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
+                .limitReached, "the limit of \(Self.maximumWorkflows) workflows is reached; delete some")
         }
         let isNew = current == nil || !known.contains { $0.name == "v/\(version)" }
         let isCurrent = current == version
@@ -238,7 +239,8 @@ package struct Workflows: Service {
                 definition == nil || known.terms.version == version
             else {
                 throw .conflict(
-                    "execution \(id.shown) exists with another workflow or input, or other labels or timeout_ms; choose another id"
+                    "execution \(id.shown) already exists with a different workflow, input, labels or timeout_ms; "
+                        + "choose another id"
                 )
             }
         } else {
@@ -274,18 +276,19 @@ package struct Workflows: Service {
         guard !isNew || index.runningCount < Self.maximumExecutions else {
             throw NodeError(
                 .limitReached,
-                "\(index.runningCount) executions are under way, which is the most; try again later")
+                "the limit of \(index.runningCount) running executions is reached; retry later")
         }
         // Running executions have a higher limit, so that they can finish.
         guard index.runningBytes < (isNew ? limit : 2 * limit) else {
             throw NodeError(
-                .limitReached, "executions under way take the memory that there is for them; try again later")
+                .limitReached, "the memory limit for running executions is reached; retry later")
         }
         guard own.bytes < (isNew ? limit / 2 : limit / 4 * 3), !isNew || own.count < Self.maximumExecutions / 2 else {
             throw NodeError(
                 .limitReached,
-                "the executions of \(author.name.shown) take its share of the memory for executions; wait until "
-                    + "some end, or cancel some")
+                "the executions of \(author.name.shown) have used up its share of the limit for running executions; "
+                    + "wait until some end, or cancel some"
+            )
         }
     }
 
@@ -329,7 +332,7 @@ package struct Workflows: Service {
                 source: Name(tx.settings.name),
                 correlation: id, JSONValue.object(fields))
         } catch {
-            tx.log(.warning, "execution \(id.shown): \(type) is not published: \(error.message)")
+            tx.log(.warning, "execution \(id.shown): cannot publish \(type): \(error.message)")
         }
     }
 
@@ -356,7 +359,9 @@ package struct Workflows: Service {
         }
         guard let version, let created = tx.documents.created(name), let terms = try Self.terms.value(of: id, tx) else {
             throw .notFound(
-                "unknown execution \(id.shown); if it began at another node, send that response's Hypha-Clock")
+                "unknown execution \(id.shown); if it was started at another node, send the Hypha-Clock of that "
+                    + "response"
+            )
         }
         try checkReader(terms)
         tx.meter.charge(steps: Self.stepsPerRead)
@@ -390,7 +395,7 @@ package struct Workflows: Service {
         let known = try execution(id, for: tx.caller, tx)
         try tx.check(.write, .task, known.terms.workflow)
         guard let part = known.part(step), case .approval(_, let approvers, _, _) = known.work(part) else {
-            throw .notFound("execution \(id.shown) asks nobody in a step \(step.shown)")
+            throw .notFound("execution \(id.shown) has no approval step \(step.shown)")
         }
         let agent = try tx.caller.agent(or: answer.agent, "agent_id") ?? tx.caller.name ?? ""
         // A caller counts as an approver only if it may act as that agent. A tenant chooses the names of its
@@ -405,11 +410,11 @@ package struct Workflows: Service {
         if let said = known.result(part.name)?.value {
             guard said["approved"] == value["approved"] else {
                 let by = said["by"]?.string.map { $0.isEmpty ? "an operator" : $0.shown } ?? "the timeout"
-                throw .conflict("\(by) has answered already, and otherwise")
+                throw .conflict("\(by) has already given a different answer")
             }
         } else {
             guard known.openParts[step] != nil else {
-                throw .conflict("execution \(id.shown) does not wait for an answer in \(step.shown) now")
+                throw .conflict("execution \(id.shown) is not waiting for an answer in step \(step.shown)")
             }
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             let result = PartResult(token: token, agent: agent, value: value, basis: known.resultBasis(step)).stored
@@ -522,20 +527,20 @@ package struct Workflows: Service {
     // MARK: - Metrics
 
     package func measure(into out: inout MetricsWriter) {
-        out.family("executions", .gauge, "Executions of workflows known, by status.")
+        out.family("executions", .gauge, "Known workflow executions, by status.")
         for status in Execution.Status.allCases { out.sample(["status": status.rawValue], index.all.count(of: status)) }
-        out.gauge("executions_bytes", "Memory that executions take.", index.bytes)
-        out.gauge("schedules", "Schedules whose next time this node awaits.", schedules.timedCount)
+        out.gauge("executions_bytes", "Memory used by executions.", index.bytes)
+        out.gauge("schedules", "Schedules whose next run this node is waiting for.", schedules.timedCount)
 
-        out.counter("executions_started_total", "Executions accepted here.", counters.started)
+        out.counter("executions_started_total", "Executions accepted by this node.", counters.started)
         out.counter("executions_ended_total", "Executions whose end this node decided.", counters.ended)
         out.counter("executions_failed_total", "Executions whose failure this node decided.", counters.failed)
         out.gauge(
             "executions_idle_since_seconds",
             "The Unix time since which the most idle running execution has not changed; 0 if none runs.",
             Int((index.idleSinceMs.values.min() ?? 0) / 1_000))
-        out.counter("executions_refused_total", "Executions refused at the bound.", counters.refused)
-        out.counter("executions_dropped_total", "Ended ones forgotten early, as memory was short.", counters.dropped)
+        out.counter("executions_refused_total", "Executions refused at the limit.", counters.refused)
+        out.counter("executions_dropped_total", "Finished executions deleted early to free memory.", counters.dropped)
 
     }
 }

@@ -395,15 +395,15 @@ package struct Subjects: Service {
     // MARK: - Metrics
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("nats_clients", "Clients of NATS that are connected.", clients.count)
-        out.gauge("nats_subscriptions", "Their subscriptions.", subscriptions.count)
-        out.gauge("nats_peer_interests", "What clients at other nodes want to hear.", remote.count)
+        out.gauge("nats_clients", "Connected NATS clients.", clients.count)
+        out.gauge("nats_subscriptions", "Subscriptions of connected NATS clients.", subscriptions.count)
+        out.gauge("nats_peer_interests", "Subscriptions of NATS clients at other nodes.", remote.count)
         out.counter(
             "nats_published_total", "Published messages that are not stored.", counters.published)
-        out.counter("nats_stored_total", "Messages of clients that have become events.", counters.stored)
-        out.counter("nats_delivered_total", "Messages and events given to clients here.", counters.delivered)
+        out.counter("nats_stored_total", "Client messages that were stored as events.", counters.stored)
+        out.counter("nats_delivered_total", "Messages and events delivered to this node's clients.", counters.delivered)
         out.counter("nats_forwarded_total", "Messages sent to other nodes.", counters.forwarded)
-        out.counter("nats_dropped_total", "Messages that were lost as a link was too slow.", counters.dropped)
+        out.counter("nats_dropped_total", "Messages dropped because a link was too slow.", counters.dropped)
         out.counter("nats_unheard_total", "Requests without a responder.", counters.unheard)
         out.counter("nats_refused_total", "Commands refused.", counters.refused)
     }

@@ -54,7 +54,7 @@ extension SoormaEvents {
         ]
 
         private static let patternList = JSONType<String>.text.converting(
-            expecting: "1 to 64 topics with commas between them, as in action-requests,action-results",
+            expecting: "1 to 64 topics separated by commas, such as action-requests,action-results",
             read: { text -> [String]? in
                 let patterns = text.split(separator: ",").map { String($0.drop { $0 == " " }) }
                 return (1...64).contains(patterns.count) ? patterns : nil

@@ -87,7 +87,7 @@ package struct SoormaEvents: Service {
         let scope = try TenantScope(tx)
         let (agent, name) = (scope.qualified(query.agent), scope.qualified(query.name))
         try tx.check([.act(as: Tenancy.agent(of: agent))] + (name.isEmpty ? [] : [.act(as: name)]))
-        guard let request = tx.call.request else { throw .invalid("a stream needs an HTTP connection of its own") }
+        guard let request = tx.call.request else { throw .invalid("a stream needs its own HTTP connection") }
         try tx.clients.checkOpen()
         // SDKs do not retry the publishes of their handlers, so a node that refuses writes must not open a stream.
         try tx.cluster.checkWritable()
@@ -327,16 +327,17 @@ package struct SoormaEvents: Service {
     package func measure(into out: inout MetricsWriter) {
         out.gauge("soorma_streams", "Open event streams of Soorma SDKs.", streams.count)
         let inFlight = streams.values.reduce(0) { $0 + $1.inFlight.count }
-        out.gauge("soorma_under_way", "Events sent to Soorma SDKs that they may not be done with.", inFlight)
-        out.gauge("soorma_requests", "Requests of which it is remembered who made them.", requesters.count)
+        out.gauge("soorma_under_way", "Events sent to Soorma SDKs and not yet acknowledged.", inFlight)
+        out.gauge("soorma_requests", "Requests whose sender is remembered.", requesters.count)
         out.counter("soorma_published_total", "Events published through Soorma's event service.", counters.published)
         out.counter("soorma_delivered_total", "Events sent to Soorma SDKs.", counters.delivered)
         out.counter(
             "soorma_signed_total", "Events acknowledged because of an SDK's later activity.", counters.proven)
         out.counter(
-            "soorma_presumed_total", "Events that an SDK is taken to be done with, without a sign.", counters.presumed)
+            "soorma_presumed_total", "Events presumed to be processed, without a confirmation from the SDK.",
+            counters.presumed)
         out.counter(
-            "soorma_returned_total", "Events that an SDK was not done with when it was lost.", counters.returned)
+            "soorma_returned_total", "Unacknowledged events returned when an SDK disconnected.", counters.returned)
         out.counter(
             "soorma_idle_groups_total", "Queue groups of Soorma SDKs deleted for lack of a consumer.",
             counters.idleGroups)

@@ -93,7 +93,9 @@ struct TokenRequest: SoormaBody {
         .field(
             "issuanceType", \.issuance,
             .oneOf(["platform"]).converting(
-                expecting: "platform: this cluster issues platform tokens; it accepts those of others with --jwks",
+                expecting:
+                    "platform: this cluster issues only platform tokens; "
+                    + "use --jwks to accept tokens from other issuers",
                 read: { $0 }, write: { $0 })),
     ]
 }

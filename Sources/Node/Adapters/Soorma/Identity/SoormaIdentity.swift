@@ -31,7 +31,7 @@ package struct SoormaIdentity: Service {
     static func save(_ draft: PrincipalDraft, as known: Name?, _ tx: inout Transaction) throws(NodeError) -> Principal {
         let tenant = try managedTenant(draft.tenancy, tx)
         guard draft.tenant == tenant else {
-            throw .forbidden("tenantDomainId is another tenant than that of X-Tenant-ID")
+            throw .forbidden("tenantDomainId and X-Tenant-ID name different tenants; send the same tenant in both")
         }
         if let known {
             _ = try principal(known, tenant, tx)

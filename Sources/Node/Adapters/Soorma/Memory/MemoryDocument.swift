@@ -88,8 +88,9 @@ struct MemoryChanges {
         guard byteCount <= Self.maximumBytes else {
             throw NodeError(
                 .tooLarge,
-                "all of it may have \(Self.maximumBytes) bytes, and would have more with "
-                    + "\(name.shown); remove what is no longer needed, or keep it in working memory")
+                "the document may have at most \(Self.maximumBytes) bytes, and \(name.shown) would exceed that limit; "
+                    + "remove unused data, or move it to working memory"
+            )
         }
         list.append(.set(field: name, value: value))
         onlyRemoves = false
@@ -99,8 +100,9 @@ struct MemoryChanges {
         guard value.count > maximumValueBytes else { return }
         throw NodeError(
             .tooLarge,
-            "\(name.shown): one value may have \(maximumValueBytes) bytes, and this one has \(value.count); "
-                + "spread it over several keys, or keep it elsewhere and name it here")
+            "\(name.shown): a value may have at most \(maximumValueBytes) bytes, and this one has \(value.count); "
+                + "spread it over several keys, or store it elsewhere and pass a reference"
+        )
     }
 
     /// Sets a field, unless the value is nil.

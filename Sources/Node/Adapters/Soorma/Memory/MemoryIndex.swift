@@ -72,11 +72,11 @@ struct MemoryIndex: Sendable {
     }
 
     func measure(into out: inout MetricsWriter) {
-        out.family("memory_documents", .gauge, "Documents of Soorma's memory service, as last read.")
+        out.family("memory_documents", .gauge, "Indexed documents of Soorma's memory service.")
         for index in indexes { out.sample(["kind": index.kind.rawValue], index.count) }
         out.gauge(
-            "memory_terms", "Sub-tasks, correlation ids, sessions and tenants by which they are found.",
+            "memory_terms", "Index terms: sub-tasks, correlation ids, sessions and tenants.",
             indexes.reduce(0) { $0 + $1.termCount })
-        out.counter("memory_refused_total", "Writes of Soorma's memory service refused at a bound.", refused)
+        out.counter("memory_refused_total", "Writes of Soorma's memory service refused at a limit.", refused)
     }
 }

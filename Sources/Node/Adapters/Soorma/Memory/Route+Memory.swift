@@ -49,7 +49,7 @@ enum MemoryStatus {
         "A value exceeds \(MemoryChanges.maximumValueBytes >> 10) KiB, or the whole document exceeds "
         + "\(MemoryChanges.maximumBytes >> 10) KiB."
     static let contentTooLong = "The content or the metadata exceeds 64 KiB."
-    static let full = "A limit is reached; `message` says which."
+    static let full = "A limit is reached; `message` names it."
     static let noContext = "There is no such context."
 }
 

@@ -66,7 +66,8 @@ private struct PlanContext: DocumentView {
     init(_ plan: Name, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) {
         key = Tenancy.key(tenancy.tenant, plan)
         guard let document = MemoryDocument(DocumentKind.planContext.name(key), tx.documents) else {
-            throw .notFound("no context of plan \(plan.shown) for this tenant; POST /v1/memory/plan-context keeps one")
+            throw .notFound(
+                "no context of plan \(plan.shown) for this tenant; create one with POST /v1/memory/plan-context")
         }
         self.document = document
     }
@@ -101,7 +102,9 @@ extension SoormaMemory {
             try noteLookup(correlation.id, &tx)
             guard let plan = memory.index.newest(.planContext, correlation.id, of: tenancy) else {
                 throw NodeError.notFound(
-                    "no plan of this tenant has the correlation id \(correlation.id.shown); its context names them")
+                    "no plan of this tenant has the correlation id \(correlation.id.shown); "
+                        + "add the id to the plan's context"
+                )
             }
             return .ok(try PlanContext(plan, of: tenancy, tx))
         },

@@ -130,7 +130,7 @@ extension SoormaMemory {
             let (key, status) = (Tenancy.key(tenancy.tenant, update.plan.id), update.status.encoded())
             guard let old = MemoryDocument(DocumentKind.plan.name(key), tx.documents) else {
                 throw NodeError.notFound(
-                    "no plan \(update.plan.id.shown) of this tenant; POST /v1/memory/plans makes one")
+                    "no plan \(update.plan.id.shown) of this tenant; create it with POST /v1/memory/plans")
             }
             var changes = MemoryChanges(old)
             // Rewrite even an unchanged field if the plan's context has set a different status since.

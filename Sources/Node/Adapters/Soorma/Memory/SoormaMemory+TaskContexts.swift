@@ -87,8 +87,9 @@ extension SoormaMemory {
             try noteLookup(subTask.id, &tx)
             guard let task = memory.index.newest(.taskContext, subTask.id, of: tenancy) else {
                 throw NodeError.notFound(
-                    "no task of this tenant has a sub-task \(subTask.id.shown); a task's context names them, and is gone "
-                        + "once the task is complete")
+                    "no task of this tenant has a sub-task \(subTask.id.shown); sub-tasks are listed in a task's "
+                        + "context, which is deleted when the task completes"
+                )
             }
             return .ok(try taskContext(task, of: tenancy, tx))
         },
@@ -141,8 +142,9 @@ extension SoormaMemory {
         guard subTasks.count <= max(most, known.count) else {
             throw .noRoom(
                 &index.refused,
-                "a task may have \(most) sub-tasks, and this one would have \(subTasks.count); delegate to one that "
-                    + "delegates further")
+                "a task may have at most \(most) sub-tasks, and this one would have \(subTasks.count); "
+                    + "let a sub-task delegate some of them"
+            )
         }
         let before = changes.old?.entries(TaskContextView.state).count { $0.key != TaskContextView.subTasks } ?? 0
         var count = before
@@ -160,8 +162,9 @@ extension SoormaMemory {
         guard count <= max(most, before) else {
             throw .noRoom(
                 &index.refused,
-                "a task's state may have \(most) keys, and this one would have \(count); put more inside one of them, "
-                    + "or into working memory")
+                "a task's state may have at most \(most) keys, and this one would have \(count); nest data under one "
+                    + "key, or move it to working memory"
+            )
         }
     }
 
@@ -170,7 +173,8 @@ extension SoormaMemory {
     ) throws(NodeError) -> TaskContextView {
         if let view = try TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) { return view }
         throw .notFound(
-            "no context of task \(task.shown) for this tenant: POST /v1/memory/task-context keeps one; it is gone once "
-                + "the task is complete")
+            "no context of task \(task.shown) for this tenant; create one with POST /v1/memory/task-context (it is "
+                + "deleted when the task completes)"
+        )
     }
 }

@@ -34,7 +34,7 @@ private struct WorkingEntry: JSONView {
 
     init(_ path: WorkingKey, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) {
         guard let field = tx.documents.field(path.field, of: path.plan.workingMemory(of: tenancy)) else {
-            throw .notFound("no \(path.key.shown) in the working memory of plan \(path.plan.id.shown); PUT sets one")
+            throw .notFound("no \(path.key.shown) in the working memory of plan \(path.plan.id.shown); set it with PUT")
         }
         (tenant, self.path, self.field) = (tenancy.tenant, path, field)
     }
@@ -107,8 +107,9 @@ extension SoormaMemory {
             guard count < index.maximumKeys else {
                 throw .noRoom(
                     &index.refused,
-                    "the working memory of plan \(path.plan.id.shown) has reached its limit of \(count) keys; "
-                        + "delete or combine some")
+                    "the limit of \(count) keys in the working memory of plan \(path.plan.id.shown) is reached; "
+                        + "delete or combine some"
+                )
             }
             stamp = try tx.put(document, [.set(field: path.field, value: value)])
         }

@@ -62,7 +62,7 @@ package struct SoormaMemory: Service {
         searchable.measure(into: &out)
         out.counter("recall_meanings_total", "Requests to gateways for embeddings.", embeddings.counters.asked)
         out.counter(
-            "recall_meanings_missed_total", "Searches by words, as no gateway answered in time.",
+            "recall_meanings_missed_total", "Searches that fell back to text because no gateway responded in time.",
             embeddings.counters.missed)
     }
 
@@ -84,8 +84,7 @@ package struct SoormaMemory: Service {
         guard count < index.maximumDocuments else {
             throw .noRoom(
                 &index.refused,
-                "the limit of \(count) documents of the kind \(kind.rawValue) is reached; delete the ones that are "
-                    + "no longer needed")
+                "the limit of \(count) documents of the kind \(kind.rawValue) is reached; delete unused ones")
         }
         return try tx.create(kind.name(key), list)
     }
@@ -100,7 +99,7 @@ package struct SoormaMemory: Service {
             stamp = try tx.put(kind.name(key), [.remove])
         }
         guard let stamp else {
-            throw .notFound("no \(kinds[0].rawValue) \(id.shown) of this tenant; it may be deleted already")
+            throw .notFound("no \(kinds[0].rawValue) \(id.shown) of this tenant; it may have been deleted")
         }
         return .noContent(stamp: stamp)
     }

@@ -16,7 +16,7 @@ extension SoormaRegistry {
             about: """
                 This replaces an earlier registration. The same agent appears under `/api/agents`. Field names may \
                 also be written like `agent_id`, and the body may be the agent itself.
-                """, tag: tag, needs: [], statuses: [507: "The agent limit is reached."],
+                """, tag: tag, needs: [], statuses: [507: "The limit of agents is reached."],
             rawBody: Either<Wrapped<AgentDraft>, FlatAgent>.self
         ) { (_, _: NoInput, body, tx) in try register(AgentDraft.read(body).draft, &tx) },
         Route(

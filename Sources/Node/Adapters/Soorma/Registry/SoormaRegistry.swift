@@ -40,9 +40,9 @@ package struct SoormaRegistry: Service {
     }
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("event_types", "Event types that agents have described, as last read.", eventTypes.count)
-        out.gauge("schemas", "Schemas of payloads, as last read.", schemas.count)
-        out.counter("catalog_refused_total", "Event types and schemas refused at a bound.", refused)
+        out.gauge("event_types", "Registered event types in the index.", eventTypes.count)
+        out.gauge("schemas", "Payload schemas in the index.", schemas.count)
+        out.counter("catalog_refused_total", "Event types and schemas refused at a limit.", refused)
     }
 
     // MARK: - Agents
@@ -262,7 +262,9 @@ package struct SoormaRegistry: Service {
     /// The key under which the caller registers an event type or a schema.
     private static func key(_ name: Name, _ scope: TenantScope) throws(NodeError) -> Name {
         let key = scope.qualified(name)
-        guard scope.shown(key) != nil else { throw .forbidden("\(name.shown) is a name in another tenant") }
+        guard scope.shown(key) != nil else {
+            throw .forbidden("\(name.shown) belongs to another tenant; choose another name")
+        }
         return key
     }
 

@@ -53,6 +53,6 @@ extension NodeError {
     }
 
     package static func notIndexed(_ count: Int) -> NodeError {
-        .unavailable("this node has yet to index \(count) documents; retry in a moment, or at another node")
+        .unavailable("this node still has \(count) documents to index; retry in a moment or at another node")
     }
 }

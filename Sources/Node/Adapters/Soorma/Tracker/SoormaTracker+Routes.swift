@@ -37,7 +37,7 @@ extension SoormaTracker {
         route(
             .post, "plans", "Start a plan (SDK 0.7)",
             about: "The memory service stores the plan. Starting it again replaces its goal.",
-            statuses: [507: "The plan limit is reached."]
+            statuses: [507: "The limit of plans is reached."]
         ) { try start($1, &$2) },
         route(
             .get, "plans/{plan_id}", "Get the progress of a plan (SDK 0.7)",

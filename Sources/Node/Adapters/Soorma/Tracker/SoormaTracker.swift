@@ -41,7 +41,7 @@ package struct SoormaTracker: Service {
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge(
-            "tracker_links", "Plans and groups that plans and tasks belong to, as last read.",
+            "tracker_links", "Plans and groups in the tracker's index.",
             plans.termCount + tasks.termCount)
     }
 
@@ -97,7 +97,7 @@ package struct SoormaTracker: Service {
         guard let key = tasks.newest("group/\(Tenancy.key(path.tenancy.tenant, path.group))"),
             let task = try TaskRecord(key, tx.documents, tx.meter)
         else {
-            throw .notFound("no task of this tenant keeps the delegation group \(path.group.shown); it may have ended")
+            throw .notFound("no task of this tenant has the delegation group \(path.group.shown); it may have ended")
         }
         return DelegationGroup(id: path.group, task: task)
     }

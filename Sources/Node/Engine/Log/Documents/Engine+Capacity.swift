@@ -45,8 +45,9 @@ extension Engine {
         guard used - excess < limit else {
             throw NodeError(
                 .limitReached,
-                "documents and signals have reached this node's limit of \(limit) bytes; delete some, or start the "
-                    + "nodes with a larger --documents-bytes")
+                "the limit of \(limit) bytes for documents and signals at this node is reached; delete some, or start "
+                    + "the nodes with a larger --documents-bytes"
+            )
         }
         guard let owner = Self.owner(writer) else { return }
         let share = writer.rights.limits.documentsBytes ?? limit / Self.defaultShare

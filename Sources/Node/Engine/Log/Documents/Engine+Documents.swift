@@ -21,8 +21,9 @@ extension Engine {
         guard changes.count <= DocumentMap.maximumChanges else {
             throw NodeError(
                 .tooLarge,
-                "one write may change \(DocumentMap.maximumChanges) fields, and this one would change "
-                    + "\(changes.count); change fewer fields at once")
+                "one write may change at most \(DocumentMap.maximumChanges) fields, and this one would change "
+                    + "\(changes.count); change fewer fields at once"
+            )
         }
         // No node could decode a put with a longer field name.
         for change in changes {
@@ -39,8 +40,9 @@ extension Engine {
         guard scratch.count <= LogEntry.maximumBodyBytes else {
             throw NodeError(
                 .tooLarge,
-                "one write may have \(LogEntry.maximumBodyBytes) bytes, and this one would have \(scratch.count); "
-                    + "change fewer or smaller fields at once")
+                "one write may have at most \(LogEntry.maximumBodyBytes) bytes, and this one would have "
+                    + "\(scratch.count); change fewer or smaller fields at once"
+            )
         }
         for case .set(let field, let value) in changes where Self.isTooDeep(value.span.bytes) {
             throw NodeError(
@@ -113,7 +115,7 @@ extension Engine {
         guard size > limit else { return }
         throw NodeError(
             .tooLarge,
-            "\(subject) may have \(limit) bytes, and would have \(size); keep large data in shared context")
+            "\(subject) may have at most \(limit) bytes, and would have \(size); store large data in shared context")
     }
 
     /// Notifies the services about the document that a put has changed.

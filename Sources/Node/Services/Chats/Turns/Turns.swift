@@ -56,8 +56,9 @@ package struct Turns: Service {
         if let token {
             guard let given = FencingToken(rawValue: token), let highest = state.highest, given <= highest.token else {
                 throw .conflict(
-                    "unknown token \(token): this node knows of no turn in chat \(chat.shown) with this token; send "
-                        + "the Hypha-Clock of the response that granted it")
+                    "unknown token \(token) for a turn in chat \(chat.shown); if it was granted at another node, send "
+                        + "the Hypha-Clock of that response"
+                )
             }
             if given < highest.token {
                 throw .staleToken(
@@ -163,7 +164,7 @@ package struct Turns: Service {
             guard role < .admin, moderator != agent else { return }
             let able = moderator.map { "the moderator \($0.shown), the owner or an admin" } ?? "its owner or an admin"
             throw .forbidden(
-                "\(agent.shown) is \(role.rawValue) of chat \(id.shown) and may not \(action); ask \(able)")
+                "\(agent.shown) has the role \(role.rawValue) in chat \(id.shown) and may not \(action); ask \(able)")
         }
         switch input {
         case .ask(let agent, _): _ = try role(of: agent)

@@ -102,8 +102,9 @@ extension SearchableMemory {
         guard !isNew || conversations.count < conversations.maximumDocuments else {
             throw .noRoom(
                 &counters.refused,
-                "the limit of \(conversations.count) conversations is reached; log the interaction "
-                    + "for an agent and a user that have one already")
+                "the limit of \(conversations.count) conversations is reached; "
+                    + "use an agent and a user that already have a conversation"
+            )
         }
         // A unique stamp keeps the field name unique when several nodes write concurrently.
         let stamp = tx.cluster.uniqueStamp()

@@ -86,7 +86,7 @@ private struct KnowledgeQuery: JSONRecord {
 
     func validate() throws(NodeError) {
         guard vector == nil, words.isEmpty else { return }
-        throw .badQuery("query", "required, the words to look for; or send {\"embedding\": […]} as the body")
+        throw .badQuery("query", "required, the search text; or send {\"embedding\": […]} as the body")
     }
 }
 

@@ -60,20 +60,20 @@ struct SearchableMemory: Sendable {
     }
 
     func measure(into out: inout MetricsWriter) {
-        out.family("recall_documents", .gauge, "Documents that can be searched, as far as they are read.")
+        out.family("recall_documents", .gauge, "Searchable documents that are indexed.")
         out.sample(["kind": "knowledge"], knowledge.count)
         out.sample(["kind": "procedure"], procedures.count)
         out.sample(["kind": "episodes"], conversations.count)
         out.gauge("recall_behind", "Documents still to be indexed.", knowledge.behind + procedures.behind)
         out.gauge(
-            "recall_index_bytes", "Memory that the indexes take, about.",
+            "recall_index_bytes", "Approximate memory used by the indexes.",
             knowledge.indexBytes + procedures.indexBytes + conversations.indexBytes)
-        out.gauge("recall_vector_bytes", "Of it, vectors of clients.", vectorBytes)
-        out.gauge("recall_episodes_open", "Conversations whose order is at hand.", conversations.openCount)
-        out.counter("recall_queries_total", "Searches answered.", counters.queries)
-        out.counter("recall_not_ready_total", "Searches refused as the index was behind.", counters.notReady)
-        out.counter("recall_refused_total", "Writes refused at a bound.", counters.refused)
-        out.counter("recall_interactions_dropped_total", "Oldest interactions dropped at a bound.", counters.dropped)
+        out.gauge("recall_vector_bytes", "The part of that memory used by clients' vectors.", vectorBytes)
+        out.gauge("recall_episodes_open", "Conversations whose order is cached.", conversations.openCount)
+        out.counter("recall_queries_total", "Completed searches.", counters.queries)
+        out.counter("recall_not_ready_total", "Searches refused because the index was behind.", counters.notReady)
+        out.counter("recall_refused_total", "Writes refused at a limit.", counters.refused)
+        out.counter("recall_interactions_dropped_total", "Oldest interactions dropped at a limit.", counters.dropped)
     }
 
     // MARK: - Requests
@@ -113,8 +113,9 @@ struct SearchableMemory: Sendable {
         if draft.vector != nil, bytes + added > maximumVectorBytes {
             throw .noRoom(
                 &counters.refused,
-                "the vectors here take \(bytes >> 20) MiB, and the limit is \(maximumVectorBytes >> 20) MiB; store it "
-                    + "without embedding (it is found by its words), or with one of fewer dimensions")
+                "the limit of \(maximumVectorBytes >> 20) MiB of vectors is reached (\(bytes >> 20) MiB in use); store "
+                    + "it without an embedding, for text search only, or with fewer dimensions"
+            )
         }
         var fields = FieldChanges()
         for (field, value) in draft.fields where isNew || tx.documents.value(of: field, in: name) != value {
@@ -206,7 +207,8 @@ extension JSONType {
             read: { value in
                 let (bytes, most) = (byteCount(value), SearchableMemory.maximumContentBytes)
                 guard bytes > most else { return value }
-                throw NodeError(.tooLarge, "may have \(most) bytes, and this one has \(bytes); store it in parts")
+                throw NodeError(
+                    .tooLarge, "may have at most \(most) bytes, and this one has \(bytes); store it in parts")
             }, write: { $0 })
     }
 }
