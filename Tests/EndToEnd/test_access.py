@@ -277,7 +277,7 @@ def test_commands_report_permissions(guarded):
 
 @pytest.mark.parametrize("header, reason", [
     ("Basic YTpi", "expected Bearer"), ("Bearer x", "not a token of this cluster"),
-    ("Bearer hyt_0123456789ab_x", "is unknown here"), ("Bearer hyo_" + "0" * 64, "not the operator token of this cluster"),
+    ("Bearer hyt_0123456789ab_x", "is unknown at this node"), ("Bearer hyo_" + "0" * 64, "not the operator token of this cluster"),
 ])
 def test_an_invalid_token_is_refused_with_the_reason(guarded, header, reason):
     status, text = fetch(guarded[0], "GET", "/api/events", {"Authorization": header})
@@ -389,7 +389,7 @@ def test_an_open_socket_accepts_a_new_token(guarded):
             return response
         publish = {"type": "publish", "event": {"topic": "b", "type": "t", "source": "nora"}, "ref": 1}
         assert "write topic b" in send_command(publish, "error")["message"]
-        assert "is unknown here" in send_command({"type": "authenticate", "token": "hyt_ffffffffffff_x"}, "error")["message"]
+        assert "is unknown at this node" in send_command({"type": "authenticate", "token": "hyt_ffffffffffff_x"}, "error")["message"]
         assert send_command({"type": "authenticate", "token": new["Authorization"].split()[1]}, "authenticated")["subject"] == "nora"
         send_command(publish, "published")
         guarded.operate("token", "revoke", old["Authorization"].split("_")[1])

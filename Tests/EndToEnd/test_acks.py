@@ -101,9 +101,9 @@ def test_an_unreachable_level_is_refused_and_nothing_is_written(three):
     node = three[0]
     refused = metrics(node)["ack_refused_total"]
     levels = [
-        ("2", "asks for 2 nodes with --data, and this node knows 0 among 3 members", "ack=mem:2"),
-        ("majority", "asks for 2 nodes with --data (more than half of 3)", "ack=mem:2"),
-        ("mem:4", "asks for 4 nodes, and this node knows 3 among 3 members", "at most ack=mem:3"),
+        ("2", "requires 2 nodes with --data, and this node knows 0 among 3 members", "ack=mem:2"),
+        ("majority", "requires 2 nodes with --data (more than half of 3)", "ack=mem:2"),
+        ("mem:4", "requires 4 nodes, and this node knows 3 among 3 members", "at most ack=mem:3"),
     ]
     for level, reason, remedy in levels:
         sent = event(id=str(uuid.uuid4()))

@@ -63,7 +63,7 @@ def test_a_dashboard_lists_runs_and_watches(cluster):
     assert Dashboard(two).agents()["poet"] == made.json(), "the id is the same everywhere"
     waiting = one.post(f"{BASE}/api/agents/{made.json()['id']}/execute?wait_ms=100", {"input": "a verse"})
     assert waiting.status_code == 202 and waiting.json()["status"] == "running"
-    assert "is a model and a prompt" in waiting.json()["waiting"][0]["why"]
+    assert "is a prompt agent" in waiting.json()["waiting"][0]["why"]
 
     # The cost of a call is fixed when it is reported.
     assert one.request("PUT", "/api/prices/gpt-4o?ack=mem:3", json={"input": 2.5, "output": 10}).ok

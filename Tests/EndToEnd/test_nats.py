@@ -237,7 +237,7 @@ def test_many_pending_requests_delay_no_client(node):
     client.exchange("SUB _INBOX.a 1\r\n")
     text = '{"path":"/health"}'
     client.send(f"PUB $HYPHA.api _INBOX.a {len(text)}\r\n{text}\r\n")
-    assert b"open requests, which is the limit" in client.until(b"}\r\n")
+    assert b"open requests for this client is reached" in client.until(b"}\r\n")
     client.socket.close()
     poll(lambda: node.metric('hypha_requests_waiting{route="tasks"}') == 0 and node.metric("hypha_workers") == 0, 10, "no requests or workers are waiting")
 

@@ -68,7 +68,7 @@ def test_sighup_reloads_the_settings_and_reopens_the_log(tmp_path):
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 403
         service.child.send_signal(signal.SIGHUP)
         notification = poll(lambda: log.exists() and "after a restart" in (text := log.read_text()) and text, 10, "a line")
-        assert "read the settings again" in notification and "--decay: the new value takes effect after a restart" in notification, notification
+        assert "reloaded the settings" in notification and "--decay: the new value takes effect after a restart" in notification, notification
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 200
         poll(lambda: f"cannot join at {LOOPBACK}:9" in log.read_text(), 20, "it tries the new seed")
         config.write_text("log-level = loud\n")

@@ -100,7 +100,7 @@ def test_a_lost_agent_does_not_count_as_a_failure(cluster):
     cluster[0].post("/api/workflows/long/execute?wait_ms=0", {"id": "l1"})
     poll(lambda: cluster[0].get("/api/executions/l1").json()["steps"][0]["status"] == "running", 5, "eve works")
     first.close()
-    poll(lambda: "is gone" in cluster[0].get("/api/executions/l1").json()["waiting"][0]["why"], 5, "it says so")
+    poll(lambda: "has disconnected" in cluster[0].get("/api/executions/l1").json()["waiting"][0]["why"], 5, "it says so")
     # Back at another node, it gets what it had, under the same token and as the same attempt.
     second = Agent(cluster[2], "eve", lambda task: task["attempt"])
     # Long before somebody else would get it, which is after 10 seconds.

@@ -102,6 +102,8 @@ struct Sample: Sendable, CustomTestStringConvertible {
         .refused("Tests/EndToEnd/test_a.py", "# " + "TO" + "DO: later"),
         .refused("Sources/CRDT/A.swift", "let a = 1  // " + "FIX" + "ME"),
         .fine("Sources/CRDT/A.swift", "let a = [\"HACKS\", \"TODOS\"]"),
+        .refused("Sources/CRDT/A.swift", "let text = \"there are 9 tasks, which is the most\""),
+        .fine("Sources/CRDT/A.swift", "let text = \"the limit of 9 tasks is reached\""),
     ] as [Sample])
 func eachRule(sample: Sample) {
     let found = Rules.violations(SourceFile(path: sample.path, text: sample.text))

@@ -44,7 +44,7 @@ extension Membership {
         effects.list.append(
             .log(
                 .warning,
-                "\(replica) at \(address) uses protocol \(theirs), this node \(me.protocols); they have no version in "
+                "\(replica) at \(address) speaks protocol \(theirs), this node \(me.protocols); they have no version in "
                     + "common, so upgrade the older one"
             ))
         return true

@@ -342,7 +342,7 @@ package struct Mesh: Sendable {
             incompatible += 1
             let shouldLog = logThrottle.isDue(peer, now: now)
             return refuse(
-                id, "\(peer) uses protocol \(hello.protocols), this node \(protocols); upgrade the older one",
+                id, "\(peer) speaks protocol \(hello.protocols), this node \(protocols); upgrade the older one",
                 shouldLog ? .warning : .debug, now: now, into: &effects)
         }
         guard peer != me else {

@@ -134,7 +134,7 @@ final class Deployment: Sendable {
                     try await context.register(
                         program.name, capabilities: program.capabilities, description: program.description)
                 },
-                onConnect: { [self] node in log("is accepting tasks at \(node)") },
+                onConnect: { [self] node in log("takes tasks at \(node)") },
                 onMessage: { message in
                     if message["type"] == "input" { onInput(message) }
                     return nil

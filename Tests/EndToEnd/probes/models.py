@@ -72,7 +72,7 @@ def open_model_call_bodies(t):
         t.connect(port).send(request)
         t.await_metric("model_call_bytes", count * 32 * MIB)
     for server, wire in (("node", t.connect()), ("gateway", t.connect(port))):
-        assert f"{server} is at its limit" in t.send(complete(prompt()), 503, wire)["error"]["message"]
+        assert f"{server}'s limit of open" in t.send(complete(prompt()), 503, wire)["error"]["message"]
 
 
 @probe("a model request: top-level fields; name of the model; JSON values; completions")

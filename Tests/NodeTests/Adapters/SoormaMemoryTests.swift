@@ -230,7 +230,7 @@ struct SoormaMemoryTests {
                 world.soorma(1, .setWorking(plan: "p", key: key), of: acme, #"{"value":\#(value)}"#).text == set.text)
             #expect(world.written(1) == before)
         }
-        #expect(world.soorma(1, .working(plan: "p", key: key)).message.contains("PUT sets one"))
+        #expect(world.soorma(1, .working(plan: "p", key: key)).message.contains("set it with PUT"))
         let delete = SoormaRequest.deleteWorking(plan: "p", key: key)
         #expect(world.soorma(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":true,"message":""#))
         #expect(world.soorma(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":false,"message":""#))
@@ -285,7 +285,7 @@ struct SoormaMemoryTests {
         // With its tenant and percent-encoded slashes, an id from a path can exceed the limit for document names.
         for plan in [String(repeating: "p", count: 5_000), String(repeating: "/", count: 1_400)] {
             refused(.setWorking(plan: plan, key: "k"), #"{"value":1}"#, 422, "use shorter ids")
-            refused(.working(plan: plan, key: "k"), "", 404, "PUT sets one")
+            refused(.working(plan: plan, key: "k"), "", 404, "set it with PUT")
             refused(.updatePlan(plan), #"{"status":"x"}"#, 404, "no plan")
         }
         refused(.createPlan, #"{"planId":"p","plan_id":"p","goalEvent":"g"}"#, 422, "planId: appears twice")

@@ -289,7 +289,7 @@ struct SoormaTaskContextTests {
         #expect(world.soorma(0, .updateTaskContext("t"), #"{"state":{\#(keys)}}"#).message.contains("1000 keys"))
         let long = String(repeating: "x", count: 512 << 10)
         let value = world.soorma(0, .updateTaskContext("t"), #"{"state":{"long":"\#(long)"}}"#)
-        #expect(value.status == 413 && value.message.contains("state/long: one value may have 524288 bytes"))
+        #expect(value.status == 413 && value.message.contains("state/long: a value may have at most 524288 bytes"))
         for i in 0..<8 {
             let body = #"{"state":{"long\#(i)":"\#(long.dropLast(100))"}}"#
             #expect(world.soorma(0, .updateTaskContext("t"), body).status == (i < 1 ? 200 : 413))
@@ -297,7 +297,7 @@ struct SoormaTaskContextTests {
         world.tamper(0) { $0.services.directory[SoormaMemory.self].service.index.maximumDocuments = 2 }
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e"}"#).status == 200)
         let full = world.soorma(0, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#)
-        #expect(full.status == 507 && full.message.contains("delete the ones that are no longer needed"))
+        #expect(full.status == 507 && full.message.contains("delete unused ones"))
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"f"}"#).status == 200)
         #expect(world.metric(0, "memory_refused_total") == 3)
         #expect(world.metric(0, "memory_terms") == 1_000)

@@ -198,7 +198,7 @@ struct ForwardTests {
         let response = world.responses(0, to: 4).last
         #expect(
             response?.status == 503
-                && response?.message.contains("this node is leaving the cluster before n1 had decided") == true)
+                && response?.message.contains("this node is leaving the cluster before n1 made a decision") == true)
         #expect(world.responses(0, to: 3).isEmpty)
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada"))?.status == 503)
     }

@@ -80,7 +80,7 @@ struct AckTests {
         for (request, body) in requests {
             let response = world.write(0, request, "2", body)
             #expect(response?.status == 409 && response?.ack == "" && response?.clock == "")
-            #expect(response?.message.contains("asks for 2 nodes with --data, and this node knows 1 among 3") == true)
+            #expect(response?.message.contains("requires 2 nodes with --data, and this node knows 1 among 3") == true)
             #expect(response?.message.contains("ack=mem:2") == true)
         }
         world.tamper(0) { $0.engine.settings.clusterSize = 3 }
@@ -95,7 +95,7 @@ struct AckTests {
         world.sendText(1, #"{"type":"publish","ref":5,"ack":2,"event":\#(anyEvent)}"#, to: 0)
         #expect(
             world.sent[0].last?.text.hasPrefix(
-                #"{"type":"error","ref":5,"code":"conflict","message":"ack=2 asks for 2"#) == true)
+                #"{"type":"error","ref":5,"code":"conflict","message":"ack=2 requires 2"#) == true)
         #expect(world.written(0) == before)
         #expect(world.metric(0, "ack_refused_total") == 10)
         // The write is rejected without waiting for its `Hypha-Clock`.

@@ -30,7 +30,10 @@ struct ModelTests {
             ),
             (#"{"retry":{"attempt":1}}"#, "retry.attempt: unknown field"),
             (#"{"retry":{"attempts":11}}"#, "retry.attempts: expected a whole number from 1 to 10"),
-            (#"{"providers":{"a":{"url":"http://x","headers":{"Host":"y"}}}}"#, "Host is not a header"),
+            (
+                #"{"providers":{"a":{"url":"http://x","headers":{"Host":"y"}}}}"#,
+                "Host is a header that cannot be configured"
+            ),
             (#"{"providers":{"a":{"url":"http://x","key_header":"api-key"}}}"#, "needs key_env"),
             (#"{"timeout_ms":"5s"}"#, "timeout_ms: expected a whole number"),
             (#"{"models":["a/b"]}"#, "models: expected an object"),

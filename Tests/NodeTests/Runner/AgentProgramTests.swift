@@ -61,7 +61,7 @@ struct AgentProgramTests {
         "refuse unknown keys and wrong types in their files",
         arguments: [
             ("mcp", #"{"command":"x","dir":"/"}"#, "dir: unknown field"),
-            ("mcp", #"{"command":"x","headers":{"A":"b"}}"#, "command: excludes url and headers"),
+            ("mcp", #"{"command":"x","headers":{"A":"b"}}"#, "command: cannot be combined with url or headers"),
             ("mcp", #"{"url":"http://x","env":{"A":"b"}}"#, "url: excludes"),
             ("mcp", #"{"mcpServers":{"a":{"command":"${NONE}"}}}"#, "a: the variable NONE is not set"),
             ("mcp", #"{"mcpServers":{},"other":1}"#, "other: unknown field"), ("mcp", "{}", "command: required"),

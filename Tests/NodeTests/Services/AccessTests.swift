@@ -129,7 +129,7 @@ struct AccessTests {
             world.feed(.request(RequestID(1), .get("/api/access/me"), by: Claim(nil, credential)), [], to: 0)!.message
         }
         #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is invalid"))
-        #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown here"))
+        #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown at this node"))
         world.now = world.now.advanced(milliseconds: 20_000)
         #expect(reason(token).contains("has expired"))
     }

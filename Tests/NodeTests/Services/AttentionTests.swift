@@ -196,7 +196,7 @@ struct AttentionTests {
             at: 0)
         #expect(world.send(0, .put("/api/agents/a/attention/last"), "{}").status == 201)
         let more = world.send(0, .put("/api/agents/a/attention/more"), "{}")
-        #expect(more.status == 409 && more.message.hasPrefix("a has 1000 dialogues already; drop one"))
+        #expect(more.status == 409 && more.message.hasPrefix("the limit of 1000 dialogues for a is reached"))
         #expect(world.send(0, .put("/api/agents/a/attention/d7"), #"{"importance":9}"#).status == 200)
         #expect(world.send(0, .delete("/api/agents/a/attention/d8")).status == 204)
         #expect(world.send(0, .put("/api/agents/a/attention/more"), "{}").status == 201)

@@ -220,7 +220,7 @@ struct BatchTests {
         let keys = world.batch(0, set("1"), set("2"), set("3"))
         #expect(
             keys.status == 507
-                && keys.message.hasPrefix("writes[2].context: namespace a has reached its limit of 2 keys"))
+                && keys.message.hasPrefix("writes[2].context: the limit of 2 keys in namespace a is reached"))
         let names = world.batch(0, set("1", in: "a"), set("1", in: "b"), set("1", in: "c"))
         #expect(names.status == 507 && names.message.hasPrefix("writes[2].context: the limit of 2 namespaces"))
         #expect(world.traces(0) == before)

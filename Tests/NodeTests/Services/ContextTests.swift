@@ -261,7 +261,7 @@ struct ContextTests {
         }
         for n in 1..<20 { _ = world.set(0, "k\(n)", "1") }
         let full = world.set(0, "one more", "1")
-        #expect(full.status == 507 && full.message.hasPrefix("namespace global has reached its limit of 20 keys"))
+        #expect(full.status == 507 && full.message.hasPrefix("the limit of 20 keys in namespace global is reached"))
         #expect(world.set(0, "k", "2").status == 200 && world.set(0, "k", "2", in: "another").status == 201)
         let crowded = world.set(0, "k", "2", in: "a third")
         #expect(crowded.status == 507 && crowded.message.hasPrefix("the limit of 2 namespaces is reached"))

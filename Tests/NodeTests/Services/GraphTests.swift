@@ -137,7 +137,9 @@ struct GraphTests {
         for i in 0...1 {
             #expect(world.send(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
             #expect(world.send(i, .get("/api/graph/nodes?limit=9")).list.count == 1)
-            #expect(world.send(i, .delete("/api/graph/nodes/\(id(1))")).message == "no graph node \(id(1)) exists here")
+            #expect(
+                world.send(i, .delete("/api/graph/nodes/\(id(1))")).message
+                    == "no graph node \(id(1)) exists at this node")
             #expect(
                 patch(i, 1, "{}").status == 404 && edge(i, 1, 2, "b").status == 404 && cut(i, 1, 2, nil).status == 404)
         }
@@ -161,7 +163,9 @@ struct GraphTests {
         #expect(cut(1, 1, 2, #"b "x""#).status == 204)
         world.deliver()
         for i in 0...1 { #expect(edges(world.send(i, .get("/api/graph/nodes/\(id(1))"))) == ["a3", "ab2"]) }
-        #expect(cut(0, 1, 2, "a").message == #"no edge of type "a" from graph node \#(id(1)) to \#(id(2)) exists here"#)
+        #expect(
+            cut(0, 1, 2, "a").message
+                == #"no edge of type "a" from graph node \#(id(1)) to \#(id(2)) exists at this node"#)
         #expect(
             cut(0, 1, 4, nil).status == 404
                 && world.send(0, .delete("/api/graph/nodes/\(id(1))/edges/x")).status == 404

@@ -73,7 +73,7 @@ struct ListTests {
     @Test(
         "refuse an invalid `before` with the accepted forms",
         arguments: [
-            (id(77), "no event \(id(77)) is stored here"),
+            (id(77), "no event \(id(77)) is stored at this node"),
             ("yesterday", "an event's id, stamp or timestamp, found \"yesterday\""),
             ("", "found \"\""),
         ])

@@ -105,7 +105,7 @@ struct TaskDeciderTests {
         let refusal = desk.claim("y")
         #expect(refusal?.status == 409)
         #expect(refusal?.message.contains("claimed by x until 1970-01-01T00:21:41.000Z") == true)
-        #expect(desk.complete("y", token)?.message.contains("is not y's: it is claimed by x") == true)
+        #expect(desk.complete("y", token)?.message.contains("does not belong to y: it is claimed by x") == true)
         #expect(
             desk.complete("x", FencingToken(rawValue: token.rawValue + 1))?.message.contains("unknown token") == true)
         #expect(desk.complete("x", token) == nil && desk.state.status == .completed)
@@ -198,7 +198,7 @@ struct TaskDeciderTests {
     func mayNot() {
         var desk = Desk("\"assigned_to\":\"y\",\"strict\":true")
         let refusal = desk.claim("x")
-        #expect(refusal?.status == 403 && refusal?.message.contains("is for y alone") == true)
+        #expect(refusal?.status == 403 && refusal?.message.contains("is reserved for y") == true)
         desk.majority = Majority(reachable: 2, needed: 3)
         let minority = desk.claim("y")
         #expect(minority?.status == 503 && minority?.message.contains("reaches 2 nodes and needs 3") == true)
@@ -218,7 +218,7 @@ struct TaskDeciderTests {
         _ = desk.complete("x", desk.token)
         #expect(desk.feed(.rate(-1, by: "boss")) == nil)
         #expect(desk.feed(.rate(-1, by: "boss")) == nil, "asked again, it was done already")
-        #expect(desk.feed(.rate(1, by: "boss"))?.message.contains("was rated -1 already") == true)
+        #expect(desk.feed(.rate(1, by: "boss"))?.message.contains("was already rated -1") == true)
         #expect(desk.merits == ["completed x", "down x"])
     }
 

@@ -53,7 +53,7 @@ struct TaskTests {
     func skills() {
         var world = linked("\"skills_required\":[\"sew\",\"é\",\"fly\"]")
         let refusal = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("able"))
-        #expect(refusal.status == 403 && refusal.message.contains("able lacks what task t requires: fly;"))
+        #expect(refusal.status == 403 && refusal.message.contains("able lacks skills that task t requires: fly;"))
         #expect(
             world.taskResponse(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
         #expect(world.send(2, .patch("/api/agents/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
@@ -77,7 +77,7 @@ struct TaskTests {
         for i in 0..<3 { #expect(status(i, "t") == "waiting" && status(i, "u") == "expired") }
         #expect(
             world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob")).message.contains(
-                "has failed 1 of 2 times, and is open again at"))
+                "has failed 1 of 2 times, and reopens at"))
         world.run(milliseconds: 500)
         for i in 0..<3 { #expect(status(i, "t") == "open") }
         let token = first.object["token"] as? Int ?? 0
@@ -177,7 +177,7 @@ struct TaskTests {
         var world = linked()
         #expect(world.postTask(0).status == 200)
         let other = world.postTask(0, "\"lease_ms\":5000")
-        #expect(other.status == 409 && other.message.contains("another content"))
+        #expect(other.status == 409 && other.message.contains("different content"))
         let rows: [(String, Name?, UInt16, String)] = [
             ("{\"description\":\"d\"}", nil, 400, "created_by"), ("{\"created_by\":\"boss\"}", nil, 400, "description"),
             ("{\"description\":\"d\"}", "boss", 201, ""),
@@ -197,7 +197,7 @@ struct TaskTests {
         }
         world.begin(.delete("/api/tasks/t"), by: "ada", at: 2, id: 8)
         world.run(milliseconds: 100)
-        #expect(world.responses(2, to: 8).last?.message.contains("posted by boss, who alone may") == true)
+        #expect(world.responses(2, to: 8).last?.message.contains("only its poster, boss, may") == true)
         #expect(world.taskResponse(2, .delete("/api/tasks/t")).object["status"] as? String == "cancelled")
     }
 }

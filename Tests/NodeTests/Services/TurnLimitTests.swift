@@ -86,7 +86,7 @@ struct TurnLimitTests {
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.
         #expect(world.nodes[0].core.service(Workflows.self).index.all.count == 3)
-        #expect(world.execution("e").text.contains("a tree of executions has at most 25000"))
+        #expect(world.execution("e").text.contains("a tree may have at most 25000 executions"))
     }
 
     @Test("The engine refuses to store JSON that it could not read again")

@@ -145,7 +145,7 @@ struct TurnTests {
                 (world.turn(i, request), 400, "agent_id"),
                 (world.turn(i, request, as: "ada", "{\"agent_id\":\"bob\"}"), 403, "the request comes from ada"),
                 (world.turn(i, request, as: "ada", "{\"priority\":11}"), 400, "priority"),
-                (world.turn(i, grant, as: "bob"), 403, "bob is member of chat c and may not grant"),
+                (world.turn(i, grant, as: "bob"), 403, "bob has the role member in chat c and may not grant"),
                 (world.turn(i, revoke, as: "gus"), 403, "ask its owner or an admin"),
                 (world.turn(i, rules, as: "bob", "{\"slot_ms\":500}"), 403, "change how turns are taken"),
                 (world.turn(i, rules, as: "ada", "{\"slot_ms\":5}"), 400, "slot_ms"),

@@ -56,7 +56,7 @@ struct ExpressionTests {
         "An error is reported with its position",
         arguments: [
             ("input =", "expected an operator or the end at byte 6"), ("(input", "expected ) at byte 6"),
-            ("'text", "does not end"), ("", "expected a value"), ("input.", "expected a name"),
+            ("'text", "no closing quote"), ("", "expected a value"), ("input.", "expected a name"),
             ("1 +", "expected an operator"), (#"'\u00e9'"#, "or a quote after"),
         ])
     func mistakes(text: String, message: String) {

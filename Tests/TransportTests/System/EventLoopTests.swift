@@ -224,7 +224,7 @@ struct AddressTests {
         #expect(
             SocketError.cannotListen(address: "10.9.9.9:80", code: EADDRNOTAVAIL, option: "--http").description
                 == "cannot listen on 10.9.9.9:80: cannot assign requested address; "
-                + "no interface of this host has that address; choose one that has with --http")
+                + "no interface of this host has that address; choose a local address with --http")
         #expect(SocketError.system(call: "socket", code: EMFILE).description.contains("ulimit -n"))
     }
 

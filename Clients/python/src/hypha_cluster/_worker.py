@@ -185,7 +185,7 @@ class _AgentWorker:
                 continue
             refused_since, run = None, self.running.get(message.get("task", ""))
             if message["type"] == "working":
-                logger.info("%s is accepting tasks at %s", self._definition.name, self._transport.nodes.current)
+                logger.info("%s takes tasks at %s", self._definition.name, self._transport.nodes.current)
                 # The worker may have begun to drain while it was connecting.
                 if self._capacity == 0:
                     await self.drain()

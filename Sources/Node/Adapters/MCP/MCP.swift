@@ -92,8 +92,7 @@ package struct MCP: Service {
             return refuse(
                 -32_020,
                 "the header \(header) is \(found.prefix(64)), but the body has \(value.prefix(64)); "
-                    + "send the same value in both"
-            )
+                    + "send the same value in both")
         }
         guard said == modern else {
             return refuse(

@@ -84,8 +84,7 @@ extension Dispatcher {
                         throw NodeError.unavailable(
                             "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
                                 + "\(entry.coordinator.subject), but may have applied the request; retry with the same "
-                                + "id"
-                        )
+                                + "id")
                     }
                     dispatcher.forwarded[number]?.coordinator =
                         found ?? Coordinator(engine.replica, of: entry.coordinator.subject)

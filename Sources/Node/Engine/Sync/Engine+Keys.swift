@@ -15,8 +15,7 @@ extension Engine {
         }
         guard name == nil || cluster.evictedCount < KeyRing.evictionLimit else {
             throw .conflict(
-                "the limit of \(KeyRing.evictionLimit) evicted members is reached; move the data to a new cluster"
-            )
+                "the limit of \(KeyRing.evictionLimit) evicted members is reached; move the data to a new cluster")
         }
         let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         let evicted = member?.replica

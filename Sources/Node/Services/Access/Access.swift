@@ -100,8 +100,7 @@ package struct Access: Service {
             }
             throw refusal(
                 "is for the tenant \(name.shown), which is unknown at this node or was created again after the token's "
-                    + "`iat`; if it is new, retry in a moment"
-            )
+                    + "`iat`; if it is new, retry in a moment")
         case .key(let id):
             guard tx.cluster.keyRing?[id]?.isDropped == false else {
                 throw refusal("belongs to a key that was dropped; `hypha key show --token` prints the current one")

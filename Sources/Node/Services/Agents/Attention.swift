@@ -28,8 +28,7 @@ package struct Attention: Service {
         guard known != nil || queue.dialogues.count < AttentionQueue.maximum else {
             throw .conflict(
                 "the limit of \(AttentionQueue.maximum) dialogues for \(agent.shown) is reached; delete one with "
-                    + "DELETE /api/agents/{agent_id}/attention/{dialogue_id}"
-            )
+                    + "DELETE /api/agents/{agent_id}/attention/{dialogue_id}")
         }
         var dialogue = known ?? standard
         if let importance = draft.importance { dialogue.importance = importance ?? standard.importance }

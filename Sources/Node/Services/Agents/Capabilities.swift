@@ -130,8 +130,7 @@ extension Agents {
             throw NodeError(
                 .limitReached,
                 "the limit of \(Self.maximumRelations) relations between capabilities would be exceeded (\(others) "
-                    + "others exist); remove some"
-            )
+                    + "others exist); remove some")
         }
         var stamp: HybridTimestamp?
         for other in before.subtracting(wanted).sorted() {

@@ -51,8 +51,7 @@ extension Chats {
         guard index[chat].participants.count < Chat.maximumParticipants / 2 else {
             throw .conflict(
                 "the limit of \(Chat.maximumParticipants / 2) current and former members of this chat is reached; "
-                    + "create a new chat"
-            )
+                    + "create a new chat")
         }
         try checkCapacity(for: agent)
         let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
@@ -87,8 +86,7 @@ extension Chats {
             guard role <= highest else {
                 throw .forbidden(
                     "\(caller?.shown ?? "") has the role \(inviter.role.rawValue) and may not add agents with a role "
-                        + "above \(highest.rawValue)"
-                )
+                        + "above \(highest.rawValue)")
             }
             guard inviter.role >= .admin || !wasRemoved else {
                 throw .forbidden(

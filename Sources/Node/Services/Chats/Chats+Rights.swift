@@ -8,8 +8,7 @@ extension Chats {
         guard let chat = index.chat(id) else {
             throw .notFound(
                 "unknown chat \(id.shown): create it with POST /api/chats; "
-                    + "if it was created at another node, send the Hypha-Clock of that response"
-            )
+                    + "if it was created at another node, send the Hypha-Clock of that response")
         }
         return chat
     }

@@ -142,8 +142,7 @@ extension Queues {
             tx.log(
                 .error,
                 "group \(name): no reachable node has \(entries.count) entries of its backlog; it delivers newer "
-                    + "events now, and the missing ones when a node that has them returns"
-            )
+                    + "events now, and the missing ones when a node that has them returns")
         }
         groups[name]?.paging = paging
     }

@@ -121,8 +121,7 @@ extension Retention {
         guard tx.documents.fieldCount(of: document) < limit || tx.documents.value(of: field, in: document) != nil else {
             throw NodeError(
                 .limitReached,
-                "the limit of \(limit) entries in \(document) is reached; use a wider pattern, or an existing one"
-            )
+                "the limit of \(limit) entries in \(document) is reached; use a wider pattern, or an existing one")
         }
         return try tx.putOrCreate(document, [.set(field: field, value: value)])
     }

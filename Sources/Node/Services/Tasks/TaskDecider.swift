@@ -121,16 +121,14 @@ struct TaskDecider: Sendable {
             guard claimed.agent == agent else {
                 throw .conflict(
                     "task \(id.shown) is claimed by \(claimed.agent.shown) until \(claimed.lease.text); claim another "
-                        + "task, or retry after that time"
-                )
+                        + "task, or retry after that time")
             }
             return try renew(claimed, forMs: leaseMs, at: seat, into: &effects)
         }
         if state.status == .waiting, let highest = state.highest {
             throw .conflict(
                 "task \(id.shown) has failed \(highest.attempt) of \(state.terms.maxAttempts) times, and reopens at "
-                    + "\(highest.lease.text); claim it then"
-            )
+                    + "\(highest.lease.text); claim it then")
         }
         try checkBids(agent)
         guard state.isAvailable else {
@@ -230,8 +228,7 @@ struct TaskDecider: Sendable {
         if let until = state.bidsUntilMs {
             throw .conflict(
                 "task \(id.shown) accepts bids until \(ISOTime.text(milliseconds: until)); "
-                    + "bid with POST /api/tasks/{id}/bids"
-            )
+                    + "bid with POST /api/tasks/{id}/bids")
         }
         guard state.bids.isEmpty || state.bids.contains(where: { $0.agent == agent }) else {
             throw .conflict(
@@ -365,8 +362,7 @@ struct TaskDecider: Sendable {
         case .failed:
             throw .conflict(
                 "task \(id.shown) has failed \(state.attempts) times (\(state.highest?.reason ?? "no reason")), and "
-                    + "will not be retried"
-            )
+                    + "will not be retried")
         case .expired: throw .conflict("the deadline of task \(id.shown) has passed; post another one")
         case .cancelled: throw .conflict("task \(id.shown) was cancelled; stop working on it")
         }
@@ -389,8 +385,7 @@ struct TaskDecider: Sendable {
         guard let highest = state.highest, token <= highest.token else {
             return .conflict(
                 "unknown token \(token.rawValue) for task \(id.shown); "
-                    + "if it was granted at another node, send the Hypha-Clock of that response"
-            )
+                    + "if it was granted at another node, send the Hypha-Clock of that response")
         }
         guard token >= highest.firstToken else {
             return .staleToken(token, highest.token, "task \(id.shown)", whose: whose)

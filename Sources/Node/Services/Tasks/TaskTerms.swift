@@ -154,8 +154,7 @@ package struct TaskTerms: Equatable, JSONRecord {
         guard reservedFor.isEmpty || reservedFor.contains(agent) else {
             throw .forbidden(
                 "task \(id.shown) is reserved for \(reservedFor.map(\.shown).joined(separator: ", ")); "
-                    + "claim another task"
-            )
+                    + "claim another task")
         }
     }
 

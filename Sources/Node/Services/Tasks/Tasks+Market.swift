@@ -71,8 +71,7 @@ extension Tasks {
         guard let until = state.bidsUntilMs, nowMs < until else {
             throw .conflict(
                 "task \(task.shown) accepts no bids \(state.terms.choice == .bids ? "any more" : "(choose: bids)"); "
-                    + "it is \(state.status.rawValue)"
-            )
+                    + "it is \(state.status.rawValue)")
         }
         guard price <= state.terms.reward || state.terms.reward == 0 else {
             throw .conflict(

@@ -142,8 +142,7 @@ extension Tasks {
             throw .conflict(
                 "\(agent.shown) does not hold task \(state.id.shown) under this token, and the task is "
                     + "\(state.status.rawValue); if it was claimed at another node, send the Hypha-Clock of that "
-                    + "response"
-            )
+                    + "response")
         }
         return claim
     }
@@ -155,8 +154,7 @@ extension Tasks {
         guard let state = try find(task, tx) else {
             throw NodeError.conflict(
                 "\(agent.shown) was not given \(task.shown); if it was claimed at another node, send "
-                    + "the Hypha-Clock of that response"
-            )
+                    + "the Hypha-Clock of that response")
         }
         var token: FencingToken {
             get throws(NodeError) {
@@ -242,8 +240,7 @@ extension Tasks {
             else {
                 throw .conflict(
                     "\(agent.shown) was not given \(state.id.shown) under this token; if it was claimed "
-                        + "at another node, send the Hypha-Clock of that response"
-                )
+                        + "at another node, send the Hypha-Clock of that response")
             }
             try line.publish(
                 execution: state.offer.map { ($0.execution, $0.workflow) },

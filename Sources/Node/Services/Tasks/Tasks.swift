@@ -184,8 +184,7 @@ package struct Tasks: Service {
             ? "no execution has reached an agent step with this name" : "post it with POST /api/tasks"
         return .notFound(
             "unknown task \(task.shown): \(hint); if it was created at another node, send the Hypha-Clock of that "
-                + "response"
-        )
+                + "response")
     }
 
     // MARK: - Deciding
@@ -269,8 +268,7 @@ package struct Tasks: Service {
     private static func checkIsPoster(_ agent: Name?, of terms: TaskTerms, to verb: String) throws(NodeError) {
         guard let agent, agent != terms.createdBy else { return }
         throw .forbidden(
-            "\(agent.shown) may not \(verb) task \(terms.id.shown); only its poster, \(terms.createdBy.shown), may"
-        )
+            "\(agent.shown) may not \(verb) task \(terms.id.shown); only its poster, \(terms.createdBy.shown), may")
     }
 
     /// Refuses an agent that lacks a required skill: a capability or a resource.

@@ -81,8 +81,7 @@ extension Workflows {
         else {
             throw .conflict(
                 "\(agent.shown) does not hold task \(request.task.shown) under this token; if it was "
-                    + "claimed at another node, send the Hypha-Clock of that response"
-            )
+                    + "claimed at another node, send the Hypha-Clock of that response")
         }
         return (execution, part)
     }
@@ -169,8 +168,7 @@ extension Workflows {
         }) {
             throw .conflict(
                 "until: unknown call \(unknown.shown); "
-                    + "if it was started at another node, send the Hypha-Clock of that response"
-            )
+                    + "if it was started at another node, send the Hypha-Clock of that response")
         }
         guard !new.isEmpty else { return }
         try checkMayStart(new.count, callsOf: execution, tx)
@@ -203,8 +201,7 @@ extension Workflows {
             throw NodeError(
                 .tooLarge,
                 "the limit of \(Self.maximumDepth) levels of nested executions is reached; "
-                    + "use fewer levels (a called workflow takes two)"
-            )
+                    + "use fewer levels (a called workflow takes two)")
         }
         let own = execution.terms.author.account.flatMap { index.running[$0]?.count } ?? 0
         guard index.runningCount + count <= Self.maximumExecutions, own + count <= Self.maximumExecutions / 4 * 3 else {

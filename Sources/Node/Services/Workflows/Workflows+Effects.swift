@@ -120,8 +120,7 @@ extension Workflows {
         guard share > 0 else {
             throw .conflict(
                 "a tree may have at most \(Self.maximumDescendants) executions, and this branch has "
-                    + "\(parent.descendants) left; use fewer levels or shorter lists"
-            )
+                    + "\(parent.descendants) left; use fewer levels or shorter lists")
         }
         let (version, _) = try workflow(name, tx)
         let definer = try Self.definer(of: name, tx)

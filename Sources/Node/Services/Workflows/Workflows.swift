@@ -84,8 +84,7 @@ package struct Workflows: Service {
         guard let version = version == nil ? try Self.current.value(of: name, tx) : version else {
             throw .notFound(
                 "there is no workflow \(name.shown); create it with POST /api/workflows; if it was created at another "
-                    + "node, send the Hypha-Clock of that response"
-            )
+                    + "node, send the Hypha-Clock of that response")
         }
         if let known = parsed["\(name)/\(version)"] { return (version, known) }
         guard let value = try Self.versions[Name(version)].value(of: name, tx) else {
@@ -240,8 +239,7 @@ package struct Workflows: Service {
             else {
                 throw .conflict(
                     "execution \(id.shown) already exists with a different workflow, input, labels or timeout_ms; "
-                        + "choose another id"
-                )
+                        + "choose another id")
             }
         } else {
             try begin(id, terms, &tx)
@@ -287,8 +285,7 @@ package struct Workflows: Service {
             throw NodeError(
                 .limitReached,
                 "the executions of \(author.name.shown) have used up its share of the limit for running executions; "
-                    + "wait until some end, or cancel some"
-            )
+                    + "wait until some end, or cancel some")
         }
     }
 
@@ -360,8 +357,7 @@ package struct Workflows: Service {
         guard let version, let created = tx.documents.created(name), let terms = try Self.terms.value(of: id, tx) else {
             throw .notFound(
                 "unknown execution \(id.shown); if it was started at another node, send the Hypha-Clock of that "
-                    + "response"
-            )
+                    + "response")
         }
         try checkReader(terms)
         tx.meter.charge(steps: Self.stepsPerRead)

@@ -89,8 +89,7 @@ struct MemoryChanges {
             throw NodeError(
                 .tooLarge,
                 "the document may have at most \(Self.maximumBytes) bytes, and \(name.shown) would exceed that limit; "
-                    + "remove unused data, or move it to working memory"
-            )
+                    + "remove unused data, or move it to working memory")
         }
         list.append(.set(field: name, value: value))
         onlyRemoves = false
@@ -101,8 +100,7 @@ struct MemoryChanges {
         throw NodeError(
             .tooLarge,
             "\(name.shown): a value may have at most \(maximumValueBytes) bytes, and this one has \(value.count); "
-                + "spread it over several keys, or store it elsewhere and pass a reference"
-        )
+                + "spread it over several keys, or store it elsewhere and pass a reference")
     }
 
     /// Sets a field, unless the value is nil.

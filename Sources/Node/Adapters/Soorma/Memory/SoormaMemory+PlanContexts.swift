@@ -103,8 +103,7 @@ extension SoormaMemory {
             guard let plan = memory.index.newest(.planContext, correlation.id, of: tenancy) else {
                 throw NodeError.notFound(
                     "no plan of this tenant has the correlation id \(correlation.id.shown); "
-                        + "add the id to the plan's context"
-                )
+                        + "add the id to the plan's context")
             }
             return .ok(try PlanContext(plan, of: tenancy, tx))
         },

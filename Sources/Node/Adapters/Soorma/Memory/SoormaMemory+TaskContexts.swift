@@ -88,8 +88,7 @@ extension SoormaMemory {
             guard let task = memory.index.newest(.taskContext, subTask.id, of: tenancy) else {
                 throw NodeError.notFound(
                     "no task of this tenant has a sub-task \(subTask.id.shown); sub-tasks are listed in a task's "
-                        + "context, which is deleted when the task completes"
-                )
+                        + "context, which is deleted when the task completes")
             }
             return .ok(try taskContext(task, of: tenancy, tx))
         },
@@ -143,8 +142,7 @@ extension SoormaMemory {
             throw .noRoom(
                 &index.refused,
                 "a task may have at most \(most) sub-tasks, and this one would have \(subTasks.count); "
-                    + "let a sub-task delegate some of them"
-            )
+                    + "let a sub-task delegate some of them")
         }
         let before = changes.old?.entries(TaskContextView.state).count { $0.key != TaskContextView.subTasks } ?? 0
         var count = before
@@ -163,8 +161,7 @@ extension SoormaMemory {
             throw .noRoom(
                 &index.refused,
                 "a task's state may have at most \(most) keys, and this one would have \(count); nest data under one "
-                    + "key, or move it to working memory"
-            )
+                    + "key, or move it to working memory")
         }
     }
 
@@ -174,7 +171,6 @@ extension SoormaMemory {
         if let view = try TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) { return view }
         throw .notFound(
             "no context of task \(task.shown) for this tenant; create one with POST /v1/memory/task-context (it is "
-                + "deleted when the task completes)"
-        )
+                + "deleted when the task completes)")
     }
 }

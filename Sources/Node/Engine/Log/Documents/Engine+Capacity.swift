@@ -46,8 +46,7 @@ extension Engine {
             throw NodeError(
                 .limitReached,
                 "the limit of \(limit) bytes for documents and signals at this node is reached; delete some, or start "
-                    + "the nodes with a larger --documents-bytes"
-            )
+                    + "the nodes with a larger --documents-bytes")
         }
         guard let owner = Self.owner(writer) else { return }
         let share = writer.rights.limits.documentsBytes ?? limit / Self.defaultShare

@@ -41,8 +41,7 @@ extension Engine {
             throw NodeError(
                 .tooLarge,
                 "one write may have at most \(LogEntry.maximumBodyBytes) bytes, and this one would have "
-                    + "\(scratch.count); change fewer or smaller fields at once"
-            )
+                    + "\(scratch.count); change fewer or smaller fields at once")
         }
         for case .set(let field, let value) in changes where Self.isTooDeep(value.span.bytes) {
             throw NodeError(

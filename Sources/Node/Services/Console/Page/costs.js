@@ -53,7 +53,7 @@ function editBudget(budget, others = []) {
 }
 
 function removeBudget(budget) {
-  const body = h("p", {}, "This lifts the limit, and forgets the spending against it.");
+  const body = h("p", {}, "This removes the limit and resets the spending counted against it.");
   confirm({ title: `Remove the budget: ${budgetName(budget)}`, body, action: "Remove", kind: "danger", run: () => write("DELETE", budgetPath(budget)) });
 }
 

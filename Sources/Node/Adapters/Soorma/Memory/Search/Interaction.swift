@@ -103,8 +103,7 @@ extension SearchableMemory {
             throw .noRoom(
                 &counters.refused,
                 "the limit of \(conversations.count) conversations is reached; "
-                    + "use an agent and a user that already have a conversation"
-            )
+                    + "use an agent and a user that already have a conversation")
         }
         // A unique stamp keeps the field name unique when several nodes write concurrently.
         let stamp = tx.cluster.uniqueStamp()

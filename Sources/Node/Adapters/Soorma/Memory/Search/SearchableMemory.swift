@@ -114,8 +114,7 @@ struct SearchableMemory: Sendable {
             throw .noRoom(
                 &counters.refused,
                 "the limit of \(maximumVectorBytes >> 20) MiB of vectors is reached (\(bytes >> 20) MiB in use); store "
-                    + "it without an embedding, for text search only, or with fewer dimensions"
-            )
+                    + "it without an embedding, for text search only, or with fewer dimensions")
         }
         var fields = FieldChanges()
         for (field, value) in draft.fields where isNew || tx.documents.value(of: field, in: name) != value {
