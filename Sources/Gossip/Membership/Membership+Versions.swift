@@ -44,9 +44,8 @@ extension Membership {
         effects.list.append(
             .log(
                 .warning,
-                "\(replica) at \(address) speaks protocol \(theirs), this node \(me.protocols); they have no version in "
-                    + "common, so upgrade the older one"
-            ))
+                "\(replica) at \(address) speaks protocol \(theirs), this node \(me.protocols); "
+                    + "they have no version in common, so upgrade the older one"))
         return true
     }
 }

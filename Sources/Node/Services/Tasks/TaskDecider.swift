@@ -333,8 +333,7 @@ struct TaskDecider: Sendable {
         _ rating: Int, _ by: Name, _ note: String?, into effects: inout [Effect]
     ) throws(NodeError) {
         guard let result = state.result else {
-            throw .conflict(
-                "task \(id.shown) is \(state.status.rawValue); only a completed task can be rated")
+            throw .conflict("task \(id.shown) is \(state.status.rawValue); only a completed task can be rated")
         }
         // The poster and the worker may rate each other.
         let isOfPoster = by == result.agent && by != state.terms.createdBy
@@ -357,7 +356,7 @@ struct TaskDecider: Sendable {
         switch state.status {
         case .open, .claimed, .waiting: return
         case .completed:
-            let agent = state.result?.agent.shown ?? "somebody"
+            let agent = state.result?.agent.shown ?? "another agent"
             throw .conflict("task \(id.shown) was completed by \(agent); claim another task")
         case .failed:
             throw .conflict(

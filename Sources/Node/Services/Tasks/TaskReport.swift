@@ -143,9 +143,7 @@ struct SuspensionReport: ReportBody {
         .token(\.token, isRequired: true),
         .field(
             "until", \.calls, .distinct(.callName, count: 0...Offer.maximumCalls),
-            "The calls to wait for. The step is offered again when one of them has ended, or immediately if the list "
-                + "is empty."
-        ),
+            "The calls to wait for. The step is offered again when one ends, or immediately if there are none."),
     ]
 
     var statement: Statement { .suspend(until: calls) }

@@ -22,8 +22,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
     package static let fields: [JSONField<Self>] = [
         .ifSet(
             "timeout_ms", \.timeoutMs, .integer(1...longestMs),
-            "The time limit of one attempt. It cannot be "
-                + "extended."),
+            "The time limit of one attempt. It cannot be extended."),
         .ifSet(
             "lease_ms", \.leaseMs, .integer(leases),
             "How long a claim lasts unless it is renewed. By default until the timeout, or 300,000 without one."),
@@ -116,9 +115,7 @@ package struct TaskTerms: Equatable, JSONRecord {
             "Credits for the agent that completes the task, reserved from the poster's account."),
         .field(
             "choose", \.choice, .choice,
-            "How the agent is chosen: `best` by reputation, load and price, `signals` by signal strength, or `bids` by "
-                + "the lowest bid."
-        ),
+            "How the agent is chosen: `best` by reputation, load and price, by `signals`, or by the lowest of `bids`."),
         .field(
             "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
             "With `choose: bids`, how long agents may bid; 5,000 by default."

@@ -12,9 +12,7 @@ extension Tasks {
     private static let statuses: KeyValuePairs = [
         200: "The updated task.", 403: "The agent lacks the named skills, or may not do this.",
         404: "Unknown task or agent.", 409: "The task is claimed by another agent or has ended, or the token is stale.",
-        503:
-            "The task is `strict` and this node is on the minority side of a partition, or its coordinator did not "
-            + "respond.",
+        503: "The task is `strict` and this node is on the minority side, or its coordinator did not respond.",
     ]
 
     package static let routes = taskRoutes + reportRoutes + [usageRoute]
