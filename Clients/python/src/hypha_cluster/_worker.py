@@ -261,7 +261,9 @@ class _AgentWorker:
             return invocation.outcome.result()
         outcome = await invocation.cancel()
         if outcome is None:
-            logger.error("%s: task %s was cancelled, but its function is still running", self._definition.name, run.attempt.id)
+            logger.error(
+                "%s: task %s was cancelled, but its function is still running", self._definition.name, run.attempt.id
+            )
             self._observer.stuck(run.attempt)
         if not run.withdrawn.is_set():
             return Outcome(error=TimeoutError(f"it took longer than {timeout_ms} ms"))

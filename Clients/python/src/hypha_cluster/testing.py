@@ -326,7 +326,7 @@ class LocalCluster:
         return self._model[1]
 
     def wait_for_approval(self, execution: str) -> Approval:
-        """Waits until an execution is waiting for an approval. Raises if it ends first."""
+        """Waits until an execution asks for an approval. Raises if it ends first."""
         found: list[Approval] = []
 
         def has_news() -> bool:
