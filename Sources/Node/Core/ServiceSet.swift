@@ -114,8 +114,8 @@ struct ServiceSet: Sendable {
         due = plan
     }
 
-    func measure(into out: inout MetricsWriter) {
-        for host in hosts { host.measure(into: &out) }
+    func measure(into out: inout MetricsWriter, _ engine: inout Engine, _ reaction: inout Reaction) {
+        engine.withTransaction(directory, &reaction) { tx in for host in hosts { host.measure(into: &out, tx) } }
         dispatcher.measure(into: &out)
     }
 }
@@ -129,7 +129,7 @@ private protocol ServiceHost: Sendable {
     func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
     func advance(_ tx: inout Transaction)
     func plan(_ wake: inout Instant?, _ events: inout EventKinds)
-    func measure(into out: inout MetricsWriter)
+    func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction)
 }
 
 private struct Host<Owner: Service>: ServiceHost {
@@ -174,5 +174,10 @@ private struct Host<Owner: Service>: ServiceHost {
         }
     }
 
-    func measure(into out: inout MetricsWriter) { inPlace { $0.measure(into: &out) } }
+    func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
+        inPlace { service in
+            service.measure(into: &out)
+            service.measureAgents(into: &out, tx)
+        }
+    }
 }

@@ -100,7 +100,7 @@ extension NodeCore {
         } _: { (core, _: NoInput, request, reaction) -> Response<Exposition> in
             var out = MetricsWriter()
             core.engine.measure(now: reaction.now, into: &out)
-            core.services.measure(into: &out)
+            core.services.measure(into: &out, &core.engine, &reaction)
             (request.attachment as? ServerStatus)?.writeMetrics(core.engine.cluster, &out)
             return .ok(Exposition(bytes: out.bytes))
         }

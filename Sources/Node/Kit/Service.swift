@@ -50,6 +50,10 @@ package protocol Service: Sendable {
     var wake: Instant? { get }
 
     func measure(into out: inout MetricsWriter)
+
+    /// Writes the metrics that name agents: at most `MetricsWriter.maximumAgents` in each family, and only those that
+    /// the caller may read.
+    mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction)
 }
 
 extension Service {
@@ -67,4 +71,5 @@ extension Service {
     package mutating func advance(_ tx: inout Transaction) {}
     package var wake: Instant? { nil }
     package func measure(into out: inout MetricsWriter) {}
+    package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {}
 }

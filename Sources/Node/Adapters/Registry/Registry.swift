@@ -62,7 +62,8 @@ package struct Registry: Service {
         }
         var changes = AgentChanges(of: agent, tx)
         let isBack = changes.view.map { $0.status == "offline" } ?? true
-        if let status = draft.status ?? (isBack ? AgentView.defaultStatus : nil) {
+        let given = AgentStatus.isDerived(draft.status, claimedTasks: draft.claimedTasks) ? nil : draft.status
+        if let status = given ?? (isBack ? AgentView.defaultStatus : nil) {
             changes.set(.status, .string(status))
         }
         if let type = draft.type { changes.set(.type, .string(type)) }
@@ -101,7 +102,7 @@ package struct Registry: Service {
 }
 
 private struct Registration: JSONView {
-    let agent: AgentView, isOffline: Bool, messages: Int
+    let agent: AgentView, status: AgentStatus, isOffline: Bool, messages: Int
 
     static let workStatus = JSONType<String>.oneOf(["active", "idle", "busy", "offline"])
     static let schemaName: String? = "Registration"
@@ -109,33 +110,34 @@ private struct Registration: JSONView {
         .computed("name", \.agent.id, .anyName), .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
         .computed("capabilities", \.agent.capabilities, .record),
         .computed(
-            "status", { $0.isOffline ? "offline" : $0.agent.status }, .text,
+            "status", { $0.isOffline ? "offline" : $0.status.text }, .text,
             "`offline` after 300 s without a heartbeat or a session."),
         .computed("description", { $0.agent.text(.description) }, .optional(.text)).omittingNull,
         .computed("metadata", { $0.agent[.metadata] }, .members),
         .computed("registered_at", { $0.agent.number(.registered) ?? $0.agent.createdMs }, .time),
         .computed("last_heartbeat", \.agent.aliveMs, .time),
         .computed("message_count", \.messages, .count, "Direct messages from and to it, as seen by this node."),
+        .claimedTasks(\.status),
     ]
 
     init(_ agents: Agents, _ agent: AgentView, _ tx: inout Transaction) throws {
-        (self.agent, isOffline) = (agent, agents.isOffline(agent, tx))
+        (self.agent, status, isOffline) = (agent, AgentStatus(of: agent, tx), agents.isOffline(agent, tx))
         messages = try tx.with(Mailboxes.self) { $0.load(of: agent.id, $1).messages }
     }
 }
 
 private struct RegistrationDraft: JSONRecord {
     var name: Name?, type: String?, capabilities: [AgentCapability]?, status: String?, description: String?
-    var metadata: AgentChanges.Fields?
+    var metadata: AgentChanges.Fields?, claimedTasks = 0
 
     static let requestSchemaName: String? = "RegistrationDraft"
-    static let computedFields = Registration.fieldNames
     static let fields: [JSONField<Self>] = [
         .field("name", \.name, .optional(.name), "Required, unless the request names its agent (`Hypha-Agent`)."),
         .field("agent_type", \.type, .optional(.shortText)),
         .field("capabilities", \.capabilities, .optional(AgentCapability.list)),
         .field("status", \.status, .optional(Registration.workStatus)),
         .field("metadata", \.metadata, .optional(.freeFields)), .field("description", \.description, .optional(.text)),
+        .field("claimed_tasks", \.claimedTasks, .count).echoed, .readOnly(Registration.fieldNames + ["waiting_messages"]),
     ]
 }
 

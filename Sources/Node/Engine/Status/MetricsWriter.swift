@@ -11,8 +11,11 @@ package struct MetricsWriter: Sendable {
     package enum Kind: String, Sendable { case counter, gauge, histogram }
 
     /// Label names and values, in output order. A family has the same names in every sample. Values must come from a
-    /// limited set (routes, states, peers) and never from client input.
+    /// limited set (routes, states, peers). Agents are the only values that clients choose.
     package typealias Labels = KeyValuePairs<StaticString, String>
+
+    /// The most values of the label `agent` in one family. Each is a time series that Prometheus has to store.
+    package static let maximumAgents = 100
 
     package private(set) var bytes: [UInt8] = []
     /// The family being written.
@@ -47,9 +50,7 @@ package struct MetricsWriter: Sendable {
     /// Writes a counter for a duration, converted to seconds.
     package mutating func counter(_ name: String, _ help: String, microseconds: UInt64) {
         family(name, .counter, help)
-        begin("", [:])
-        append(microseconds: microseconds)
-        bytes.append(UInt8(ascii: "\n"))
+        sample([:], microseconds: microseconds)
     }
 
     package mutating func histogram(_ name: String, _ help: String, _ value: Histogram) {
@@ -73,6 +74,13 @@ package struct MetricsWriter: Sendable {
     package mutating func sample(_ labels: Labels, _ value: Int) {
         begin("", labels)
         bytes.append(json: value)
+        bytes.append(UInt8(ascii: "\n"))
+    }
+
+    /// Writes a duration of the current family, converted to seconds.
+    package mutating func sample(_ labels: Labels, microseconds: UInt64) {
+        begin("", labels)
+        append(microseconds: microseconds)
         bytes.append(UInt8(ascii: "\n"))
     }
 

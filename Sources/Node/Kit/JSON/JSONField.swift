@@ -7,6 +7,8 @@ package struct JSONField<Record: Sendable>: Sendable {
 
     struct Part: Sendable {
         let name: String
+        /// Further names that a request may use. The API reference shows only `name`.
+        var aliases: [String] = []
         var role = FieldRole.field
         var about = ""
         var isRequired = false
@@ -61,6 +63,13 @@ package struct JSONField<Record: Sendable>: Sendable {
         return Self(parts: [part])
     }
 
+    /// Fields of the resource that only the node sets. A request may include them, so that a client can send back a
+    /// resource that it has read, and their values are discarded. Declare this last: a field of the same name that is
+    /// declared earlier takes precedence, so `names` may be all fields of the response.
+    package static func readOnly(_ names: [String]) -> Self {
+        Self(parts: names.map { Part(name: $0, role: .echo, acceptsNull: true, read: { _, _, _ in }) })
+    }
+
     /// Collects all fields of the JSON object that the record does not declare. Without this, an unknown field in a
     /// request is an error.
     package static func rest(_ path: Path<[(key: Name, value: JSONValue)]>, atMost most: Int = .max) -> Self {
@@ -101,7 +110,7 @@ package struct JSONField<Record: Sendable>: Sendable {
         Self(
             parts: Inner.parts.map { inner in
                 var part = Part(
-                    name: inner.name, role: inner.role, about: inner.about, isRequired: inner.isRequired,
+                    name: inner.name, aliases: inner.aliases, role: inner.role, about: inner.about, isRequired: inner.isRequired,
                     isAlwaysWritten: inner.isAlwaysWritten, acceptsNull: inner.acceptsNull, expected: inner.expected,
                     schema: inner.schema, fromText: inner.fromText)
                 if let write = inner.write { part.write = { write(value($0), &$1, &$2) } }
@@ -117,6 +126,13 @@ package struct JSONField<Record: Sendable>: Sendable {
 
     /// Makes the field a request header.
     package var inHeader: Self { changed { if $0.role == .field { $0.role = .header } } }
+
+    /// Accepts other names for the field, such as its spelling in one of the specifications that Hypha implements
+    /// (docs/compatibility/examples.md).
+    package func alias(_ names: String...) -> Self { changed { $0.aliases += names } }
+
+    /// The field is accepted only because responses contain it, and is not part of the request's schema.
+    package var echoed: Self { changed { ($0.role, $0.write) = (.echo, nil) } }
 
     /// Makes null an error instead of treating it as a missing field. Use it for fields that a merge patch must not
     /// remove.
@@ -154,6 +170,8 @@ enum FieldRole: Sendable {
     case rest
     /// The whole body of a request.
     case body
+    /// A field of a response, which a request may send back.
+    case echo
     /// Not a JSON field: it only runs the `validate` method of an inlined record.
     case rule
 
@@ -169,7 +187,7 @@ struct PartKey {
 }
 
 extension JSONField.Part {
-    var isRead: Bool { read != nil && role.isNamed }
+    var isRead: Bool { read != nil && (role.isNamed || role == .echo) }
 
     var responseProperty: Schema.Property? {
         guard write != nil, role.isNamed else { return nil }
@@ -178,7 +196,7 @@ extension JSONField.Part {
 
     /// The field's description in a request schema. An optional body field may be null, but a parameter may not.
     func requestProperty(defaults: Record, isParameter: Bool = false) -> Schema.Property? {
-        guard isRead else { return nil }
+        guard isRead, role != .echo else { return nil }
         var (schema, about) = (schema(.request), about)
         if case .nullable(let inner) = schema, isParameter || !acceptsNull { schema = inner }
         if !isRequired, !isParameter, !acceptsNull { schema = .nullable(schema) }

@@ -29,8 +29,6 @@ package protocol JSONRecord: JSONView {
     init()
     /// The name of its schema as part of a request; nil by default.
     static var requestSchemaName: String? { get }
-    /// The names of fields that only the node sets. A request that includes one gets an error that explains this.
-    static var computedFields: [String] { get }
     /// Checks rules that involve several fields, after all were read. It is not called for stored values.
     mutating func validate() throws(NodeError)
     /// Rewrites an object before its fields are read, for protocols with several spellings. Not called for stored
@@ -84,8 +82,6 @@ extension JSONView {
 extension JSONRecord {
     package static var requestSchemaName: String? { nil }
 
-    package static var computedFields: [String] { [] }
-
     package mutating func validate() throws(NodeError) {}
 
     package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue { json }
@@ -134,7 +130,10 @@ extension JSONRecord {
         }
         var others: [(key: String, value: JSONValue)] = []
         for (key, value) in given {
-            guard let at = keys.firstIndex(where: { $0.isRead && $0.name.isSame(as: key) }) else {
+            guard
+                let at = keys.firstIndex(where: { $0.isRead && $0.name.isSame(as: key) })
+                    ?? keys.firstIndex(where: { $0.isRead && fields[$0.field].parts[$0.part].aliases.contains(key) })
+            else {
                 if !ignored.contains(key) { others.append((key, value)) }
                 continue
             }
@@ -148,10 +147,8 @@ extension JSONRecord {
         if let rest = keys.first(where: { $0.isRest }) {
             try fields[rest.field].parts[rest.part].read?(.object(others), strictness, &self)
         } else if strictness == .strict, let unknown = others.first {
-            if Self.computedFields.contains(unknown.key) {
-                throw .invalid(field: "\(unknown.key)", "is set by the node; leave it out")
-            }
-            throw .unknown(field: unknown.key, known: keys.filter(\.isRead).map(\.name) + ignored)
+            let known = keys.filter { $0.isRead && fields[$0.field].parts[$0.part].role != .echo }
+            throw .unknown(field: unknown.key, known: known.map(\.name) + ignored)
         }
         if let missing = keys.first(where: { $0.isRequired && $0.isRead && !$0.isSet }) {
             throw .invalid(field: missing.name, "required, \(fields[missing.field].parts[missing.part].expected)")

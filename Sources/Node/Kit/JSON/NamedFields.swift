@@ -64,15 +64,27 @@ public struct NamedFields<Name: FieldName>: Sendable {
         do throws(JSONError) { try JSONText.checkDistinct(extras, bytes) } catch { throw .invalid(error, in: bytes) }
     }
 
-    /// Throws for an unknown field, and for one that the node sets.
-    package func refuseOthers(_ bytes: RawSpan) throws(NodeError) {
-        let first = Name.timestamp.rawValue
-        if let key = extras.first?.key {
-            throw .unknown(field: JSONText.text(key, bytes), known: Name.words[..<first].map { "\($0)" })
+    /// Rewrites a request that has fields besides the known ones, and returns nil for all others.
+    ///
+    /// - Parameter canonical: Returns the known field for another spelling, or nil to drop a read-only field. It throws
+    ///   `unknown(_:)` for any other.
+    package func respelled(
+        _ bytes: RawSpan, _ canonical: (String, JSONValue) throws(NodeError) -> (key: String, value: JSONValue)?
+    ) throws(NodeError) -> [UInt8]? {
+        guard !extras.isEmpty, case .object(let given) = try JSONValue(request: bytes) else { return nil }
+        let known = Name.words.map { "\($0)" }
+        var fields: [(key: String, value: JSONValue)] = []
+        for field in given {
+            if let field = known.contains(field.key) ? field : try canonical(field.key, field.value) {
+                fields.append(field)
+            }
         }
-        for index in first..<Name.words.count where known[index] != nil {
-            throw .invalid(field: Name.words[index], "is set by the node; leave it out")
-        }
+        return JSONValue.object(fields).encoded()
+    }
+
+    /// The error for a field that a request may not have.
+    package static func unknown(_ field: String) -> NodeError {
+        .unknown(field: field, known: Name.words[..<Name.timestamp.rawValue].map { "\($0)" })
     }
 
     /// An optional field that must be a non-empty string. Null counts as missing.
@@ -143,5 +155,20 @@ extension ByteAppender {
             append(constant: "\":")
             append(compact: value, bytes)
         }
+    }
+}
+
+extension UUID {
+    /// A deterministic id: equal parts give the same id on every node.
+    package init(named parts: [String]) {
+        var name: [UInt8] = []
+        for part in parts { name.append(text: part) }
+        self.init(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
+    }
+
+    /// The `id` of a message whose `_id` is any text, such as a MongoDB ObjectId. The same text always gives the same id.
+    package static func json(forDocumentID id: JSONValue) throws(NodeError) -> JSONValue {
+        guard let text = id.string, !text.isEmpty else { throw .invalid(field: "_id", "expected a non-empty string") }
+        return UUID(text) == nil ? .string(UUID(named: ["_id", text]).text) : id
     }
 }

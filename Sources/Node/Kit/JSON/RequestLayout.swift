@@ -26,6 +26,8 @@ package struct RequestParameters: Sendable {
 package struct RequestLayout<Input: JSONRecord>: Sendable {
     private let parameterParts: [(place: RequestParameters.Place, part: JSONField<Input>.Part)]
     private let bodyParts: [JSONField<Input>.Part]
+    /// The names under which the body may repeat each path parameter.
+    private let repeatable: [(parameter: String, spelling: String)]
 
     /// Assigns each field to its place in the request.
     ///
@@ -51,6 +53,10 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
         }
         precondition(unbound.isEmpty, "\(Input.self) has no field for the path parameters \(unbound)")
         (parameterParts, bodyParts) = (parameters, body)
+        let taken = body.filter { $0.role == .field }.map(\.name)
+        repeatable = parameters.filter { $0.place == .path }.flatMap { _, part in
+            ([part.name] + part.aliases).filter { !taken.contains($0) }.map { (part.name, $0) }
+        }
     }
 
     package var parameters: [(place: RequestParameters.Place, property: Schema.Property)] {
@@ -65,7 +71,7 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
         if let whole = bodyParts.first(where: { $0.role == .body }) {
             return (whole.schema(.request), whole.isRequired)
         }
-        guard bodyParts.contains(where: { $0.role != .rule }) else { return nil }
+        guard bodyParts.contains(where: { $0.role != .rule && $0.role != .echo }) else { return nil }
         return (Input.requestSchema(bodyParts), bodyParts.contains(where: \.isRequired))
     }
 
@@ -92,11 +98,28 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
             if whole.isRequired || body.byteCount > 0 { try whole.read?(JSONValue(request: body), strictness, &input) }
         } else {
             let json = body.byteCount == 0 ? .object([]) : try JSONValue(request: body)
-            guard case .object = json else { throw .invalid("the body must be one JSON object, not \(json.phrase)") }
-            try input.read(json, into: [JSONField(parts: bodyParts)], strictness)
+            guard case .object(var fields) = json else {
+                throw .invalid("the body must be one JSON object, not \(json.phrase)")
+            }
+            if strictness == .strict { try removeRepeatedParameters(from: &fields, path: given.path) }
+            try input.read(.object(fields), into: [JSONField(parts: bodyParts)], strictness)
         }
         try input.validate([JSONField(parts: bodyParts)])
         return input
+    }
+
+    /// Lets a body repeat the path's parameters, as a resource that a client has read contains its own id.
+    private func removeRepeatedParameters(
+        from fields: inout [(key: String, value: JSONValue)], path: [String: String]
+    ) throws(NodeError) {
+        for (name, spelling) in repeatable {
+            guard let at = fields.firstIndex(where: { $0.key.isSame(as: spelling) }) else { continue }
+            let (value, expected) = (fields.remove(at: at).value, path[name] ?? "")
+            let isSameUUID = UUID(expected) != nil && UUID(expected) == value.string.flatMap { UUID($0) }
+            guard value == .null || value.string?.isSame(as: expected) == true || isSameUUID else {
+                throw .invalid(field: spelling, "differs from \(expected.shown) in the path; correct it, or leave it out")
+            }
+        }
     }
 }
 

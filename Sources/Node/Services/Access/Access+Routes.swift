@@ -45,8 +45,12 @@ extension Access {
             about: "The secret stays the same. A token that has expired within the last week becomes valid again.",
             tag: tag,
             needs: manage,
-            statuses: [200: "The token.", 404: unknown, 409: "The token is revoked, or `expires_at` has passed."]
-        ) { (_, renewal: Renewal, tx) in try renew(renewal.path.id, untilMs: renewal.untilMs, &tx) },
+            statuses: [200: "The token.", 404: unknown, 409: "The token is revoked, `expires_at` has passed, or another field differs."]
+        ) { (_, renewal: Renewal, tx) -> Response<Token> in
+            let token = try knownToken(renewal.path.id, tx)
+            try renewal.fixed.check(against: token.json, advice: "create another token")
+            return try renewal.untilMs.map { try renew(token.id, untilMs: $0, &tx) } ?? .ok(token)
+        }.with { $0.body?.isRequired = true }.example(#"{"expires_at":"2099-01-01T00:00:00Z"}"#),
         Route(
             .delete, "/api/access/tokens/{id}", "Revoke a token",
             about: "Each node closes the token's streams and waiting requests when it receives the revocation.",
@@ -180,10 +184,13 @@ extension Access {
     }
 
     private struct Renewal: JSONRecord {
-        var path = TokenPath(), untilMs: UInt64 = 0
+        var path = TokenPath(), untilMs: UInt64?, fixed = FixedFields()
 
         static let requestSchemaName: String? = "TokenRenewal"
-        static let fields: [JSONField<Self>] = [.inline(\.path), .required("expires_at", \.untilMs, .time)]
+        static let fields: [JSONField<Self>] = [
+            .inline(\.path), .field("expires_at", \.untilMs, .optional(.time), "Without it, the token stays as it is."),
+            .fixed(["subject", "roles", "grants", "audience"], \.fixed), .readOnly(Token.fieldNames),
+        ]
     }
 
     private struct RolePath: JSONRecord {

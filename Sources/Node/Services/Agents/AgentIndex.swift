@@ -24,6 +24,8 @@ struct AgentIndex: Sendable {
         var terms: [UInt32] = []
         /// When the agent was last known to be alive, in milliseconds since the Unix epoch.
         var aliveMs: UInt64 = 0
+        /// The time of its last heartbeat or the end of its last session; 0 if it has had neither.
+        var seenMs: UInt64 = 0
         var exists = false
     }
 
@@ -43,6 +45,12 @@ struct AgentIndex: Sendable {
 
     func id(_ number: UInt32) -> Name { Name(bytes: entries.keys[Int(number)]) }
     func aliveMs(_ number: UInt32) -> UInt64 { entries.values[Int(number)].aliveMs }
+    /// When an agent was last seen or registered; nil if it has never had a session or sent a heartbeat.
+    func seenMs(_ number: UInt32) -> UInt64? {
+        entries.values[Int(number)].seenMs == 0 ? nil : max(entries.values[Int(number)].seenMs, aliveMs(number))
+    }
+    /// Nil if the agent has never been indexed.
+    func number(of agent: Name) -> UInt32? { entries.index(of: agent.bytes.span.bytes).map { UInt32($0) } }
 
     // MARK: - Reading documents
 
@@ -59,7 +67,7 @@ struct AgentIndex: Sendable {
 
     private mutating func read(_ key: [UInt8], _ documents: borrowing DocumentMap) {
         let name = Array(DocumentKind.agent.prefix.utf8) + key
-        var (found, aliveMs): (Set<UInt32>, UInt64) = ([], 0)
+        var (found, aliveMs, seenMs): (Set<UInt32>, UInt64, UInt64) = ([], 0, 0)
         let created = documents.readFields(of: name.span.bytes, inOrder: false) { name, value, _ in
             guard let field = AgentField(name) else { return }
             func add(_ kind: AgentTerm, _ text: [UInt8]) {
@@ -91,15 +99,17 @@ struct AgentIndex: Sendable {
                 add(events)
                 guard let name = definition["name"]?.string.map({ Name($0) }) else { return }
                 for name in [name, AgentEvents.unversioned(name)] { add(.label, name.bytes) }
-            case .registered, .heartbeat: aliveMs = max(aliveMs, value.jsonNumber ?? 0)
-            case .description, .price, .lastSeen, .updated, .activity, .room, .profile, .metadata: break
+            case .registered, .heartbeat, .lastSeen:
+                if field != .lastSeen { aliveMs = max(aliveMs, value.jsonNumber ?? 0) }
+                if field != .registered { seenMs = max(seenMs, value.jsonNumber ?? 0) }
+            case .description, .price, .updated, .activity, .room, .profile, .metadata: break
             }
         }
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }
         let number = UInt32(entries.index(of: key.span.bytes, default: Entry()))
         let new = Entry(
             terms: found.sorted(), aliveMs: max(aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0),
-            exists: created != nil)
+            seenMs: seenMs, exists: created != nil)
         let old = entries.values[Int(number)]
         entries.values[Int(number)] = new
 

@@ -28,7 +28,7 @@ extension AgentView {
             base-uri 'none'; form-action 'none'"><meta name="viewport" content="width=device-width">\
             <meta name="referrer" content="no-referrer"><title>\(title)</title><style>\(Self.style)</style></head>\
             <body><main><h1>\(title)</h1>\
-            <p class="state">\(Self.escaped(id.text)) · \(Self.escaped(status)) · \
+            <p class="state">\(Self.escaped(id.text)) · \(Self.escaped(AgentStatus(of: self, tx).text)) · \
             <span class="\(online)">\(online)</span> · reputation \(Reputation(of: id, tx).score)</p>\
             \(profile.isEmpty ? "" : "<dl>\(profile.joined())</dl>")\
             \(resources.isEmpty ? "" : "<h2>Resources</h2><ul>\(resources.joined())</ul>")\

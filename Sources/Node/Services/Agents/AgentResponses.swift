@@ -4,11 +4,11 @@ import Kit
 
 /// The part of a manifest that is public.
 struct Profile: JSONView {
-    let agent: AgentView, online: String, reputation: Int
+    let agent: AgentView, status: AgentStatus, online: String, reputation: Int
 
     static let schemaName: String? = "Profile"
     static let fields: [JSONField<Self>] = [
-        .computed("agent_id", \.agent.id, .anyName), .computed("status", \.agent.status, .text),
+        .computed("agent_id", \.agent.id, .anyName), .computed("status", \.status.text, .text),
         .computed(
             "online_status", \.online, .oneOf(["online", "offline"]), "Whether the agent is connected to any node."),
         .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),
@@ -19,6 +19,7 @@ struct Profile: JSONView {
 
     init(_ agent: AgentView, _ tx: borrowing Transaction) {
         (self.agent, online, reputation) = (agent, agent.onlineStatus(tx), Int(Reputation(of: agent.id, tx).score))
+        status = AgentStatus(of: agent, tx)
     }
 }
 
@@ -29,7 +30,8 @@ struct Manifest: JSONView {
 
     static let schemaName: String? = "Manifest"
     static let fields: [JSONField<Self>] = [
-        .computed("agent_id", \.agent.id, .anyName), .computed("status", \.agent.status, .text),
+        .computed("agent_id", \.agent.id, .anyName),
+        .computed("status", \.profile.status.text, .text, "`busy` in place of `active` or `idle` while it has claimed a task."),
         .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
         .computed("description", { $0.agent.text(.description) }, .optional(.text)),
         .computed("price", { $0.agent.number(.price) }, .optional(.count)),
@@ -45,6 +47,7 @@ struct Manifest: JSONView {
         .computed(
             "last_seen_at", \.lastSeenMs, .optional(.time),
             "The time of the agent's last heartbeat, or the end of its last session."),
+        .claimedTasks(\.profile.status),
         .computed("current_focus", \.focus, .optional(.anyName), "The dialogue that the agent is working on."),
         .computed(
             "reputation", \.profile.reputation, .integer,
@@ -61,12 +64,11 @@ struct Manifest: JSONView {
 
 /// An agent, as a manifest or in an adapter's shape, and its workload.
 package struct Load<Agent: JSONView>: JSONView {
-    let agent: Agent, tasks: Int, waiting: Int
+    let agent: Agent, waiting: Int
 
     package static var fields: [JSONField<Self>] {
         [
-            .inline(computed: { $0.agent }), .computed("claimed_tasks", { $0.tasks }, .count),
-            .computed("waiting_messages", { $0.waiting }, .count),
+            .inline(computed: { $0.agent }), .computed("waiting_messages", { $0.waiting }, .count),
         ]
     }
 }

@@ -50,14 +50,51 @@ extension Agents {
         index.refresh(tx.documents)
         // An agent can go offline without a write, so liveness is not a search term and is checked for each agent.
         let offline = index.term(.status, "offline")
+        // The same holds for an agent that is busy because of a claim.
+        let (busy, wantsBusy) = (index.term(.status, Name(AgentStatus.busy)), filter.status?.text == AgentStatus.busy)
+        let atWork = filter.status == nil ? [] : busyWithClaims(tx)
         let ids = find(
-            [(.status, filter.status), (.type, filter.type), (.resource, filter.resource)],
+            [(.status, wantsBusy ? nil : filter.status), (.type, filter.type), (.resource, filter.resource)],
             capability: filter.capability, after: filter.page.cursor, atMost: filter.page.lookahead, tx
-        ) { number in filter.isAlive.map { isOffline(number, offline, tx) != $0 } ?? true }
+        ) { number in
+            let hasStatus = wantsBusy ? index.has(number, busy) || atWork.contains(number) : !atWork.contains(number)
+            return hasStatus && filter.isAlive.map { isOffline(number, offline, tx) != $0 } ?? true
+        }
         return try filter.page.response(of: ids, tx.meter, position: \.self) { id in
             guard let view = AgentView(id, tx.documents) else { return nil }
             tx.meter.charge(steps: view.steps)
             return try show(self, view, &tx)
+        }
+    }
+
+    /// The index's numbers of the agents whose `AgentStatus` is `busy` in place of the stored one.
+    private func busyWithClaims(_ tx: borrowing Transaction) -> Set<UInt32> {
+        let available = AgentStatus.available.map { index.term(.status, Name($0)) }
+        let working = tx.reading(Tasks.self) { $0.workingAgents }
+        tx.meter.charge(steps: 2 * working.count)
+        return Set(working.compactMap(index.number).filter { number in available.contains { index.has(number, $0) } })
+    }
+
+    /// Names the agents that are gone: they have had a connection or sent a heartbeat, and have now done neither for five
+    /// minutes. An agent that has retired or set its status to `offline` has left on purpose, and is not gone.
+    package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
+        if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
+        let offline = index.term(.status, "offline")
+        let online = Set(tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
+        var gone: [(seenMs: UInt64, number: UInt32)] = []
+        index.find([]) { number in
+            if let seenMs = index.seenMs(number), tx.nowMs > seenMs + Self.offlineAfterMs, !online.contains(number),
+                !index.has(number, offline)
+            {
+                gone.append((seenMs, number))
+            }
+            return true
+        }
+        out.gauge("agents_gone", "Agents that have had no connection and sent no heartbeat for five minutes.", gone.count)
+        out.family("agent_gone_since_seconds", .gauge, "The Unix time at which a gone agent was last seen.")
+        for (seenMs, number) in gone.sorted(by: >).prefix(MetricsWriter.maximumAgents)
+        where tx.may(.read, .agent, index.id(number)) {
+            out.sample(["agent": index.id(number).text], Int(seenMs / 1_000))
         }
     }
 
@@ -73,7 +110,7 @@ extension Agents {
             throw NodeError.notFound(
                 "no agent\(having) is available; see GET /api/agents, or wait for a heartbeat")
         }
-        return .ok(Load(agent: try show(self, view, &tx), tasks: load.tasks, waiting: load.waiting))
+        return .ok(Load(agent: try show(self, view, &tx), waiting: load.waiting))
     }
 
     private typealias Rank = (isBusy: Int, tasks: Int, waiting: Int, messages: Int, weight: UInt64)
@@ -84,7 +121,7 @@ extension Agents {
         capability: Name?, key: Name?, _ tasks: Tasks, _ mailboxes: inout Mailboxes, _ tx: borrowing Transaction
     ) -> (id: Name, load: Rank)? {
         index.refresh(tx.documents)
-        let (offline, busy) = (index.term(.status, "offline"), index.term(.status, "busy"))
+        let (offline, busy) = (index.term(.status, "offline"), index.term(.status, Name(AgentStatus.busy)))
         let text = (key ?? capability ?? "").bytes
         let seed = XXH64.hash(text.span.bytes)
         var best: (id: Name, load: Rank)?

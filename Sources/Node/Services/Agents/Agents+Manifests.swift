@@ -8,7 +8,7 @@ import Kit
 struct ManifestDraft: JSONRecord {
     var path = AgentPath(), status: String?, type: String??, description: String??, price: Int??
     var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentCapability]??
-    var profile: AgentChanges.Fields??, metadata: AgentChanges.Fields??
+    var profile: AgentChanges.Fields??, metadata: AgentChanges.Fields??, claimedTasks = 0
 
     private static let status = JSONType<String>.shortText.converting(
         read: { Optional($0) }, write: { $0 ?? AgentView.defaultStatus })
@@ -16,7 +16,6 @@ struct ManifestDraft: JSONRecord {
         .nullable(.distinct(.name, count: 0...AgentChanges.maximumSetMembers)))
 
     static let requestSchemaName: String? = "ManifestDraft"
-    static let computedFields = Manifest.fieldNames.filter { !fieldNames.contains($0) }
     static let fields: [JSONField<Self>] = [
         .inline(\.path), .field("status", \.status, status, "Any text. A patch cannot remove it.").refusingNull,
         .field("agent_type", \.type, .optional(.nullable(.shortText))),
@@ -27,6 +26,8 @@ struct ManifestDraft: JSONRecord {
         .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
         .field("public_profile", \.profile, .optional(.nullable(.freeFields)), "Free-form data for its public page."),
         .field("metadata", \.metadata, .optional(.nullable(.freeFields)), "Other free-form data."),
+        .field("claimed_tasks", \.claimedTasks, .count).echoed,
+        .readOnly(Manifest.fieldNames + ["waiting_messages", "last_updated", "last_seen"]),
     ]
 }
 
@@ -44,7 +45,9 @@ extension Agents {
         func value<Value>(_ given: Value??, or empty: Value) -> Value? {
             isPatch && given == nil ? nil : (given ?? nil) ?? empty
         }
-        if let status = draft.status ?? (isPatch ? nil : AgentView.defaultStatus) {
+        if AgentStatus.isDerived(draft.status, claimedTasks: draft.claimedTasks) {
+            changes.set(.status, .string(changes.view?.status ?? AgentView.defaultStatus))
+        } else if let status = draft.status ?? (isPatch ? nil : AgentView.defaultStatus) {
             changes.set(.status, .string(status))
         }
         if !isPatch || draft.type != nil { changes.set(.type, .optional(draft.type ?? nil)) }

@@ -97,7 +97,7 @@ package struct AgentPath: JSONRecord {
     package var agent: Name = ""
 
     package static let fields: [JSONField<Self>] = [
-        .required("agent_id", \.agent, .name, "The agent's id; encode a slash as `%2F`.")
+        .required("agent_id", \.agent, .name, "The agent's id; encode a slash as `%2F`.").alias("_id")
     ]
 
     package init() {}

@@ -3,6 +3,7 @@ import Chats
 import Engine
 import JSON
 import Kit
+import Tasks
 
 /// The agent registry (docs/reference/agents.md).
 ///
@@ -12,7 +13,7 @@ import Kit
 package struct Agents: Service {
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
-        reports: [Report("AgentLifecycle", on: .agent), Report("AgentStatusUpdates", on: .agent)])
+        reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)])
 
     /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
     package static let heartbeatIntervalMs: UInt64 = 10_000
@@ -57,6 +58,10 @@ package struct Agents: Service {
             // before closing the stream, and would reconnect if the node closed it first.
             for session in tx.clients.sessions.ids(of: agent) {
                 guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
+                // A worker registers its agent whenever it connects, so it must learn that this is no lost connection.
+                if tx.clients.presence.mine[session]?.groups[Workers.group] != nil {
+                    tx.clients.send(tx.clients.frame { out, _ in out.append(constant: #"{"type":"retired"}"#) }, to: session)
+                }
                 tx.clients.end(session, code: 1_000, "the agent retired")
             }
         }
@@ -113,16 +118,14 @@ package struct Agents: Service {
         let view = try AgentView(existing: agent, tx)
         // Build the manifest for the event that announces the new agent, which cannot be in any chat yet.
         let manifest = Manifest(view, chats: [], tx).encoded()
-        var fields: [(key: String, value: JSONValue)] = [("agent_id", .name(agent))]
         // Include the manifest only if the event stays within the size and nesting limits, since publishing would fail
         // otherwise. The event adds two levels of nesting.
-        if manifest.count <= Self.maximumPublishedBytes, let manifest = try? JSONValue(manifest),
-            manifest.isNested(atMost: JSONScanner.maximumDepth - 2)
-        {
-            fields.append(("manifest", manifest))
-        }
+        let fits =
+            manifest.count <= Self.maximumPublishedBytes
+            && (try? JSONValue(manifest))?.isNested(atMost: JSONScanner.maximumDepth - 2) == true
         try tx.publish(
-            topic: "AgentLifecycle", "AgentIntroduced", source: caller.agent ?? agent, JSONValue.object(fields))
+            AgentIntroduced(agent: agent, manifest: fits ? Encoded(bytes: manifest) : nil, atMs: tx.nowMs),
+            source: caller.agent ?? agent)
         return (view, reply)
     }
 
@@ -140,9 +143,7 @@ package struct Agents: Service {
         let attention = DocumentKind.attention.name(agent)
         if tx.documents.exists(attention) { try tx.put(attention, [.remove]) }
         let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])
-        try tx.publish(
-            topic: "AgentLifecycle", "AgentRetired", source: caller.agent ?? agent,
-            ["agent_id": .name(agent), "by": .optional(caller.agent?.text)] as JSONValue)
+        try tx.publish(AgentRetired(agent: agent, by: caller.agent), source: caller.agent ?? agent)
         return stamp
     }
 
@@ -167,11 +168,9 @@ package struct Agents: Service {
 extension AgentView {
     /// Publishes the agent's status and focus.
     func publishStatus(before: String, by caller: Caller, _ tx: inout Transaction) throws(NodeError) {
-        let data: JSONValue = [
-            "agent_id": .name(id), "new_status": .string(status), "old_status": .string(before),
-            "current_focus": .optional(AttentionQueue.focus(of: id, tx)?.text),
-        ]
-        try tx.publish(topic: "AgentStatusUpdates", "AgentStatusUpdated", source: caller.agent ?? id, data)
+        let event = AgentStatusUpdated(
+            agent: id, new: status, old: before, focus: AttentionQueue.focus(of: id, tx), atMs: tx.nowMs)
+        try tx.publish(event, source: caller.agent ?? id)
     }
 }
 

@@ -16,6 +16,12 @@ extension Attention {
             return .ok(try show(path.agent, &tx))
         },
         Route(
+            .put, "/api/agents/{agent_id}/attention", "Replace an agent's dialogues and its focus",
+            about: "Dialogues that the body omits are dropped, and fields that it omits get their defaults.", tag: tag,
+            needs: owner, statuses: [200: "The queue.", 403: Agents.otherAgent, 404: Agents.unknown]
+        ) { (_, draft: AttentionDraft, tx) in try replace(draft, &tx) }
+        .example(#"{"attention_queue":[{"dialogue_id":"plans"}]}"#),
+        Route(
             .put, "/api/agents/{agent_id}/attention/{dialogue_id}", "Add or change a dialogue",
             about: "Fields that the body omits are kept; null resets a field to its default.", tag: tag, needs: owner,
             statuses: [
@@ -58,18 +64,67 @@ struct DialoguePath: JSONRecord {
     ]
 }
 
+/// The fields of a dialogue that a request can set. In a double optional, the inner nil resets the field.
+struct DialogueSettings: JSONRecord {
+    private var importance: Double??, relation: Double??, deadlineMs: UInt64??, lastMs: UInt64?
+    private var state: JSONValue?, priority: Double?
+
+    static let fields: [JSONField<Self>] = [
+        .field("importance", \.importance, .optional(.nullable(.number(0...10))), "5 by default."),
+        .field("relation", \.relation, .optional(.nullable(.number(0...1))), "0.5 by default."),
+        .field("deadline_at", \.deadlineMs, .optional(.nullable(.time))).alias("deadline"),
+        .field("last_interaction_at", \.lastMs, .optional(.time)).alias("last_interaction"),
+        .field("state", \.state, .optional(.json)), .field("priority", \.priority, .optional(.number(0...10))).echoed,
+        .readOnly(["unread"]),
+    ]
+
+    /// The node computes the priority. A request that gives one without an importance sets the importance with it.
+    func applied(to old: AttentionQueue.Dialogue) -> AttentionQueue.Dialogue {
+        var (dialogue, standard) = (old, AttentionQueue.Dialogue(old.id))
+        if let importance = importance ?? priority.map({ .some($0) }) {
+            dialogue.importance = importance ?? standard.importance
+        }
+        if let relation { dialogue.relation = relation ?? standard.relation }
+        if let deadlineMs { dialogue.deadlineMs = deadlineMs }
+        if let state { dialogue.state = state }
+        if let lastMs { dialogue.lastMs = lastMs }
+        return dialogue
+    }
+}
+
 struct DialogueDraft: JSONRecord {
-    var path = DialoguePath(), importance: Double??, relation: Double??, deadlineMs: UInt64??, lastMs: UInt64?
-    var state: JSONValue?
+    var path = DialoguePath(), settings = DialogueSettings()
 
     static let requestSchemaName: String? = "DialogueDraft"
+    static let fields: [JSONField<Self>] = [.inline(\.path), .inline(\.settings)]
+}
+
+struct AttentionDraft: JSONRecord {
+    struct Entry: JSONRecord {
+        var id: Name = "", settings = DialogueSettings()
+
+        static let fields: [JSONField<Self>] = [.required("dialogue_id", \.id, .name), .inline(\.settings)]
+    }
+
+    var path = AgentPath(), dialogues: [Entry] = [], focus: Name?
+
+    static let requestSchemaName: String? = "AttentionDraft"
     static let fields: [JSONField<Self>] = [
-        .inline(\.path), .field("importance", \.importance, .optional(.nullable(.number(0...10))), "5 by default."),
-        .field("relation", \.relation, .optional(.nullable(.number(0...1))), "0.5 by default."),
-        .field("deadline_at", \.deadlineMs, .optional(.nullable(.time))),
-        .field("last_interaction_at", \.lastMs, .optional(.time)),
-        .field("state", \.state, .optional(.json)),
+        .inline(\.path),
+        .required("attention_queue", \.dialogues, .list(of: .record, count: 0...AttentionQueue.maximum)),
+        .field("current_focus", \.focus, .optional(.name), "One of the dialogues."),
+        .readOnly(["updated_at", "last_updated"]),
     ]
+
+    func validate() throws(NodeError) {
+        let ids = Set(dialogues.map(\.id))
+        guard ids.count == dialogues.count else {
+            throw .invalid(field: "attention_queue", "has a dialogue_id twice; list each dialogue once")
+        }
+        if let focus, !ids.contains(focus) {
+            throw .invalid(field: "current_focus", "\(focus.shown) is not in attention_queue; add it there")
+        }
+    }
 }
 
 private struct NextDialogue: JSONRecord {

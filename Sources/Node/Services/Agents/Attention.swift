@@ -24,18 +24,13 @@ package struct Attention: Service {
         let (agent, id) = (draft.path.agent, draft.path.dialogue)
         try check(agent, tx)
         let queue = try AttentionQueue(of: agent, tx)
-        let (known, standard) = (queue[id], AttentionQueue.Dialogue(id))
+        let known = queue[id]
         guard known != nil || queue.dialogues.count < AttentionQueue.maximum else {
             throw .conflict(
                 "the limit of \(AttentionQueue.maximum) dialogues for \(agent.shown) is reached; delete one with "
                     + "DELETE /api/agents/{agent_id}/attention/{dialogue_id}")
         }
-        var dialogue = known ?? standard
-        if let importance = draft.importance { dialogue.importance = importance ?? standard.importance }
-        if let relation = draft.relation { dialogue.relation = relation ?? standard.relation }
-        if let deadlineMs = draft.deadlineMs { dialogue.deadlineMs = deadlineMs }
-        if let state = draft.state { dialogue.state = state }
-        dialogue.lastMs = draft.lastMs ?? known?.lastMs ?? tx.nowMs
+        let dialogue = draft.settings.applied(to: known ?? AttentionQueue.Dialogue(id, lastMs: tx.nowMs))
         var reply = Reply(status: known == nil ? 201 : 200)
         if dialogue != known {
             let (name, changes) = (DocumentKind.attention.name(agent), [dialogue.change])
@@ -43,6 +38,29 @@ package struct Attention: Service {
             reply.stamp = try tx.putOrCreate(name, changes)
         }
         return .with(reply, try show(agent, &tx))
+    }
+
+    /// Replaces the whole queue. Only the dialogues that differ are written.
+    static func replace(_ draft: AttentionDraft, _ tx: inout Transaction) throws(NodeError) -> Response<AttentionView> {
+        let agent = draft.path.agent
+        try check(agent, tx)
+        let queue = try AttentionQueue(of: agent, tx)
+        var old = Dictionary(uniqueKeysWithValues: queue.dialogues.map { ($0.id, $0) })
+        var changes: [DocumentMap.Change] = []
+        for entry in draft.dialogues {
+            let known = old.removeValue(forKey: entry.id)
+            let dialogue = entry.settings.applied(to: AttentionQueue.Dialogue(entry.id, lastMs: known?.lastMs ?? tx.nowMs))
+            if dialogue != known { changes.append(dialogue.change) }
+        }
+        changes += old.keys.sorted().map { AttentionQueue.table[$0].unset }
+        let hasNewFocus = draft.focus != queue.focus?.id
+        if hasNewFocus { changes.append(draft.focus.map(AttentionQueue.focusField.set) ?? AttentionQueue.focusField.unset) }
+        guard !changes.isEmpty else { return .ok(try show(agent, &tx)) }
+        let name = DocumentKind.attention.name(agent)
+        try tx.checkSize(of: name, after: changes, atMost: maximumBytes, "an attention queue")
+        let stamp = try tx.putOrCreate(name, changes)
+        if hasNewFocus { try publishFocus(of: agent, &tx) }
+        return .ok(try show(agent, &tx), stamp: stamp)
     }
 
     static func drop(_ id: Name, of agent: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {

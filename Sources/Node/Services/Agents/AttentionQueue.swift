@@ -35,7 +35,7 @@ struct AttentionQueue: Sendable {
 
         init() {}
 
-        init(_ id: Name) { self.id = id }
+        init(_ id: Name, lastMs: UInt64 = 0) { (self.id, self.lastMs) = (id, lastMs) }
 
         var change: DocumentMap.Change { AttentionQueue.table[id].set(self) }
 

@@ -50,6 +50,7 @@ struct CapabilityRelations: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .required("name", \.name, .name, "The capability."),
         .required("includes", \.includes, .distinct(.name, count: 0...1_000), "The names of other capabilities."),
+        .readOnly(Capability.fieldNames),
     ]
 }
 

@@ -37,6 +37,19 @@ enum ChatField: Int, FieldName {
 /// The byte ranges of a message's fields in its JSON.
 typealias ChatFields = NamedFields<ChatField>
 
+extension ChatFields {
+    /// Translates `_id`, and drops the fields that responses add to a message.
+    func respelled(_ bytes: RawSpan) throws(NodeError) -> [UInt8]? {
+        try respelled(bytes) { (key, value) throws(NodeError) in
+            switch key {
+            case "_id": return ("id", try UUID.json(forDocumentID: value))
+            case "status", "after_removal": return nil
+            default: throw Self.unknown(key)
+            }
+        }
+    }
+}
+
 /// A message as a client sent it: validated, not yet accepted.
 struct ChatDraft: EventDraft {
     static let kind = EventKind.chat
@@ -64,7 +77,7 @@ struct ChatDraft: EventDraft {
 
     init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         fields = try ChatFields(bytes)
-        try fields.refuseOthers(bytes)
+        if let key = fields.extras.first?.key { throw ChatFields.unknown(JSONText.text(key, bytes)) }
         self.chat = chat.canonical
         if let kind = fields[.metadata]?.kind, kind != .null, kind != .object {
             throw .invalid(field: "metadata", "expected an object, found \(kind.phrase)")

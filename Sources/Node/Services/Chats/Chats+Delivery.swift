@@ -66,10 +66,11 @@ extension Chats {
             for (name, field) in [
                 ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content),
                 ("message_type", .messageType), ("is_private", .isPrivate), ("langchain_context", .langchainContext),
-                ("metadata", .metadata),
+                ("metadata", .metadata), ("messageId", .id), ("chatId", .chatID), ("timestamp", .timestamp),
             ] as [(StaticString, ChatField)] {
                 if let value = fields[field] { out.append(member: name, value, json) }
             }
+            out.append(constant: ",\"eventType\":\"MessageSent\"")
             if index[chat].isAfterRemoval(entry) { out.append(constant: ",\"after_removal\":true") }
             out.append(constant: "},")
             // Copy the remaining fields, from `timestamp` on, which the accepting node appended.

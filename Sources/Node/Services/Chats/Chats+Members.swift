@@ -13,7 +13,7 @@ struct MemberPath: JSONRecord {
 struct NewMember: JSONRecord {
     var path = MemberPath(), role: ChatRole?
 
-    static let fields: [JSONField<Self>] = [.inline(\.path), .field("role", \.role, .optional(.record))]
+    static let fields: [JSONField<Self>] = [.inline(\.path), .field("role", \.role, .optional(.record)), .readOnly(MemberView.fieldNames)]
 }
 
 struct MemberView: JSONView {

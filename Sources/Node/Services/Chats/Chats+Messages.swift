@@ -48,6 +48,7 @@ extension Chats {
     // MARK: - Sending
 
     mutating func post(_ id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+        if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
         let draft = try ChatDraft(bytes, chat: id, tx)
         let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
         guard let known = draft.id.flatMap({ tx.events.position(of: $0) }) else {

@@ -10,7 +10,7 @@ struct ChatPath: JSONRecord {
 
 extension JSONField {
     /// The path parameter `id` of the routes below `/api/chats`.
-    static func chat(_ path: Path<Name>) -> Self { required("id", path, .anyName, "The chat's id.") }
+    static func chat(_ path: Path<Name>) -> Self { required("id", path, .anyName, "The chat's id.").alias("chat_id", "_id") }
 }
 
 extension Chats {
@@ -54,7 +54,10 @@ extension Chats {
         Route(
             .patch, "/api/chats/{id}", "Change a chat's topic, and who may join",
             about: "A merge patch (RFC 7396), for the owner and admins.", tag: tag, needs: [writes, reads],
-            statuses: [200: "The changed chat.", 403: forbidden, 404: unknown],
+            statuses: [
+                200: "The changed chat.", 403: forbidden, 404: unknown,
+                409: "The body has members that differ from the current ones.",
+            ],
             handler: served { try $0.patch($1, &$2) }
         ).with { $0.body?.isRequired = true },
         Route(

@@ -87,13 +87,17 @@ extension Contexts {
     /// A new value for a key, or a merge patch of its value.
     package struct Write: JSONRecord {
         package private(set) var key = Key()
-        private(set) var value = JSONValue.null, agent: Name?, ttlMs: UInt64?
+        private(set) var value = JSONValue.null, agent: Name?, ttlMs: UInt64?, untilMs: UInt64?
+        /// Set if the client sends back an entry that it has read. `agent` is then the previous writer.
+        private var previousWriteMs: UInt64?
 
         package static let fields: [JSONField<Self>] = [
             .inline(\.key), .required("value", \.value, .json),
             .field("agent_id", \.agent, .optional(.name), "The writer. By default the agent in `Hypha-Agent`."),
             .field(
                 "ttl_ms", \.ttlMs, .optional(.integer(1...maximumTTL)), "The key expires after this many milliseconds."),
+            .field("expires_at", \.untilMs, .optional(.time)).echoed,
+            .field("updated_at", \.previousWriteMs, .optional(.time)).echoed,
         ]
 
         package init() {}
@@ -103,7 +107,7 @@ extension Contexts {
         package init(_ key: Key, value: JSONValue) { (self.key, self.value) = (key, value) }
 
         func writer(_ tx: borrowing Transaction) throws(NodeError) -> Name? {
-            let writer = try tx.caller.agent(or: agent, "agent_id")
+            let writer = try tx.caller.agent(or: previousWriteMs == nil ? agent : tx.caller.agent ?? agent, "agent_id")
             if let writer { try check(writer, "agent_id") }
             return writer
         }

@@ -162,7 +162,10 @@ package struct Contexts: Service {
         guard new.isNested(atMost: Self.maximumDepth) else {
             throw .invalid(field: "value", "nested more than \(Self.maximumDepth) levels deep")
         }
-        let untilMs = write.ttlMs.map { nowMs + $0 } ?? (action == .update ? old?.untilMs : nil)
+        let untilMs = write.ttlMs.map { nowMs + $0 } ?? write.untilMs ?? (action == .update ? old?.untilMs : nil)
+        if let untilMs, !(nowMs + 1...nowMs + UInt64(Self.maximumTTL)).contains(untilMs), untilMs != old?.untilMs {
+            throw .invalid(field: "expires_at", "expected a time within the next ten years; leave it out, or set ttl_ms")
+        }
         let entry = Entry(value: new, agent: agent, atMs: nowMs, untilMs: untilMs)
         let stored = entry.encoded()
         // Charge the CPU cost of serializing the value three times: for the document, the change event and the

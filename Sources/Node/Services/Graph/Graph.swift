@@ -93,13 +93,22 @@ package struct Graph: Service {
                 stored.append((key(of: field).text, try value(of: field, tx)))
             }
             guard stored.count == known.count, tx.documents.value(of: typeField, in: name) == new.type.canonical,
-                JSONValue.object(new.data.map { ($0.text, $1) }).means(.object(stored))
+                JSONValue.object(new.data.map { ($0.text, $1) }).means(.object(stored)),
+                new.edges.allSatisfy({ tx.documents.value(of: edgeField(to: $0.target, $0.type.canonical), in: name) != nil })
             else {
                 throw .conflict("node \(id.text) already exists with different content; use a new id, or PATCH it")
             }
             return (id, Reply(status: 200, stamp: created))
         }
-        let fields = new.data.map { set($0, to: $1) }
+        var seen: Set<String> = []
+        let edges = new.edges.map { (field: edgeField(to: $0.target, $0.type.canonical), value: $0.encoded()) }
+            .filter { seen.insert($0.field).inserted }
+        guard new.data.count + edges.count <= maximumFields else {
+            throw .invalid(
+                field: "edges",
+                "a new node may have \(maximumFields) fields and edges together; add the others at /api/graph/nodes/{id}/edges")
+        }
+        let fields = new.data.map { set($0, to: $1) } + edges.map { .set(field: $0.field, value: $0.value) }
         // Do not clear the document first. If a graph node with this id was deleted earlier, the document may hold
         // edges that a peer added before it learned of the deletion, and the peer has acknowledged those writes.
         let stamp = try tx.put(name, [.create, .set(field: typeField, value: new.type.canonical)] + fields)
@@ -109,6 +118,7 @@ package struct Graph: Service {
     package static func patch(_ patch: Patch, _ tx: inout Transaction) throws(NodeError) -> Written {
         let id = try existing(patch.node.id, tx)
         let name = document(id)
+        try patch.fixed.check(against: try Node(id, tx).json, advice: "change edges at /api/graph/nodes/{id}/edges")
         var changes: [DocumentMap.Change] =
             patch.type.isEmpty ? [] : [.set(field: typeField, value: patch.type.canonical)]
         if let data = patch.data {

@@ -110,12 +110,12 @@ extension Mailbox.Entry {
     /// Builds the index entry of a stored message. Returns nil if a required field is missing.
     init?(_ fields: MessageFields, _ json: RawSpan, at position: Int, hasCopies: Bool, _ tx: borrowing Transaction) {
         guard let sender = fields[.sender], let receiver = fields[.receiver],
-            let type = fields[.messageType].flatMap({ MessageType($0, json) })
+            let type = fields[.messageType]
         else { return nil }
         self.init(
             position: position, time: tx.events.stamp(at: position).time,
             sender: XXH64.hash(json.extracting(sender.inner)), receiver: XXH64.hash(json.extracting(receiver.inner)),
-            type: type,
+            type: MessageType(canonical: json.extracting(type.inner)),
             priority: (try? MessageDraft.priority(fields[.priority], json)) ?? MessageDraft.defaultPriority,
             hasCopies: hasCopies)
     }

@@ -36,7 +36,7 @@ struct MailboxIndex: Sendable {
     /// The number of open mailboxes, among those whose documents have been loaded.
     private(set) var openCount = 0
     /// The number of messages by type. Those that have left memory are included until `uncountRemoved` runs.
-    private(set) var byType = Array(repeating: 0, count: MessageType.allCases.count)
+    private(set) var byType: [MessageType: (name: Name, count: Int)] = [:]
     /// Messages that were not indexed because `maximumAgents` was reached.
     private(set) var unfiled = 0
     /// The number of messages that this node evicted from an overfull mailbox's index to save memory, before the
@@ -85,7 +85,7 @@ struct MailboxIndex: Sendable {
         let copies = tx.events.copies(of: position)
         tx.events.read(at: position, for: .node) { json in
             guard let fields = try? MessageFields(json), let sender = fields[.sender], let receiver = fields[.receiver],
-                let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
+                let type = fields[.messageType], let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
             else { return }
             let (from, to) = (json.extracting(sender.inner), json.extracting(receiver.inner))
             guard position >= end else { return replace(entry, to) }
@@ -98,7 +98,7 @@ struct MailboxIndex: Sendable {
             if !isCopy {
                 if counted.count > 2 * tx.events.heldCount + 4_096 { uncountRemoved(tx) }
                 counted.append(entry)
-                byType[Int(entry.type.rawValue)] += 1
+                byType[entry.type, default: (Name(JSONText.text(type, json)), 0)].count += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
             guard !to.isEqual(to: Self.broadcastReceiverBytes) else { return broadcast(entry, tx) }
@@ -113,7 +113,7 @@ struct MailboxIndex: Sendable {
         guard exchange(&removals, with: tx.events.removalCount(of: .message)) != removals else { return }
         var gone: [UInt64: (sent: Int, received: Int)] = [:]
         for entry in counted where !tx.events.holds(entry.position) {
-            byType[Int(entry.type.rawValue)] -= 1
+            byType[entry.type] = byType[entry.type].flatMap { $0.count > 1 ? ($0.name, $0.count - 1) : nil }
             gone[entry.sender, default: (0, 0)].sent += 1
             gone[entry.receiver, default: (0, 0)].received += 1
         }
@@ -265,6 +265,13 @@ struct MailboxIndex: Sendable {
         boxes.values.reduce(broadcasts.count { tx.events.holds($0.position) }) { sum, mailbox in
             sum + mailbox.direct.count { $0.time >= mailbox.opened ?? .max && tx.events.holds($0.position) }
         }
+    }
+
+    /// The open mailboxes with the most messages that are addressed to them alone, including copies.
+    func fullest(_ most: Int) -> [(agent: Name, count: Int)] {
+        let places = boxes.values.indices.filter { boxes.values[$0].opened != nil && !boxes.values[$0].direct.isEmpty }
+        return places.sorted { boxes.values[$0].direct.count > boxes.values[$1].direct.count }.prefix(most)
+            .map { (Name(bytes: boxes.keys[$0]), boxes.values[$0].direct.count) }
     }
 
     /// The agents with the most messages sent and received.

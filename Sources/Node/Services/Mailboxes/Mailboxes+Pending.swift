@@ -9,7 +9,7 @@ extension Mailboxes {
     package mutating func awaits(_ position: Int, for receiver: Name, _ tx: borrowing Transaction) -> Bool {
         let entry = Mailbox.Entry(
             position: position, time: tx.events.stamp(at: position).time, sender: 0, receiver: 0,
-            type: MessageType.allCases[0], priority: 0, hasCopies: true)
+            type: MessageType(), priority: 0, hasCopies: true)
         guard receiver != MailboxIndex.broadcastName else { return index.awaitsBroadcast(at: position, tx) }
         return index.mailbox(of: receiver, tx)?.waiting([entry], tx).isEmpty == false
     }

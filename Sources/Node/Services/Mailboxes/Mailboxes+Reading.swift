@@ -95,8 +95,13 @@ extension Mailboxes {
             }
             return (agent, MessageCounts.Traffic(sent: sent, received: received))
         }
+        // A type is part of its messages, so it is shown only to a caller that may read all agents.
+        let seesAll = tx.caller.grants?.allows(.read, .agent, all: .everything) ?? true
+        let types = seesAll ? index.byType.values.sorted { ($1.count, $0.name) < ($0.count, $1.name) } : []
+        tx.meter.charge(steps: types.count)
         return MessageCounts(
-            byType: zip(MessageType.allCases, index.byType).filter { $1 > 0 }.map { ("\($0.word)", $1) },
+            total: index.byType.values.reduce(0) { $0 + $1.count },
+            byType: types.prefix(Self.maximumBusiest).map { ($0.name, $0.count) },
             byAgent: agents,
             mailboxes: index.openCount, waiting: index.countWaiting(tx), dropped: index.droppedCount)
     }

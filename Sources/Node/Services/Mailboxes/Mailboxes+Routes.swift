@@ -69,7 +69,7 @@ extension Mailboxes {
         },
         Route(
             .get, "/api/bus/stats", "Get message statistics",
-            about: "Counts the messages that have reached this node. `by_agent` has the 1,000 busiest agents.",
+            about: "Counts the messages that have reached this node. `by_type` and `by_agent` have the 1,000 largest counts.",
             tag: tag,
             needs: [.read(.cluster, "status")]
         ) { (mailboxes, _: NoInput, tx) in .ok(mailboxes.statistics(tx)) },
@@ -96,7 +96,7 @@ private struct MailboxPath: JSONRecord {
 }
 
 private struct Take: TakeInput {
-    var path = MailboxPath(), type: MessageType?, most = Paging.defaultLimit, waitMs = 0
+    var path = MailboxPath(), type: Name?, most = Paging.defaultLimit, waitMs = 0
 
     static let fields: [JSONField<Self>] = [
         .inline(\.path), .messageType("type", \.type).inQuery,
@@ -109,7 +109,7 @@ private struct Take: TakeInput {
 }
 
 private struct TakeCommand: TakeInput {
-    var type: MessageType?, limit: Int?
+    var type: Name?, limit: Int?
     var most: Int { limit ?? Paging.defaultLimit }
     var waitMs: Int { 0 }
 
@@ -133,7 +133,7 @@ private struct TakeCommand: TakeInput {
 }
 
 struct MailboxQuery: JSONRecord {
-    var agent: Name = "", type: MessageType?
+    var agent: Name = "", type: Name?
 
     static let fields: [JSONField<Self>] = [
         .required("agent_id", \.agent, .name, "The mailbox's agent."), .messageType("type", \.type),
@@ -175,8 +175,8 @@ private struct ConversationQuery: JSONRecord {
 }
 
 extension JSONField {
-    fileprivate static func messageType(_ name: String, _ path: Path<MessageType?>) -> Self {
-        field(name, path, .optional(MessageType.jsonType), "Only messages of this type.")
+    fileprivate static func messageType(_ name: String, _ path: Path<Name?>) -> Self {
+        field(name, path, .optional(MessageType.name), "Only messages of this type.")
     }
 }
 
@@ -200,12 +200,12 @@ struct MessageCounts: JSONView {
         ]
     }
 
-    let byType: [(key: Name, value: Int)], byAgent: [(key: Name, value: Traffic)]
+    let total: Int, byType: [(key: Name, value: Int)], byAgent: [(key: Name, value: Traffic)]
     let mailboxes: Int, waiting: Int, dropped: Int
 
     static let schemaName: String? = "MessageCounts"
     static let fields: [JSONField<Self>] = [
-        .computed("messages", { $0.byType.reduce(0) { $0 + $1.value } }, .count),
+        .computed("messages", \.total, .count),
         .computed("by_type", \.byType, .entries(of: .count)), .computed("by_agent", \.byAgent, .entries(of: .record)),
         .computed("mailboxes", \.mailboxes, .count), .computed("waiting", \.waiting, .count),
         .computed("dropped", \.dropped, .count),

@@ -6,7 +6,7 @@ import Kit
 
 /// The input of a request to take messages from a mailbox, over HTTP or on `/ws`.
 protocol TakeInput: JSONRecord {
-    var type: MessageType? { get }
+    var type: Name? { get }
     var most: Int { get }
     var waitMs: Int { get }
     /// The mailbox's key. Called only on the node that received the request.
@@ -181,6 +181,7 @@ extension Mailboxes {
         // Copy the messages before marking them as taken. That appends to the log, which may then drop its oldest
         // entries, including these messages.
         let messages = Self.messages(found.chosen.map(\.position), tx)
+        for message in found.chosen { latencies.taken.observe(Self.ageUs(at: message.position, tx)) }
         settle(agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
         return messages
     }
@@ -214,9 +215,9 @@ extension Mailboxes {
     /// The messages that a client may take, by highest priority and then oldest first. Excludes those that a full
     /// mailbox is about to drop.
     static func inOrder(
-        _ waiting: [Mailbox.Entry], of agent: Name, _ type: MessageType?, _ tx: borrowing Transaction
+        _ waiting: [Mailbox.Entry], of agent: Name, _ type: Name?, _ tx: borrowing Transaction
     ) -> [Mailbox.Entry] {
-        let dropped = Set(excess(waiting, of: agent, tx).map(\.position))
+        let (dropped, type) = (Set(excess(waiting, of: agent, tx).map(\.position)), type.map(MessageType.init))
         return waiting.filter { tx.events.index.isCanonical($0.position) && !dropped.contains($0.position) }
             .filter { type == nil || $0.type == type }
             .sorted { $0.priority > $1.priority }
@@ -225,7 +226,7 @@ extension Mailboxes {
     /// Selects up to `most` waiting messages that are not reserved for another client. Skips the log entries up to
     /// `dropped`, which retention has already removed at the client's node.
     private mutating func select(
-        _ most: Int, of type: MessageType?, for agent: Name, except dropped: VersionVector = VersionVector(),
+        _ most: Int, of type: Name?, for agent: Name, except dropped: VersionVector = VersionVector(),
         _ tx: borrowing Transaction
     ) -> Selection {
         let waiting = index.waiting(for: agent, tx)

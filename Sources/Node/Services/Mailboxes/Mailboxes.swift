@@ -15,6 +15,8 @@ package struct Mailboxes: Service {
     var index = MailboxIndex()
     var reservations = Reservations()
     var counters = (refusedMailboxes: 0, taken: 0, dropped: 0, shown: 0)
+    /// The times from the acceptance of a message until it was pushed to a connected receiver, or taken.
+    var latencies = (pushed: Histogram(.seconds), taken: Histogram(.seconds))
     /// When overfull mailboxes are next trimmed.
     private var dropDue: Instant?
 
@@ -34,7 +36,9 @@ package struct Mailboxes: Service {
     /// message with status 200.
     mutating func post(_ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> (status: UInt16, event: [UInt8])
     {
-        let draft = try MessageDraft(bytes)
+        let fields = try MessageFields(bytes)
+        if let respelled = try fields.respelled(bytes) { return try post(respelled.span.bytes, &tx) }
+        let draft = try MessageDraft(fields, bytes)
         let receiver = Name(bytes: JSONText.canonical(draft.receiver, bytes))
         let isRepeated = draft.id.flatMap { tx.events.position(of: $0) } != nil
         if receiver == MailboxIndex.broadcastName {
@@ -204,12 +208,39 @@ package struct Mailboxes: Service {
             }
             if let frame = frames[form] { tx.clients.send(frame, to: session) }
             counters.shown += 1
+            latencies.pushed.observe(Self.ageUs(at: event.position, tx))
         }
     }
 
     // MARK: - Metrics
 
+    /// The microseconds since a message was accepted, in whole milliseconds and by the wall clocks of both nodes.
+    static func ageUs(at position: Int, _ tx: borrowing Transaction) -> UInt64 {
+        (tx.nowMs - min(tx.nowMs, tx.wallMs(of: tx.events.stamp(at: position)))) * 1_000
+    }
+
+    package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
+        index.refresh(tx)
+        func samples(_ counts: [(agent: Name, count: Int)], into out: inout MetricsWriter) {
+            for (key, count) in counts {
+                guard let agent = Name(canonical: key.bytes.span.bytes), tx.may(.read, .agent, agent) else { continue }
+                out.sample(["agent": agent.text], count)
+            }
+        }
+        let busiest = index.busiest(MetricsWriter.maximumAgents)
+        out.family("agent_messages_sent", .gauge, "Direct messages in memory by sender, for the busiest agents.")
+        samples(busiest.map { ($0.agent, $0.sent) }, into: &out)
+        out.family("agent_messages_received", .gauge, "Direct messages in memory by receiver, for the busiest agents.")
+        samples(busiest.map { ($0.agent, $0.received) }, into: &out)
+        out.family("agent_messages_waiting", .gauge, "Direct messages that wait, for the fullest mailboxes.")
+        samples(index.fullest(MetricsWriter.maximumAgents), into: &out)
+    }
+
     package func measure(into out: inout MetricsWriter) {
+        out.family(
+            "message_delivery_seconds", .histogram, "Time from the acceptance of a direct message until its delivery here.")
+        out.sample(["way": "pushed"], latencies.pushed)
+        out.sample(["way": "taken"], latencies.taken)
         out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)
         out.counter("mailboxes_refused_total", "Mailboxes refused at the limit.", counters.refusedMailboxes)
         out.gauge("mailbox_agents", "Agents that have sent or been sent a message.", index.agentCount)

@@ -11,7 +11,7 @@ struct MessageDraft: EventDraft {
 
     let fields: MessageFields
     let id: UUID?
-    let type: MessageType
+    let type: JSONScanner.Value
     let sender: JSONScanner.Value
     let receiver: JSONScanner.Value
     let content: JSONScanner.Value
@@ -20,9 +20,8 @@ struct MessageDraft: EventDraft {
     let metadata: JSONScanner.Value?
     let priority: UInt8
 
-    init(_ bytes: RawSpan) throws(NodeError) {
-        fields = try MessageFields(bytes)
-        try fields.refuseOthers(bytes)
+    init(_ fields: MessageFields, _ bytes: RawSpan) throws(NodeError) {
+        self.fields = fields
         id = try JSONText.id(fields[.id], bytes)
         sender = try JSONText.nonEmpty(fields[.sender], "sender")
         guard !JSONText.matches(sender, Self.broadcastName, bytes) else {
@@ -30,7 +29,10 @@ struct MessageDraft: EventDraft {
                 field: "sender", "\"broadcast\" is reserved for sending to all agents, and cannot be a sender")
         }
         receiver = try JSONText.nonEmpty(fields[.receiver], "receiver")
-        type = try Self.type(fields[.messageType], bytes)
+        type = try JSONText.nonEmpty(fields[.messageType], "message_type")
+        guard JSONText.text(type, bytes).utf8.count <= MessageType.maximumBytes else {
+            throw .invalid(field: "message_type", "expected a name of at most \(MessageType.maximumBytes) bytes")
+        }
         guard let content = fields[.content] else {
             throw .invalid(field: "content", "required, any JSON value")
         }
@@ -42,13 +44,6 @@ struct MessageDraft: EventDraft {
             throw .invalid(field: "metadata", "expected an object, found \(metadata.kind.phrase)")
         }
         priority = try Self.priority(fields[.priority], bytes)
-    }
-
-    private static func type(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> MessageType {
-        guard let value else { throw .invalid(field: "message_type", "required, \(MessageType.expected)") }
-        if value.kind == .string, let type = MessageType(value, bytes) { return type }
-        let found = value.kind == .string ? "\"\(JSONText.text(value, bytes).prefix(64))\"" : "\(value.kind.phrase)"
-        throw .invalid(field: "message_type", "expected \(MessageType.expected), found \(found)")
     }
 
     /// Accepts a whole number from 0 to 10 in any JSON notation.
@@ -74,11 +69,7 @@ struct MessageDraft: EventDraft {
         out.append(UInt8(ascii: "\""))
         let senderRange = out.append(member: "sender", text: sender, bytes)
         let receiverRange = out.append(member: "receiver", text: receiver, bytes)
-        out.append(constant: ",\"message_type\":\"")
-        let typeStart = out.count
-        out.append(constant: type.word)
-        let typeRange = typeStart..<out.count
-        out.append(UInt8(ascii: "\""))
+        let typeRange = out.append(member: "message_type", text: type, bytes)
         out.append(member: "content", content, bytes)
         if let run { out.append(member: "run_id", text: run, bytes) }
         let correlationRange = correlation.map { out.append(member: "correlation_id", text: $0, bytes) } ?? 0..<0

@@ -19,7 +19,7 @@ extension Models {
                 }
             }
         ]
-        + limitRoutes("/api/model-limits/cluster", "the limit on all model calls", NoInput.self) { _ in
+        + limitRoutes("/api/model-limits/cluster", "the limit on all model calls", ClusterScope.self) { _ in
             LimitScope(.cluster, "")
         }
         + limitRoutes(
@@ -220,7 +220,7 @@ extension Models {
                 statuses: [
                     200: "It was changed.", 201: "It was created.", 507: "The maximum number of limits is reached.",
                 ]
-            ) { (_, request: Setting<Path, Limit>, tx) -> Response<LimitView> in
+            ) { (_, request: Setting<Path, Limit, LimitView>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
                 let isNew = try Spending.checkCapacity(for: scope.key, of: .modelLimit, "limits on model calls", tx)
                 let stamp = try tx.set(Limit.stored, in: scope.key, to: request.value)

@@ -75,7 +75,7 @@ extension Retention {
     private struct NewPolicy: JSONRecord {
         var target = Target(), policy = RetentionPolicy()
 
-        static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.policy)]
+        static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.policy), .readOnly(PolicyView.fieldNames)]
 
         func validate() throws(NodeError) { try target.validate() }
     }

@@ -33,7 +33,7 @@ extension Spending {
                     try BudgetScope(key: key).flatMap { try spending.view(of: $0, tx) }
                 }
             },
-        ] + budgetRoutes("/api/budgets/cluster", "the cluster's budget", NoInput.self) { _ in .cluster }
+        ] + budgetRoutes("/api/budgets/cluster", "the cluster's budget", ClusterScope.self) { _ in .cluster }
         + budgetRoutes(
             "/api/budgets/{scope}/{name...}", "the budget of an agent, workflow or execution", NamedScope.self
         ) {
@@ -74,7 +74,7 @@ extension Spending {
                 about: "A change keeps the spending so far. An amount of 0 also stops the calls that are running.",
                 tag: tag, needs: writing,
                 statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of budgets is reached."]
-            ) { (spending, request: Setting<Path, Budget>, tx) in
+            ) { (spending, request: Setting<Path, Budget, BudgetView>, tx) in
                 try spending.set(request.value, for: scope(request.path), &tx)
             }.example(#"{"usd": 5, "per": "day"}"#),
             Route(.get, path, "Get \(subject)", tag: tag, needs: reading, statuses: [404: missing]) {
@@ -178,7 +178,7 @@ extension Spending {
             .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
             tag: tag, needs: [.write(.cluster, "prices")],
             statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."]
-        ) { (_, request: Setting<PricePath, Price>, tx) -> Response<PriceView> in
+        ) { (_, request: Setting<PricePath, Price, PriceView>, tx) -> Response<PriceView> in
             let isNew = try checkCapacity(for: request.path.model, of: .price, "prices", tx)
             let stamp = try tx.set(Price.stored, in: request.path.model, to: request.value)
             return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try price(request.path.model, tx))
@@ -197,11 +197,20 @@ extension Spending {
     ]
 }
 
-/// The input of a `PUT`: the parameters of its path, and its body.
-package struct Setting<Path: JSONRecord, Value: JSONRecord>: JSONRecord {
+/// The path of a setting for the whole cluster. It has no parameters, but the setting's responses name their scope.
+package struct ClusterScope: JSONRecord {
+    private var scope = "cluster"
+
+    package static let fields: [JSONField<Self>] = [.field("scope", \.scope, .oneOf(["cluster"])).echoed]
+
+    package init() {}
+}
+
+/// The input of a `PUT`: the parameters of its path, and its body. `View` is the response, which it also accepts.
+package struct Setting<Path: JSONRecord, Value: JSONRecord, View: JSONView>: JSONRecord {
     package var path = Path(), value = Value()
 
-    package static var fields: [JSONField<Self>] { [.inline(\.path), .inline(\.value)] }
+    package static var fields: [JSONField<Self>] { [.inline(\.path), .inline(\.value), .readOnly(View.fieldNames)] }
 
     package init() {}
 }

@@ -15,6 +15,8 @@ struct TaskIndex: Sendable {
         /// The only agents that may do it; empty for any.
         let reservedFor: [Name]
         let conversation: Name?
+        /// The duration of the attempt that has completed it.
+        let completedInMs: UInt64?
 
         init(_ state: TaskState) {
             (created, status) = (state.created, state.status)
@@ -22,6 +24,7 @@ struct TaskIndex: Sendable {
             skills = state.terms.skills
             reservedFor = state.terms.reservedFor
             conversation = state.terms.input.conversation
+            completedInMs = state.result.map { $0.atMs - min($0.atMs, $0.startedMs) }
         }
     }
 
@@ -29,15 +32,43 @@ struct TaskIndex: Sendable {
     /// The tasks that each agent has claimed.
     private var claims: [Name: Set<Name>] = [:]
 
+    /// The number of tasks that each agent has completed, and the sum of their `completedInMs`.
+    private(set) var completed: [Name: (count: Int, ms: UInt64)] = [:]
+
+    var claimants: some Collection<Name> { claims.keys }
     var hasCapacity: Bool { all.count < Self.maximum }
     func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 
     /// Updates a task's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
-        if let before = all.note(key, entry), before.status == .claimed {
+        let before = all.note(key, entry)
+        if let before, let ms = before.completedInMs, let sum = completed[before.agent] {
+            completed[before.agent] = sum.count > 1 ? (sum.count - 1, sum.ms - ms) : nil
+        }
+        if let entry, let ms = entry.completedInMs {
+            let sum = completed[entry.agent] ?? (0, 0)
+            completed[entry.agent] = (sum.count + 1, sum.ms + ms)
+        }
+        if let before, before.status == .claimed {
             claims[before.agent]?.remove(key)
             if claims[before.agent]?.isEmpty ?? false { claims[before.agent] = nil }
         }
         if let entry, entry.status == .claimed { claims[entry.agent, default: []].insert(key) }
+    }
+}
+
+/// The offered tasks that are claimed, counted by agent.
+struct ClaimedSteps: Sendable {
+    private var claimants: [Name: Name] = [:]
+    private var counts: [Name: Int] = [:]
+
+    var agents: [Name] { Array(counts.keys) }
+    func count(of agent: Name) -> Int { counts[agent] ?? 0 }
+
+    mutating func note(_ task: Name, claimedBy agent: Name?) {
+        let old = exchange(&claimants[task], with: agent)
+        guard old != agent else { return }
+        if let old { counts[old] = counts[old].flatMap { $0 > 1 ? $0 - 1 : nil } }
+        if let agent { counts[agent, default: 0] += 1 }
     }
 }

@@ -93,9 +93,9 @@ package struct TaskTerms: Equatable, JSONRecord {
         .first($0)
     }
 
-    package static let requestSchemaName: String? = "NewTask"
     package static let fields: [JSONField<Self>] = [
-        .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly,
+        .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly
+            .alias("_id"),
         .computed("id", \.id, .anyName),
         .field("created_by", \.createdBy, .name, "The agent that posts the task; the caller by default."),
         .field("assigned_to", \.reservedFor, namesOrOne, "The agent or agents that may claim the task.").inputOnly,
@@ -104,7 +104,8 @@ package struct TaskTerms: Equatable, JSONRecord {
             "The agents that may claim the task; after a claim, the assigned agent."),
         .required("description", \.description, .text(bytes: 1...(64 << 10))),
         .field("skills_required", \.skills, names, "The capabilities or resources that an agent needs to claim it."),
-        .field("deadline_at", \.deadlineMs, .optional(.time), "The deadline, which must be in the future."),
+        .field("deadline_at", \.deadlineMs, .optional(.time), "The deadline, which must be in the future.")
+            .alias("deadline"),
         .inline(\.settings),
         .field(
             "retry_ms", \.retryMs, .integer(0...3_600_000),
@@ -163,6 +164,16 @@ package struct TaskTerms: Equatable, JSONRecord {
     }
 
     package static func == (a: Self, b: Self) -> Bool { a.json.means(b.json) }
+}
+
+/// A request to post a task. It may be a task that the client has read, with the fields that the node has added.
+struct NewTask: JSONRecord {
+    var terms = TaskTerms(), status = TaskState.Status.open
+
+    static let requestSchemaName: String? = "NewTask"
+    static let fields: [JSONField<Self>] = [
+        .inline(\.terms), .field("status", \.status, .choice).echoed, .readOnly(TaskView.fieldNames),
+    ]
 }
 
 extension Name {

@@ -25,7 +25,7 @@ extension Tasks {
                 201: "The task.", 200: "A task with this id and content already exists.", 404: "Unknown agent.",
                 409: "Another task has this id.", 507: "The limit of 1,000,000 tasks is reached.",
             ],
-            coordinated: .once { (terms: TaskTerms) in terms.reward > 0 && !terms.id.isEmpty ? terms.id : nil }
+            coordinated: .once { (new: NewTask) in new.terms.reward > 0 && !new.terms.id.isEmpty ? new.terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
         Route(
             .get, "/api/tasks", "List the posted tasks, the newest first", tag: tag, needs: [.read(.task)],

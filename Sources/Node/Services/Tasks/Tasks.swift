@@ -36,6 +36,7 @@ package struct Tasks: Service {
     /// The unfinished tasks that are offered in each document of the source, and the document of each.
     private var offered: [Name: Set<Name>] = [:]
     private var owners: [Name: Name] = [:]
+    private var claimedSteps = ClaimedSteps()
     /// The offered tasks whose claims wait for a majority.
     private var proposals: Set<Name> = []
 
@@ -56,18 +57,29 @@ package struct Tasks: Service {
     /// How many events of each type this node has published.
     private var published: [String: Int] = [:]
     var counters = (refused: 0, given: 0, lost: 0)
+    private var attemptMetrics = AttemptMetrics()
 
     package init() {}
 
-    package func claimedCount(by agent: Name) -> Int { index.claimed(by: agent).count }
+    /// The number of posted tasks and of steps that an agent has claimed.
+    package func claimedCount(by agent: Name) -> Int { index.claimed(by: agent).count + claimedSteps.count(of: agent) }
+
+    /// The agents that have claimed a task or a step. One may be listed twice.
+    package var workingAgents: [Name] { Array(index.claimants) + claimedSteps.agents }
+
+    /// The number and the total duration of an agent's completed attempts at the posted tasks that are still kept.
+    package func completedWork(of agent: Name) -> (count: Int, ms: UInt64) { index.completed[agent] ?? (0, 0) }
 
     // MARK: - Posting
 
-    mutating func post(_ request: TaskTerms, _ tx: inout Transaction) throws -> Response<TaskView> {
-        var terms = request
+    mutating func post(_ request: NewTask, _ tx: inout Transaction) throws -> Response<TaskView> {
+        var terms = request.terms
         terms.createdBy = try tx.agent(or: terms.createdBy.isEmpty ? nil : terms.createdBy, "created_by")
         if terms.id.isEmpty { terms.id = Name(tx.newID().text) }
         try tx.check(.write, .task, terms.id)
+        guard request.status == .open || tx.documents.exists(DocumentKind.task.name(terms.id)) else {
+            throw NodeError.invalid(field: "status", "a new task is open; leave it out")
+        }
         for agent in terms.reservedFor {
             try tx.checkIsNotDenied(.write, .agent, agent)
             try tx.agents.check(agent)
@@ -334,12 +346,21 @@ package struct Tasks: Service {
                 let by = event.by.flatMap { $0.isEmpty ? nil : $0 } ?? Name(tx.settings.name)
                 event.by = by
                 try publish(event.kind.rawValue, state.terms, subject: state.subject, source: by, event, &tx)
+                countAttempt(endedBy: event, of: state, tx)
                 guard state.offer != nil else { break }
                 do throws(NodeError) { try source?.announce(event, of: state.id, &tx) } catch { refusal = error }
             case .set, .forget: break
             }
         }
         return (stamp, refusal)
+    }
+
+    private mutating func countAttempt(endedBy event: TaskEvent, of state: TaskState, _ tx: borrowing Transaction) {
+        guard event.kind == .completed || event.kind == .failed, let agent = event.agent,
+            let startedMs = state.result?.startedMs ?? state.record.attempts.last(where: { $0.agent == agent })?.startedMs
+        else { return }
+        attemptMetrics.count(
+            agent, isCompleted: event.kind == .completed, durationMs: tx.nowMs - min(tx.nowMs, startedMs), nowMs: tx.nowMs)
     }
 
     /// Writes a field of a task. With `isLimited`, the value comes from a client, and the task's source may refuse it.
@@ -514,6 +535,7 @@ package struct Tasks: Service {
             }
             if let owner { offered[owner, default: []].insert(task) }
             owners[task] = owner
+            claimedSteps.note(task, claimedBy: state?.active?.agent)
             if state?.claimed?.isProposal == true { proposals.insert(task) } else { proposals.remove(task) }
         } else {
             index.note(task, state.map(TaskIndex.Entry.init))
@@ -532,6 +554,10 @@ package struct Tasks: Service {
     }
 
     // MARK: - Metrics
+
+    package func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
+        attemptMetrics.measure(into: &out, tx)
+    }
 
     package func measure(into out: inout MetricsWriter) {
         out.family("tasks", .gauge, "Posted tasks, by status.")

@@ -10,7 +10,7 @@ import Kit
 /// an agent at any node. Only a task's coordinator queues it.
 package struct Workers: Sendable {
     /// The presence group that sessions join to take work. No queue group can have this name.
-    static let group = "\u{27e8}work\u{27e9}"
+    package static let group = "\u{27e8}work\u{27e9}"
 
     /// A connection of an agent. A restarted node may give the same connection id to another agent.
     struct Worker: Hashable, Sendable {
@@ -94,7 +94,6 @@ package struct Workers: Sendable {
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
 
-    package func isBusy(_ agent: Name) -> Bool { tasksByAgent[agent] != nil && limits[agent] != nil }
     package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
     func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker.connection] != nil }
     /// Whether the WebSocket over which an agent received a claim has closed.

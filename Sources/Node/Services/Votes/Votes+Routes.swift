@@ -5,6 +5,8 @@ import Kit
 
 struct NewVote: JSONRecord {
     var motion = Motion(), id: Name?, by: Name?, deadlineMs: UInt64?, closesInMs: UInt64?
+    /// Set if the client sends back a vote that it has read. That has both a deadline and a duration.
+    var createdMs: UInt64?
 
     static let requestSchemaName: String? = "NewVote"
     static let fields: [JSONField<Self>] = [
@@ -15,10 +17,11 @@ struct NewVote: JSONRecord {
         .field(
             "closes_in_ms", \.closesInMs, .optional(.integer(VoteTerms.times)),
             "An alternative to `deadline_at`; one day by default."),
+        .field("created_at", \.createdMs, .optional(.time)).echoed, .readOnly(VoteState.fieldNames),
     ]
 
     func validate() throws(NodeError) {
-        if deadlineMs != nil, closesInMs != nil {
+        if deadlineMs != nil, closesInMs != nil, createdMs == nil {
             throw .invalid(field: "closes_in_ms", "send either this or deadline_at, not both")
         }
     }

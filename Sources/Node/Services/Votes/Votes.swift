@@ -104,9 +104,8 @@ package struct Votes: Service {
         if let known = try VoteState(terms.id, tx.documents) {
             let first = known.terms.motion
             try Self.check(.read, first.chat, tx)
-            guard first == motion, known.terms.by == by, known.terms.closesInMs == terms.closesInMs,
-                new.deadlineMs == nil || new.deadlineMs == known.terms.deadlineMs
-            else {
+            let hasSameEnd = new.deadlineMs.map { $0 == known.terms.deadlineMs } ?? (closesInMs == known.terms.closesInMs)
+            guard first == motion, known.terms.by == by, hasSameEnd else {
                 throw .conflict(
                     "vote \(terms.id.shown) already exists with different content; use a new id for a different vote")
             }

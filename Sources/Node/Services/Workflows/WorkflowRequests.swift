@@ -29,19 +29,12 @@ extension Workflows {
     }
 
     struct Define: JSONRecord {
-        var name: Name = "", repeatedName: Name?
+        var name: Name = ""
         var definition = WorkflowDefinition()
 
         static let fields: [JSONField<Self>] = [
-            .required("name", \.name, .anyName, "The workflow's name."),
-            .ifSet("name", \.repeatedName, .name, "The same as in the path."), .inline(\.definition),
+            .required("name", \.name, .anyName, "The workflow's name."), .inline(\.definition),
         ]
-
-        mutating func validate() throws(NodeError) {
-            guard repeatedName ?? name == name else {
-                throw .invalid(field: "name", "differs from the name in the path")
-            }
-        }
     }
 
     package struct Defined: JSONView {

@@ -42,7 +42,7 @@ private struct NewLine: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .ifSet("id", \.id, .uuid, "With an id, the request is safe to repeat at any node."), .inline(\.line),
-        .agent(\.agent), .ifSet("execution_id", \.execution, .name),
+        .agent(\.agent), .ifSet("execution_id", \.execution, .name), .readOnly(LoggedLine.fieldNames),
     ]
 }
 

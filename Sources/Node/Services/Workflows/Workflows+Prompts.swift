@@ -24,7 +24,7 @@ extension Workflows {
     }
 
     package func isBusy(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
-        tx.reading(Tasks.self) { $0.workers.isBusy(agent) }
+        tx.reading(Tasks.self) { $0.claimedCount(by: agent) > 0 }
     }
 
     /// Starts an execution with one step for an agent.

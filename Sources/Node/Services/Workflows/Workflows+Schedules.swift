@@ -17,6 +17,7 @@ extension Workflows {
     private struct NamedSchedule: JSONRecord {
         var name: Name = ""
         var schedule = Schedule()
+        var fixed = FixedFields()
 
         static let schemaName: String? = "Schedule"
         static let fields: [JSONField<Self>] = [
@@ -31,6 +32,7 @@ extension Workflows {
                 "stopped", \.schedule.stopped, .optional(.text),
                 "The reason why the schedule has stopped. Setting it again resumes it."),
             .computed("paused", \.schedule.isPaused, .bool), .computed("last_execution", \.lastExecution, .anyName),
+            .fixed(["paused"], \.fixed), .readOnly(["last_at", "next_at", "author", "stopped", "last_execution"]),
         ]
 
         var nextMs: UInt64? {
@@ -79,9 +81,10 @@ extension Workflows {
             tag: tag, needs: [.write(.task)],
             statuses: [
                 201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
+                409: "`paused` differs from the current value.",
                 507: "The limit of schedules is reached.",
             ]
-        ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request.schedule, request.name, &tx) }
+        ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request, &tx) }
         .example(#"{"workflow":"builders","cron":"0 8 * * *"}"#),
         Route(
             .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.read(.task)], statuses: [404: unknown]
@@ -144,8 +147,9 @@ extension Workflows {
     }
 
     private mutating func set(
-        _ schedule: Schedule, _ name: Name, _ tx: inout Transaction
+        _ request: NamedSchedule, _ tx: inout Transaction
     ) throws(NodeError) -> Response<NamedSchedule> {
+        let (schedule, name) = (request.schedule, request.name)
         try Self.check(name: name)
         guard Self.zone(schedule.zoneName, tx) != nil else { throw Self.unknownZone(schedule.zoneName) }
         try tx.check(.write, .task, schedule.workflow)
@@ -153,11 +157,18 @@ extension Workflows {
         let (terms, workflow) = try terms(of: schedule, name, by: author, tx)
         try mandate(of: terms, tx).check(workflow, tx)
         if let old = try Self.plan.value(of: name, tx) { try tx.check(.write, .task, old.workflow) }
+        try request.fixed.check(
+            against: ["paused": .bool(try Self.paused.value(of: name, tx) ?? false)],
+            advice: "use POST /api/schedules/{name}/pause or /resume")
         let document = DocumentKind.schedule.name(name)
         let isNew = !tx.documents.exists(document)
         guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
             throw NodeError(
                 .limitReached, "the limit of \(Self.maximumWorkflows) schedules is reached; delete some")
+        }
+        // Writing restarts the schedule's clock, which would skip a run that is due.
+        if let old = try Self.findSchedule(name, tx), old.stopped == nil, old.author == author, old.json == schedule.json {
+            return .ok(NamedSchedule(name: name, schedule: old))
         }
         let stamp = try tx.putOrCreate(
             document, [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset])

@@ -25,9 +25,12 @@ extension Engine {
         ISOTime.write(milliseconds: documents.leads.wallMs(atStampMs: reading?.lastUpdatedMs ?? atMs), into: &out)
         out.append(constant: "\",\"alpha\":")
         let rates = signals.rates(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
-        out.append(json: rates?.alpha ?? Signal.defaultAlpha)
+        out.append(json: rates?.alpha.map(Self.asWritten) ?? Signal.defaultAlpha)
         out.append(constant: ",\"lambda\":")
-        out.append(json: rates?.lambda ?? signals.lambda)
+        out.append(json: rates?.lambda.map(Self.asWritten) ?? signals.lambda)
         out.append(UInt8(ascii: "}"))
     }
+
+    /// A rate is stored in single precision. Widened, 0.9 would be shown as 0.8999999761581421.
+    private static func asWritten(_ rate: Double) -> Double { Double(Float(rate).description) ?? rate }
 }

@@ -21,6 +21,7 @@ private struct RulesPatch: TurnRequest {
         .field("moderator", \.moderator, .optional(.nullable(.name))), .field("required", \.required, .optional(.bool)),
         .field("strict", \.strict, .optional(.bool)),
         .field("max_messages", \.messages, .optional(.nullable(TurnRules.messageCount))),
+        .readOnly(Speaker.fieldNames + ["last_updated"]),
     ]
 
     func input(_ old: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input {

@@ -148,15 +148,6 @@ struct SearchableDraft {
     let vector: [Float]?
 }
 
-extension UUID {
-    /// A deterministic id: equal parts give the same id on every node.
-    init(named parts: [String]) {
-        var name: [UInt8] = []
-        for part in parts { name.append(text: part) }
-        self.init(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
-    }
-}
-
 /// The id in the path of a piece of knowledge or a procedure.
 struct SearchablePath: JSONRecord {
     var id: Name = ""
