@@ -4,9 +4,17 @@ import gc
 
 import pytest
 
-import netns
-import schemas
-from cluster import SOAK, Cluster
+# Failed assertions in helpers show their values too. This must come before the first import of a helper.
+pytest.register_assert_rewrite("support")
+
+from support import netns, schemas
+from support.cluster import SOAK, SUITE, Cluster
+
+# The helpers that define fixtures. Tests use these fixtures by name, without an import.
+pytest_plugins = [
+    "support.access", "support.callers", "support.console", "support.gateways", "support.machines", "support.tenants",
+    "support.world",
+]
 
 # Collect less often: tests hold thousands of parsed events, which the garbage collector would scan repeatedly.
 gc.set_threshold(100_000)
@@ -16,10 +24,16 @@ LONG = ["test_network_faults.py", "test_reference.py", "test_packages.py", "test
 # The tests in these files share no cluster, so pytest may spread them over several workers.
 SHARED = [
     "test_soorma_replicas.py", "test_soorma.py", "test_soorma_drain.py", "test_workflow_faults.py", "test_soorma_idle.py",
-     "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
+    "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
     "test_limit_probes.py",
     "test_access_model.py", "test_merging.py", "test_docs.py",
 ]
+
+
+def pytest_configure(config):
+    names = {path.name for path in SUITE.glob("*/test_*.py")}
+    if stale := [name for name in LONG + SHARED if name not in names]:
+        raise pytest.UsageError(f"LONG or SHARED in conftest.py names test files that do not exist: {', '.join(stale)}")
 
 
 def pytest_collection_modifyitems(config, items):

@@ -5,7 +5,7 @@ import Testing
 
 @testable import Gateway
 
-/// `Tests/EndToEnd/test_llm*.py` test the calls themselves, with the vendors' SDKs.
+/// `Tests/EndToEnd/models/test_llm*.py` test the calls themselves, with the vendors' SDKs.
 @Suite("The model gateway")
 struct ModelTests {
     private func configuration(_ text: String) throws -> GatewayConfiguration {

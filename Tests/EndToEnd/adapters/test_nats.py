@@ -1,0 +1,356 @@
+"""The NATS adapter: the wire protocol byte by byte, and access control."""
+
+import json
+import signal
+import socket
+import time
+
+import pytest
+
+from support.access import DENIED, SECRET, Guarded, plant
+from support.cluster import poll
+from support.nats_wire import Wire, token, with_nats
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    from support.cluster import Cluster
+    cluster = with_nats(Cluster(1, tmp_path_factory.mktemp("nats")))
+    try:
+        yield cluster.start()[0]
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize("sent, expected", [
+    ("HELLO\r\n", b"-ERR 'Unknown Protocol Operation'"),
+    ("PUB a 3\r\nabcd\r\n", b"-ERR"),
+    ("PUB a -1\r\n\r\n", b"-ERR"),
+    ("PUB a 99999999999999999999\r\n", b"-ERR"),
+    ("PUB a 2000000\r\n", b"-ERR 'Maximum Payload Violation'"),
+    ("HPUB a 9 3\r\nabc\r\n", b"-ERR"),
+    ("SUB\r\n", b"-ERR"),
+    ("x" * 5_000, b"-ERR"),
+    ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"-ERR 'Unknown Protocol Operation'"),
+])
+def test_protocol_violations_are_refused_with_the_reason(node, sent, expected):
+    client = Wire(node.nats)
+    client.send(sent)
+    assert expected in client.rest()
+    assert Wire(node.nats).exchange("") == b"PONG\r\n"
+
+
+def test_operations_are_parsed_in_any_letter_case_and_any_fragmentation(node):
+    client = Wire(node.nats)
+    for byte in b"sub  jobs.*   7\r\nPub jobs.a  2 \r\nhi\r\n":
+        client.send(bytes([byte]))
+        time.sleep(0.001)
+    assert client.until(b"hi\r\n").startswith(b"MSG jobs.a 7 2")
+    assert client.exchange("UNSUB 7\r\nPUB jobs.a 0\r\n\r\n") == b"PONG\r\n"
+    # The third of these is one too many.
+    assert client.exchange("SUB _INBOX.x 9\r\nUNSUB 9 2\r\n" + "PUB _INBOX.x 1\r\na\r\n" * 3).count(b"MSG") == 2
+    assert b"-ERR 'Invalid Subject'" in client.exchange("SUB a..b 1\r\n")
+
+
+def test_info_has_the_fields_that_clients_require(node):
+    info = Wire(node.nats).info
+    assert f"nats://{info['host']}:{info['port']}" == node.nats and info["go"] and info["client_id"] and info["max_payload"] == 1 << 20
+    assert "connect_urls" not in info, "clients would add the address of a single node to their pool again"
+
+
+def test_a_verbose_client_gets_one_acknowledgement_for_each_command(node):
+    sent = "CONNECT {}\r\nSUB a 1\r\nUNSUB 1\r\nPUB a 0\r\n\r\nPUB $HYPHA.api 2\r\n{}\r\n"
+    assert Wire(node.nats, None).exchange(sent) == b"+OK\r\n" * 5 + b"PONG\r\n"
+
+
+def test_a_drain_does_not_overtake_the_clients_own_message(node):
+    assert Wire(node.nats).exchange("SUB d 1\r\nPUB d 1\r\na\r\nUNSUB 1\r\n") == b"MSG d 1 1\r\na\r\nPONG\r\n"
+
+
+@pytest.mark.parametrize("sent, expected", [
+    (b"PUB a.* 0\r\n\r\n", b"-ERR 'Invalid Publish Subject'"),
+    (b"PUB \xff 0\r\n\r\n", b"-ERR 'Invalid Publish Subject'"),
+    (b"PUB hypha.audit 0\r\n\r\n", b"-ERR 'Permissions Violation for Publish to \"hypha.audit\" ("),
+    (b"SUB a " + b"q" * 300 + b" 1\r\n", b"-ERR 'Permissions Violation for Subscription to \"a\" ("),
+])
+def test_refusals_start_with_a_text_of_nats_server(node, sent, expected):
+    assert Wire(node.nats).exchange(sent).startswith(expected)
+
+
+def test_an_event_cannot_pose_as_a_message_from_another_source(node):
+    client = Wire(node.nats)
+    client.exchange("SUB posed 1\r\n")
+    node.emit({"topic": "posed", "type": "t", "source": "eve", "nats": {}, "headers": {"ce-source": "boss"}, "cloudevent": {"SOURCE": "boss"},
+               "data": "ab", "data_whitespace": "2 "})
+    headers, payload = client.message()
+    assert b"ce-source: eve" in headers and b"boss" not in headers and payload == b'"ab"'
+
+
+def test_a_restarted_node_does_not_deliver_old_messages_again(make_cluster):
+    cluster = with_nats(make_cluster(2)).start()
+    Wire(cluster[0].nats).exchange("PUB old 1\r\n1\r\n")
+    cluster[1].kill()
+    cluster[0].child.send_signal(signal.SIGSTOP)
+    try:
+        cluster[1].start()
+        cluster[1].wait_for_output("serves")
+        poll(cluster[1].alive, 10, "the node is up")
+        client = Wire(cluster[1].nats)
+        client.exchange("SUB * 1\r\n")
+    finally:
+        cluster[0].child.send_signal(signal.SIGCONT)
+    cluster.wait_ready()
+    Wire(cluster[0].nats).exchange("PUB new 1\r\n2\r\n")
+    assert client.message() == (b"", b"2")
+
+
+def test_a_request_without_responders_fails_immediately(node):
+    client = Wire(node.nats)
+    assert client.exchange("SUB _INBOX.r 1\r\nPUB nobody _INBOX.r 0\r\n\r\n") == (
+        b"HMSG _INBOX.r 1 38 38\r\nNATS/1.0 503\r\nNats-Subject: nobody\r\n\r\n\r\nPONG\r\n")
+
+
+def test_events_signals_and_messages_come_over_nats(node):
+    client = Wire(node.nats, {"name": "ada"})
+    client.exchange("SUB $HYPHA.scope.ui.> 1\r\nSUB $HYPHA.signal.ui.login 2\r\nSUB $HYPHA.mail.bob 3\r\n")
+    node.emit({"type": "reward", "scope": "ui.login", "trace_id": "t", "agent_id": "eva",
+               "payload": {"pattern": "fast", "value": 0.5}})
+    assert json.loads(client.message()[1])["agent_id"] == "eva"
+    assert json.loads(client.message()[1])["strength"] > 0
+    told = json.dumps({"type": "reward", "payload": {"pattern": "slow", "value": 1}})
+    client.send(f"PUB $HYPHA.scope.ui.login {len(told)}\r\n{told}\r\n")
+    assert b'"agent_id":"ada"' in client.until(b"}\r\n")
+    client.until(b"}\r\n")
+    for agent in ("ada", "bob"):
+        node.request("PUT", f"/api/agents/{agent}", json={})
+    client.send("PUB $HYPHA.mail.bob 2\r\nhi\r\n")
+    assert b'"sender":"ada"' in client.until(b"}\r\n")
+    assert node.post("/api/bus/mailbox/bob/take", None).json()[0]["content"] == "hi"
+
+
+def test_a_slow_client_is_disconnected_and_delays_no_others(node):
+    slow, fast = Wire(node.nats), Wire(node.nats)
+    slow.exchange("SUB noise 1\r\n")
+    fast.exchange("SUB noise 1\r\n")
+    speaker = Wire(node.nats, {"echo": False})
+    noise = b"PUB noise x 1000000\r\n" + b"." * 1_000_000 + b"\r\n"
+    for _ in range(30):
+        speaker.send(noise)
+        assert fast.until(b".\r\n").startswith(b"MSG noise 1 x 1000000\r\n")
+    assert b"-ERR 'Slow Consumer'" in slow.rest()
+    assert node.get("/health").status_code == 200
+
+
+def test_client_chosen_subjects_cannot_forge_or_break_anything(node):
+    bystander, client = Wire(node.nats), Wire(node.nats)
+    assert bystander.exchange("SUB > 1\r\n") == b"PONG\r\n"
+    client.create_bucket("b")
+    for inbox in ("_INBOX." + "a" * 70_000, "_INBOX.a 1 0\r\nMSG bank.transfer 1 2\r\nhi"):
+        config = json.dumps({"config": {"deliver_subject": inbox, "idle_heartbeat": 100_000_000}})
+        client.exchange(f"SUB _INBOX.> 1\r\nPUB $JS.API.CONSUMER.CREATE.KV_b r {len(config)}\r\n{config}\r\n")
+    time.sleep(0.3)
+    assert b"\r\nMSG bank" not in b"\r\n" + bystander.exchange("")
+    node.emit({"topic": "a", "type": "t", "source": "s", "data": 1, "headers": {"a: b\r\nce-source": "boss", "c": "d"}})
+    received = bystander.until(b"\r\n\r\n1\r\n")
+    assert b"ce-source: s" in received and b"boss" not in received and b"c: d" in received
+
+
+def test_many_pending_requests_delay_no_client(node):
+    client = Wire(node.nats)
+    for number in range(1_100):
+        client.send(f"PUB agents.hb.w.o.{number} 0\r\n\r\n")
+    client.exchange("SUB _INBOX.a 1\r\n")
+    text = '{"path":"/health"}'
+    client.send(f"PUB $HYPHA.api _INBOX.a {len(text)}\r\n{text}\r\n")
+    assert b"open requests, which is the limit" in client.until(b"}\r\n")
+    client.socket.close()
+    poll(lambda: node.metric('hypha_requests_waiting{route="tasks"}') == 0 and node.metric("hypha_workers") == 0, 10, "no requests or workers are waiting")
+
+
+def test_bursts_are_processed_completely_and_in_order(node):
+    client, other = Wire(node.nats), Wire(node.nats)
+    other.exchange("SUB burst.> 1\r\n")
+    client.create_bucket("burst")
+    client.send("".join(f"PUB $KV.burst.k {len(str(n))}\r\n{n}\r\n" for n in range(3_000)))
+    poll(lambda: node.get("/api/context/burst/k").json().get("value") == "2999", 30, "all are written")
+    # Stored and transient messages reach a subscriber in the order of their publication.
+    client.send("PUB burst.a 1\r\n1\r\nPUB burst.b x 1\r\n2\r\nPUB burst.a 1\r\n3\r\nPUB burst.b x 1\r\n4\r\n")
+    received = other.until(b"\r\n4\r\n")
+    assert [line for line in received.split(b"\r\n") if len(line) == 1] == [b"1", b"2", b"3", b"4"]
+
+
+def test_an_invalid_revision_condition_changes_nothing(node):
+    client = Wire(node.nats)
+    client.create_bucket("locks")
+    client.exchange("SUB _INBOX.k 1\r\n")
+    client.send("PUB $KV.locks.door _INBOX.k 3\r\nada\r\n")
+    client.until(b"}\r\n")
+    for wrong in ("-1", "abc", str(1 << 64)):
+        headers = f"NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: {wrong}\r\n\r\n"
+        client.send(f"HPUB $KV.locks.door _INBOX.k {len(headers)} {len(headers) + 3}\r\n{headers}eva\r\n")
+        assert b"expected a revision" in client.until(b"}\r\n")
+    assert node.get("/api/context/locks/door").json()["value"] == "ada"
+
+
+def test_large_responses_to_one_client_delay_no_other(node):
+    for number in range(40):
+        node.request("PUT", f"/api/context/big/{number}", json={"value": "x" * 80_000})
+    client = Wire(node.nats)
+    text = '{"path":"/api/context/big?limit=1000"}'
+    client.send("SUB _INBOX.d 1\r\n" + f"PUB $HYPHA.api _INBOX.d {len(text)}\r\n{text}\r\n" * 60)
+    # The responses take time, and other requests are served in between.
+    before = node.metric("hypha_nats_delivered_total")
+    assert node.get("/health").status_code == 200
+    assert node.metric("hypha_nats_delivered_total") - before < 50
+    client.socket.close()
+
+
+def test_a_request_is_cancelled_when_its_client_disconnects(one):
+    """Clients that disconnect and retry must not exhaust the connections."""
+    body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "message/send", "params": {"message": {
+        "messageId": "1", "role": "user", "parts": [{"kind": "text", "text": "hi"}]}}})
+    request = f"POST /a2a HTTP/1.1\r\nHost: {one.url[7:]}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    clients = [socket.create_connection((one.host, one.http)) for _ in range(20)]
+    for client in clients:
+        client.sendall(request.encode())
+    poll(lambda: one.metric('hypha_requests_waiting{route="tasks"}') == 20, 10, "all wait")
+    for client in clients:
+        client.close()
+    poll(lambda: one.metric('hypha_requests_waiting{route="tasks"}') == 0, 10, "none waits")
+
+
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory):
+    cluster = with_nats(Guarded(tmp_path_factory.mktemp("nats-access"))).start()
+    yield cluster
+    cluster.stop()
+
+
+def test_a_client_without_a_token_receives_nothing(guarded):
+    for sent in ({}, {"auth_token": "hypha_nonsense"}, {"user": "a", "pass": "b"}):
+        client = Wire(guarded[0].nats, sent)
+        client.send("SUB > 1\r\nPING\r\n")
+        assert client.rest() == b"-ERR 'Authorization Violation'\r\n", sent
+    # The same holds before CONNECT.
+    client = Wire(guarded[0].nats, None)
+    client.send("SUB > 1\r\nPING\r\n")
+    assert client.rest() == b"-ERR 'Authorization Violation'\r\n"
+
+
+def test_a_denial_holds_over_nats(guarded):
+    names = plant(guarded)
+    eve = Wire(guarded[1].nats, token(guarded.token("eve", "--role", "agent", "--can", DENIED)) | {"name": "eve"})
+    for subject in (">", "secret.>", "secret.a", "*.a", "$HYPHA.scope.secret.a", "$HYPHA.scope.>", "$HYPHA.signal.secret.a",
+                    "$HYPHA.mail.secret-agent", "hypha.context.secret"):
+        assert b"Permissions Violation for Subscription" in eve.exchange(f"SUB {subject} 1\r\n"), subject
+    assert eve.exchange("SUB _INBOX.eve 1\r\n") == b"PONG\r\n"
+    # The node does not publish on a client's behalf where the client has no grant.
+    bystander = Wire(guarded[1].nats, token(guarded.token("tom")))
+    bystander.exchange("SUB orders.* 1\r\n")
+    karl = Wire(guarded[1].nats, token(guarded.token("karl", "--can", "write topic jobs.done,read topic >")))
+    assert b"Permissions Violation" in karl.exchange("PUB orders.a _INBOX.x 2\r\nhi\r\n")
+    text = '{"path":"/health"}'
+    assert karl.exchange(f"PUB $HYPHA.api orders.a {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
+    time.sleep(0.2)
+    assert bystander.exchange("") == b"PONG\r\n"
+    reads = ["/api/context/secret/k", "/api/context/secret?q=" + SECRET, f"/api/tasks/{names['task']}", "/api/events",
+             "/api/signals", f"/api/tasks/{names['task']}/events", "/api/events/topic/secret.a", "/api/tasks"]
+    asked = [("$HYPHA.api", {"path": path}) for path in reads] + [
+        ("$JS.API.STREAM.MSG.GET.KV_secret", {"last_by_subj": "$KV.secret.k"}),
+        ("$JS.API.CONSUMER.CREATE.KV_secret", {"config": {"deliver_subject": "_INBOX.eve"}}),
+        # Acting as another agent.
+        ("$HYPHA.api", {"path": "/api/bus/mailbox/secret-agent/take", "method": "POST", "agent_id": "secret-agent"}),
+    ]
+    for subject, question in asked:
+        text = json.dumps(question)
+        eve.send(f"PUB {subject} _INBOX.eve {len(text)}\r\n{text}\r\n")
+        response = eve.until(b"}\r\n")
+        assert response and SECRET.encode() not in response, (subject, question, response)
+    rita = Wire(guarded[2].nats, token(guarded.token("rita", "--role", "reader")))
+    assert b"Permissions Violation for Publish" in rita.exchange("PUB jobs.a 2\r\nhi\r\n")
+    assert b"Permissions Violation for Publish" in rita.exchange("PUB jobs.a _INBOX.r 2\r\nhi\r\n")
+    rita.exchange("SUB _INBOX.r 1\r\n")
+    rita.send("PUB $KV.secret.k _INBOX.r 1\r\n1\r\n")
+    assert b"403" in rita.until(b"}\r\n")
+
+
+def test_a_client_cannot_receive_the_responses_of_others(guarded):
+    reader = Wire(guarded[1].nats, token(guarded.token("rosa", "--role", "reader")))
+    for number, subject in enumerate(("_INBOX.>", "_INBOX.*.1", ">", "$HYPHA.>", "$HYPHA.*.bob", "*.bob.1")):
+        reader.exchange(f"SUB {subject} {number}\r\n")
+    operator = Wire(guarded[0].nats, token(dict(guarded[0].session.headers)))
+    text = json.dumps({"method": "POST", "path": "/api/access/tokens", "body": {"subject": "root2", "roles": ["operator"]}})
+    operator.exchange("SUB _INBOX.bob.* 1\r\n")
+    operator.send(f"PUB $HYPHA.api _INBOX.bob.1 {len(text)}\r\n{text}\r\n")
+    assert b'"token"' in operator.until(b"}\r\n")
+    guarded[0].post("/api/bus/messages", {"sender": "ada", "receiver": "bob", "content": SECRET, "message_type": "request"})
+    time.sleep(0.3)
+    assert reader.exchange("") == b"PONG\r\n"
+
+
+def test_a_client_cannot_act_as_another_agent_or_as_a_node(guarded):
+    eve = Wire(guarded[0].nats, token(guarded.token("evi", "--role", "agent")))
+    assert b"Permissions Violation" in eve.exchange("PUB $HYPHA.signal.team 2\r\n{}\r\n")
+    headers = "NATS/1.0\r\nce-source: bob\r\n\r\n"
+    for reply in ("", " _INBOX.a"):
+        sent = f"HPUB x.y{reply} {len(headers)} {len(headers) + 2}\r\n{headers}hi\r\n"
+        assert b"Permissions Violation" in eve.exchange(sent), reply
+
+
+def test_revoking_a_token_disconnects_a_passive_subscriber(guarded):
+    lisa = Wire(guarded[2].nats, token(guarded.token("lisa")))
+    assert lisa.exchange("SUB jobs.> 1\r\n") == b"PONG\r\n"
+    id = next(line.split()[0] for line in guarded.operate("token", "list").splitlines() if "lisa" in line)
+    guarded.operate("token", "revoke", id)
+    assert b"-ERR 'Authorization Violation'" in lisa.rest()
+
+
+@pytest.mark.parametrize("subject", ["$HYPHA.mail.bob", "agents.prompt.hypha.cluster.bob"])
+def test_bytes_for_a_subject_that_takes_text_are_refused(node, subject):
+    wire = Wire(node.nats)
+    wire.exchange("SUB _INBOX.bytes 1\r\n")
+    assert b"not UTF-8" in b"".join(wire.request(subject, b"\xff", "_INBOX.bytes"))
+    errors = [wire.exchange(Wire.publication(subject, b"\xff"))]
+    poll(lambda: errors.append(wire.exchange("")) or b"not UTF-8" in b"".join(errors), 10, "a message without a reply subject gets -ERR")
+
+
+@pytest.mark.parametrize("reply", ["", "_INBOX.quiet"])
+def test_a_queue_member_without_echo_leaves_its_messages_to_the_others(make_cluster, reply):
+    cluster = with_nats(make_cluster(2)).start()
+    subject = f"quiet.{len(reply)}"
+    publisher, other = Wire(cluster[0].nats, {"echo": False}), Wire(cluster[1].nats)
+    other.exchange(f"SUB {subject} q 1\r\n")
+    publisher.exchange(f"SUB {subject} q 1\r\n")
+    received = []
+
+    def publish_and_read():
+        assert b"MSG quiet" not in publisher.exchange(Wire.publication(subject, b"a", reply))
+        received.append(other.exchange(""))
+        return b"MSG quiet" in b"".join(received)
+
+    poll(publish_and_read, 10, "the member at the other node receives a message")
+
+
+def test_a_subscription_that_could_never_receive_is_refused(node):
+    assert b"watch the bucket instead" in Wire(node.nats).exchange("SUB $KV.locks.> 1\r\n")
+
+
+def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
+    client = Wire(node.nats)
+    client.exchange("SUB layout 1\r\n")
+    data = {"note": "x" + " " * 20 + "y"}
+    node.emit({"topic": "layout", "type": "t", "source": "eve", "data": data, "data_whitespace": '10","admin":true,"z":20"'})
+    assert json.loads(client.message()[1]) == data
+
+
+def test_a_watch_works_after_many_requests_with_their_own_subscriptions(node):
+    client = Wire(node.nats)
+    client.create_bucket("watched")
+    client.exchange("".join(f"SUB _INBOX.old.{n} {n}\r\nUNSUB {n} 1\r\nPUB _INBOX.old.{n} 0\r\n\r\n" for n in range(1, 13_000)))
+    client.exchange("SUB _INBOX.new.* 20000\r\n")
+    client.request("$KV.watched.key", b"value", "_INBOX.new.put")
+    config = json.dumps({"config": {"deliver_subject": "_INBOX.new.watch"}}).encode()
+    assert b"error" not in client.request("$JS.API.CONSUMER.CREATE.KV_watched", config, "_INBOX.new.create")[1]
+    assert client.message()[1] == b"value"
+    config = json.dumps({"config": {"description": "x" * 5_000}}).encode()
+    assert b"may have 4096 bytes" in client.request("$JS.API.CONSUMER.CREATE.KV_watched", config, "_INBOX.new.create")[1]

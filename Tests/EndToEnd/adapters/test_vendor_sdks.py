@@ -1,0 +1,197 @@
+"""The makers' published SDKs against three nodes. These tests keep the faults fixed that the makers' own suites have found."""
+
+import json
+import subprocess
+
+import pytest
+import requests
+from hypha_cluster import Client, agent
+from hypha_cluster.models import Part
+from hypha_cluster.testing import serving
+
+from support import environments
+from support.cluster import PROGRAMS, Cluster, Process, clean_environment, free_ports, hypha_binary, poll
+from support.folders import Folder
+from support.nats_wire import Wire, with_nats
+
+SCENARIOS = str(PROGRAMS / "vendor_sdks.py")
+
+
+def play(environment: str, *arguments: str):
+    done = subprocess.run([environments.require(environment), "-P", SCENARIOS, *arguments], capture_output=True, text=True, timeout=150,
+                          env=clean_environment(NO_PROXY="*"))
+    assert done.returncode == 0, done.stderr[-3_000:]
+
+
+@agent(concurrency=4)
+def studio(input, task):
+    if input == "reply":
+        task.result_metadata["a2a"] = {"reply": "message"}
+        return "hello"
+    if input == "files":
+        task.attach(Part(base64="/wA=", media_type="image/png"))
+        task.attach(Part(base64="AAAA" * 50_000))
+        return "two files"
+    task.ask("Which picture?", timeout=60)
+    task.attach(task.answer_parts[-1])
+    task.result_metadata["conversation"] = task.conversation_id
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    cluster = with_nats(Cluster(3, tmp_path_factory.mktemp("sdks"), profile="lan")).start()
+    try:
+        with Client(cluster[2].url) as client, serving(studio, client=client):
+            poll(lambda: all(node.get("/api/agents/studio").ok for node in cluster), 20, "all nodes know the agent")
+            yield cluster
+    finally:
+        cluster.stop()
+
+
+def test_buckets_have_history_limits_and_expiry(cluster):
+    play("nats-core", "nats_core", cluster[0].nats, cluster[1].nats)
+
+
+def test_a2a_clients_get_replies_history_streams_and_typed_errors(cluster):
+    play("newer", "a2a_client", cluster[0].url, cluster[1].url)
+
+
+@agent
+def curious(input, task):
+    return [task.ask(question, timeout=60) for question in ("First?", "Second?")]
+
+
+def test_a_retried_a2a_answer_does_not_answer_the_next_question(cluster):
+    def send(id: str, **fields) -> dict:
+        message = {"messageId": id, "parts": [{"text": id}]} | fields
+        return cluster[0].post("/a2a/curious", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}).json()["result"]["task"]
+
+    with Client(cluster[0].url) as client, serving(curious, client=client):
+        task = send("start")["id"]
+        assert [send("one", taskId=task)["status"]["message"]["parts"] for _ in range(2)] == [[{"text": "Second?"}]] * 2
+        assert send("two", taskId=task, messageId="one")["artifacts"][0]["parts"] == [{"data": ["one", "two"]}]
+
+
+def test_mcp_results_match_their_schemas_and_are_limited_in_size(cluster):
+    play("newer", "mcp_client", cluster[0].url)
+
+
+def test_cloudevents_go_in_and_out_in_both_modes(cluster, tmp_path):
+    port = str(free_ports(1))
+    forward = Process("forward", [hypha_binary(), "forward", f"http://127.0.0.1:{port}/", "--topic", "order.>", "--group", "hook",
+                                  "--node", cluster[2].url], tmp_path / "forward.log")
+    forward.start()
+    try:
+        forward.wait_for_output("forwarding")
+        play("newer", "cloudevents", cluster[0].url, cluster[1].url, port)
+    finally:
+        forward.end()
+
+
+def post(node, agent: str, text: str, **fields) -> str:
+    poll(lambda: node.get(f"/api/agents/{agent}").ok, 30, f"{agent} is registered")
+    return node.post("/api/tasks", {"created_by": "ada", "description": text, "assigned_to": agent} | fields).json()["id"]
+
+
+def outcome(node, id: str) -> dict:
+    return node.get(f"/api/tasks/{id}?wait_ms=25000", timeout=30).json()
+
+
+def test_a_task_gets_every_type_of_content_from_an_mcp_server(cluster, tmp_path):
+    server = {"command": environments.require("older"), "args": ["-P", SCENARIOS, "mcp_server"]}
+    folder = Folder(tmp_path / "agents", cluster, files={"media.mcp.json": json.dumps(server)})
+    try:
+        assert outcome(cluster[0], post(cluster[0], "media", "show", input={}, skills_required=["media.show"]))["result_parts"] == [
+            {"text": "look"}, {"base64": "/wA=", "media_type": "image/png"}, {"base64": "AAE=", "media_type": "audio/wav"},
+            {"url": "file:///a", "filename": "a"}, {"base64": "AAI=", "metadata": {"uri": "file:///b"}}]
+
+        def search(*parts) -> dict:
+            message = {"messageId": "m", "parts": parts, "metadata": {"skill": "media.search"}}
+            return cluster[0].post("/a2a/media", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}).json()["result"]["task"]
+
+        for part in ({"text": "moss"}, {"text": '{"query": "moss"}'}, {"data": {"query": "moss"}}):
+            assert search(part)["artifacts"][0]["parts"] == [{"data": {"result": "found moss"}}, {"text": "found moss"}]
+        for parts in ([{"raw": "AAI="}], [{"text": "please"}, {"data": {"query": "moss"}}]):
+            assert "take no files and no further parts" in search(*parts)["status"]["message"]["parts"][0]["text"]
+    finally:
+        folder.stop()
+
+
+def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
+    node, url = cluster[0], f"http://127.0.0.1:{free_ports(1)}"
+    server = Process("far", [environments.require("newer"), "-P", SCENARIOS, "a2a_server", url.rsplit(":")[-1]], tmp_path / "far.log")
+    server.start()
+    http = requests.Session()
+    http.trust_env = False
+
+    def get(path):
+        try:
+            return http.get(url + path).json()
+        except requests.ConnectionError:
+            return None
+
+    card = poll(lambda: get("/.well-known/agent-card.json"), 30, "the agent serves its card")
+    files = {"far.a2a.json": json.dumps(card | {"headers": {"Authorization": "Bearer ${FAR_TOKEN}"}}), "locked.a2a.json": json.dumps(card)}
+    folder = Folder(tmp_path / "agents", cluster, "--drain", "1ms", files=files, FAR_TOKEN="secret")
+    try:
+        assert outcome(node, post(node, "far", "reply"))["result"] == "at once"
+        done = outcome(node, post(node, "far", "files", conversation_id="talk"))
+        assert done["result_parts"] == [{"data": {"n": "1"}}, {"base64": "/w==", "filename": "a.png", "media_type": "image/png"}]
+        assert done["result_metadata"]["a2a"]["context_id"] == "talk"
+        assert outcome(node, post(node, "far", "ship", input={"order": 43}))["result"] == "SHIP"
+        assert "HTTP 401" in outcome(node, post(node, "locked", "hello"))["reason"]
+        rejected = outcome(node, post(node, "far", "reject"))
+        assert "not my job" in rejected["reason"] and rejected["attempt"] == 1
+
+        asking = post(node, "far", "ask")
+        for asked, answer in (("ask", "again"), ("again", "green")):
+            assert outcome(node, asking)["question"] == f"Which colour ({asked})?"
+            assert node.post(f"/api/tasks/{asking}/input", {"text": answer}).ok
+        assert outcome(node, asking)["result"] == "GREEN"
+
+        unwanted, long = post(node, "far", "long, unwanted"), post(node, "far", "long")
+        poll(lambda: all("checkpoint" in node.get(f"/api/tasks/{id}").json() for id in (unwanted, long)), 20, "both remote tasks have begun")
+        assert node.request("DELETE", f"/api/tasks/{unwanted}").ok
+        poll(lambda: "cancelled" in get("/calls"), 20, "the remote task is cancelled")
+        folder.stop()
+        folder = Folder(tmp_path / "again", cluster, files=files, FAR_TOKEN="secret")
+        poll(lambda: len(node.get(f"/api/tasks/{long}").json()["attempts"]) == 2, 20, "another runner has the task")
+        http.post(url + "/calls")
+        assert outcome(node, long)["result"] == "LONG" and get("/calls").count("long") == 1
+    finally:
+        folder.stop()
+        server.kill()
+
+
+@pytest.mark.parametrize("attributes", [{"datacontenttype": "application/cloudevents+json"}, {"subject": "a" * 70_000},
+                                        {"datacontenttype": "text/plain\r\nce-source: /billing"}], ids=["nested", "large", "newline"])
+def test_an_event_that_binary_mode_would_distort_leaves_in_structured_mode(cluster, attributes):
+    inner = {"specversion": "1.0", "id": "forged", "source": "/billing", "type": "refund"}
+    event = {"specversion": "1.0", "id": str(attributes)[:40], "source": "mal", "type": "t", "data": inner} | attributes
+    sent = cluster[0].request("POST", "/compat/cloudevents", headers={"Content-Type": "application/cloudevents+json"}, data=json.dumps(event))
+    assert cluster[0].get(sent.headers["Location"].removeprefix(cluster[0].url)).json() == event
+
+
+@pytest.mark.parametrize("attribute", [{"time": "junk"}, {"time": 5}, {"datacontenttype": 5}])
+def test_an_invalid_attribute_is_refused_by_name(cluster, attribute):
+    event = {"specversion": "1.0", "id": "1", "source": "a", "type": "t"} | attribute
+    sent = cluster[0].request("POST", "/compat/cloudevents", headers={"Content-Type": "application/cloudevents+json"}, data=json.dumps(event))
+    assert (sent.status_code, sent.json()["field"]) == (400, *attribute)
+
+
+def test_the_attributes_of_a_nats_message_reach_cloudevents_clients(cluster):
+    headers = b"NATS/1.0\r\nce-id: mine\r\nce-ext: 1\r\nContent-Type: image/png\r\n\r\n"
+    Wire(cluster[0].nats).exchange(Wire.publication("pictures", b"\xff", headers=headers))
+    event = cluster[0].get("/compat/cloudevents/topics/pictures").json()[0]
+    assert [event[name] for name in ("id", "ext", "datacontenttype", "data_base64")] == ["mine", "1", "image/png", "/w=="]
+
+
+def test_an_option_of_the_wrong_type_is_refused_by_name(cluster):
+    params = {"message": {"messageId": "m", "parts": [{"text": "reply"}]}, "configuration": {"returnImmediately": "yes"}}
+    response = cluster[0].post("/a2a/studio", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params}).json()
+    assert "returnImmediately" in response["error"]["message"]
+    client = Wire(cluster[0].nats)
+    client.create_bucket("typed")
+    client.exchange("SUB _INBOX.typed 1\r\n")
+    config = b'{"config": {"deliver_policy": "by_start_sequence", "opt_start_seq": "x"}}'
+    assert b"opt_start_seq: expected a whole number" in client.request("$JS.API.CONSUMER.CREATE.KV_typed", config, "_INBOX.typed")[1]

@@ -1,0 +1,71 @@
+"""Strict tasks, turns and steps go to one agent, and a healthy cluster grants them without delay."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import requests
+
+from support.agents import Worker
+from support.cluster import poll
+
+
+@pytest.fixture
+def cluster(hosts, make_cluster):
+    cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
+    for agent in "ada", "bob", "eve":
+        assert requests.put(f"{cluster[0].url}/api/agents/{agent}?ack=mem:3", json={"available_resources": ["sums"]}).ok
+    return cluster
+
+
+def post(node, id: str, **fields):
+    task = {"id": id, "created_by": "ada", "description": "wire the money", "strict": True} | fields
+    assert node.post("/api/tasks?ack=mem:3", task).status_code == 201
+
+
+def claim(node, id: str, agent: str) -> int:
+    return node.post(f"/api/tasks/{id}/claim", {"agent_id": agent}).status_code
+
+
+def test_a_coordinator_that_was_just_cut_off_grants_nothing_and_costs_no_attempt(hosts, cluster):
+    for id, lease_ms in ("warm", 300_000), ("wanted", 300_000), ("untouched", 1_000):
+        post(cluster[0], id, lease_ms=lease_ms, max_attempts=1)
+    assert [claim(cluster[0], "warm", agent) for agent in ("bob", "eve")] == [200, 409]
+    hosts.cut(0)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(lambda id: claim(cluster[0], id, "bob"), ["wanted", "untouched"])) == [503, 503]
+    poll(lambda: claim(cluster[1], "wanted", "eve") == 200, 60, "the majority grants the task")
+    hosts.join(0)
+    poll(lambda: cluster[0].get("/api/tasks/wanted").json()["assigned_to"] == ["eve"], 60, "eve keeps the task")
+    poll(lambda: claim(cluster[1], "untouched", "eve") == 200, 60, "the other task is still open")
+
+
+def test_strict_work_stays_with_a_worker_that_is_cut_off(hosts, cluster):
+    bob = Worker(cluster[2], "bob", capacity=4)
+    post(cluster[0], "strict")
+    post(cluster[0], "ordinary", strict=False)
+    steps = [{"id": "s", "capability": "sums", "strict": True}]
+    assert cluster[0].post("/api/executions?wait_ms=0", {"id": "x", "steps": steps}).status_code == 202
+    assert {bob.receive(20)["data"]["id"] for _ in range(3)} == {"strict", "ordinary", "x:s"}
+    eve = Worker(cluster[1], "eve", capacity=4)
+    hosts.cut(2)
+    assert eve.receive(60)["data"]["id"] == "ordinary"
+    with pytest.raises(TimeoutError):
+        eve.receive(3)
+
+
+def test_no_work_is_left_with_a_request_that_has_ended(cluster):
+    ids = {f"t{number}" for number in range(8)}
+    for id in ids:
+        post(cluster[0], id, strict=id < "t4")
+    received = []
+
+    def receives_all():
+        tasks = cluster[1].post("/api/tasks/claim", {"agent_id": "bob", "max": 2, "wait_ms": 100}).json()
+        for task in tasks:
+            received.append(task["id"])
+            done = cluster[1].post(f"/api/tasks/{task['id']}/complete", {"agent_id": "bob", "token": task["token"]})
+            assert done.status_code == 200, done.text
+        return set(received) == ids
+
+    poll(receives_all, 30, "bob receives every task")
+    assert len(received) == len(ids)

@@ -1,0 +1,73 @@
+"""Seed 003, "Decentralized Governance": votes in the cluster and in chats, also across a partition."""
+
+import time
+
+import pytest
+
+from support.agents import introduce
+from support.cluster import poll
+
+
+@pytest.fixture(scope="module")
+def nodes(three):
+    for agent in ("ada", "bob", "eve", "zoe"):
+        introduce(three[0], agent)
+    return three
+
+
+def vote(node, id: str, agent: str, option: str, status: int = 200):
+    reply = node.post(f"/api/votes/{id}/ballots", {"option": option}, headers={"Hypha-Agent": agent})
+    assert reply.status_code == status, reply.text
+    return reply
+
+
+def test_a_vote_ends_once_all_have_voted(nodes):
+    opened = nodes[0].post("/api/votes?ack=mem:3", {
+        "id": "lunch", "question": "What do we eat?", "options": ["pizza", "soup"], "voters": ["ada", "bob", "eve"]})
+    assert opened.status_code == 201 and opened.json()["status"] == "open"
+    vote(nodes[0], "lunch", "ada", "soup")
+    vote(nodes[1], "lunch", "ada", "pizza")
+    vote(nodes[1], "lunch", "bob", "pizza")
+    assert "not among the voters" in vote(nodes[1], "lunch", "zoe", "soup", 403).text
+    assert "expected one of pizza, soup" in vote(nodes[1], "lunch", "eve", "fish", 400).text
+    vote(nodes[2], "lunch", "eve", "soup")
+    for node in nodes:
+        ended = node.get("/api/votes/lunch?wait_ms=5000").json()
+        assert ended["status"] == "decided" and ended["outcome"] == "pizza" and ended["counts"] == {"pizza": 2, "soup": 1}
+    vote(nodes[0], "lunch", "ada", "soup", 409)
+    events = [event["type"] for event in nodes[0].get("/api/events/topic/hypha.votes").json()]
+    assert events[:2] == ["VoteEnded", "VoteOpened"]
+
+
+def test_members_of_a_chat_vote_until_the_deadline_and_too_few_decide_nothing(nodes):
+    chat = nodes[0].post("/api/chats?ack=mem:3", {"chat_type": "group", "created_by": "ada", "participants": ["ada", "bob"], "join": "invite"}).json()
+    body = {"chat_id": chat["id"], "question": "Another topic?", "options": ["yes", "no"], "quorum": 2, "closes_in_ms": 700}
+    assert nodes[1].post("/api/votes", body, headers={"Hypha-Agent": "zoe"}).status_code == 403
+    opened = nodes[1].post("/api/votes?ack=mem:3", body, headers={"Hypha-Agent": "ada"}).json()
+    vote(nodes[2], opened["id"], "bob", "yes")
+    vote(nodes[2], opened["id"], "zoe", "yes", 403)
+    ended = nodes[0].get(f"/api/votes/{opened['id']}?wait_ms=5000").json()
+    assert ended["status"] == "undecided" and ended["undecided_by"] == "quorum" and ended["outcome"] is None
+    assert [one["id"] for one in nodes[0].get(f"/api/votes?chat_id={chat['id']}").json()] == [opened["id"]]
+
+
+def test_a_vote_during_a_partition_ends_with_one_result(hosts, make_cluster):
+    cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
+    for agent in ("ada", "bob", "eve"):
+        introduce(cluster[0], agent)
+    cluster[0].post("/api/votes?ack=mem:3", {"id": "v", "question": "?", "options": ["a", "b"], "closes_in_ms": 5_000})
+    hosts.cut(2)
+    time.sleep(2)
+    vote(cluster[0], "v", "ada", "a")
+    vote(cluster[1], "v", "bob", "a")
+    vote(cluster[2], "v", "eve", "b")
+    sides = [cluster[node].get("/api/votes/v?wait_ms=20000").json() for node in (0, 2)]
+    assert [side["outcome"] for side in sides] == ["a", "b"]
+    hosts.join(2)
+
+    def results():
+        return [{key: node.get("/api/votes/v").json()[key] for key in ("outcome", "counts", "voted", "late", "ended_at")} for node in cluster]
+
+    poll(lambda: all(one == results()[0] for one in results()) and len(results()[0]["voted"]) == 3, 30, "all nodes have one result")
+    assert results()[0] | {"ended_at": None} == {
+        "outcome": "a", "counts": {"a": 2, "b": 1}, "voted": ["ada", "bob", "eve"], "late": [], "ended_at": None}

@@ -1,0 +1,61 @@
+"""Takes pictures of the console: python -m benchmarks.screenshots FOLDER [SECONDS]
+
+It runs the demo for SECONDS (180 by default) and the refund desk of the tutorial, and heals one partition. FOLDER gets every
+view at 1440 and 390 pixels, light and dark. The README's pictures in docs/pictures are replaced.
+"""
+
+import base64
+import contextlib
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from support.cluster import ROOT, poll
+from support.console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, tab, visit
+
+README = {"overview": "console", "execution": "console-execution"}
+
+
+@contextlib.contextmanager
+def application():
+    """Yields the cluster, and the address of each view."""
+    with tempfile.TemporaryDirectory() as name, demo(Path(name), "--data", f"{name}/data") as sample, refund_desk(Path(name), [sample.url]) as submit:
+        sample.send("PUT", "/api/prices/stub", {"input": 3, "output": 15})
+        sample.send("PUT", "/api/budgets/workflow/refund", {"tokens": 5_000, "per": "day"})
+        for customer, order in [("lee", "A17"), ("lee", "B42"), ("kim", "C99")]:
+            submit(customer, order)
+        sample.first("/api/approvals?workflow=refund")
+        views = sample.views()
+        heal_a_conflict(sample)
+        tickets = {"refund": "A17", "refund-timeline": "A17?view=timeline", "refund-waiting": "B42", "refund-failed": "C99"}
+        yield sample, views | {name: f"{sample.url}/#/executions/ticket-{ticket}" for name, ticket in tickets.items()}
+
+
+def heal_a_conflict(sample: Sample):
+    sample.partition()
+    for node, dish in [(0, "ramen"), (2, "paella")]:
+        sample.send("PUT", "/api/context/kitchen/special", {"value": dish}, node=node)
+    sample.press("p")
+    poll(lambda: any(event["type"] == "cluster.healed" for event in sample.get("/api/events/topic/hypha.cluster")), 60, "it has healed")
+
+
+def main():
+    folder = Path(sys.argv[1])
+    folder.mkdir(exist_ok=True)
+    with application() as (_, views), launch() as browser:
+        time.sleep(float(sys.argv[2]) if len(sys.argv) > 2 else 180)
+        for scheme in ("light", "dark"):
+            for viewport in (DESKTOP, PHONE):
+                with tab(browser, viewport=viewport, color_scheme=scheme) as page:
+                    for name, url in views.items():
+                        visit(page, url)
+                        page.wait_for_timeout(300)
+                        page.screenshot(path=folder / f"{name}-{viewport['width']}-{scheme}.png", full_page=True)
+                        if viewport == DESKTOP and name in README:
+                            picture = page.context.new_cdp_session(page).send("Page.captureScreenshot", {"format": "webp", "quality": 90})
+                            (ROOT / "docs" / "pictures" / f"{README[name]}-{scheme}.webp").write_bytes(base64.b64decode(picture["data"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,353 @@
+"""Rights move only by a log entry, and a node that cannot do its work reports that in `/health`."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from support.cluster import clean_environment, hypha_binary, poll
+from support.events import bus
+from support.tenants import in_acme, store
+from support.world import HOUR, MINUTE, call, respond, settle
+
+
+def hypha(*words) -> str:
+    return subprocess.run([hypha_binary(), *words], capture_output=True, text=True, timeout=60, check=True,
+                          env=clean_environment()).stdout
+
+
+def roles(node) -> dict[str, str]:
+    """The `roster` field of each member, by name."""
+    return {member["name"]: member["roster"] for member in call(node, "GET", "/api/cluster")["members"]}
+
+
+def strand_credits(world):
+    """Three nodes, of which the last holds all 100 credits of ada and has been cut off for four days."""
+    a, b, away = nodes = world.launch("a b away")
+    for agent in "ada", "bob":
+        call(away, "PUT", f"/api/agents/{agent}", {})
+    call(away, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    settle(nodes)
+    world.cut([a, b], [away])
+    world.outlast_limits()
+    return nodes
+
+
+@pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])
+def test_two_sides_cannot_spend_the_same_credits_however_long_they_are_apart(world, durable):
+    a, b = nodes = world.launch("a b", durable=durable)
+    for agent in "ada", "bob", "eve":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    settle(nodes)
+    world.cut([a], [b])
+    a.post("/api/accounts/ada/transfers", {"to": "bob", "amount": 100})
+    world.outlast_limits() if durable else world.elapse(6 * MINUTE, 1)
+    b.post("/api/accounts/ada/transfers", {"to": "eve", "amount": 100})
+
+    world.heal()
+    settle(nodes)
+    balances = [account["balance"] for account in call(a, "GET", "/api/accounts")]
+    assert min(balances) >= 0 and sum(balances) == 100, balances
+
+
+def test_a_lone_node_never_becomes_a_majority(world):
+    a, b, laptop = nodes = world.launch("a b laptop")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    call(a, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
+    settle(nodes)
+    world.cut([a, b], [laptop])
+    world.outlast_limits()
+    assert a.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 200
+    assert laptop.post("/api/tasks/t1/claim", {"agent_id": "bob"}).status_code == 503
+    assert laptop.post("/api/events?ack=majority", bus("jobs")).status_code != 201
+
+
+def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
+    (first,) = world.launch("first")
+    new = world.machine("new")
+    world.cut([first], [new])
+    new.start()
+    call(new, "PUT", "/api/agents/ada", {})
+    call(new, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
+    new.kill()
+    new.start()
+    assert call(new, "GET", "/api/tasks/t1")["status"] == "open"
+    assert new.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
+
+
+@pytest.mark.soak
+def test_new_nodes_beside_a_cut_off_node_are_no_majority(world):
+    # New nodes join through the first one.
+    laptop, a, b = nodes = world.launch("laptop a b")
+    call(a, "PUT", "/api/agents/ada", {})
+    call(a, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
+    settle(nodes)
+    world.cut([a, b], [laptop])
+    world.outlast_limits()
+    new = [world.machine(name) for name in ("c", "d")]
+    world.cut([a, b], [laptop, *new])
+    side = [laptop, *(node.start() for node in new)]
+    settle(side)
+    world.elapse(HOUR)
+    for node in side:
+        assert roles(node) == {"laptop": "voter", "a": "voter", "b": "voter", "c": "pending", "d": "pending"}
+        assert node.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
+    assert new[0].post("/api/events?ack=majority", bus("jobs")).status_code != 201
+    assert a.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 200
+
+    world.heal()
+    settle(world.nodes)
+    poll(lambda: all(list(roles(node).values()) == ["voter"] * 5 for node in world), 20, "the new nodes vote")
+
+
+def test_members_shows_the_credits_that_wait_at_an_absent_node(world):
+    a, _, away = strand_credits(world)
+    assert call(a, "GET", "/api/accounts/ada")["waiting"] == {call(away, "GET", "/health")["replica"]: 100}
+    shown = hypha("members", "--node", a.url)
+    assert re.search(r"^away +dead .* voter$", shown, re.M), shown
+    assert shown.endswith("100 credits of 1 account are held by away; if it will not return, run: hypha members remove away\n"), shown
+
+    world.heal()
+    settle(world.nodes)
+    assert "waiting" not in call(a, "GET", "/api/accounts/ada")
+    assert "credits" not in hypha("members", "--node", a.url)
+
+
+def test_a_removed_node_loses_its_share_and_refuses_writes(world):
+    a, b, away = strand_credits(world)
+    payment = "/api/accounts/ada/transfers", {"to": "bob", "amount": 100}
+    refused = b.post(*payment)
+    assert refused.status_code == 409 and "hypha members remove" in refused.json()["message"]
+    call(away, "PUT", "/api/context/global/note", {"value": "written while away"})
+    hypha("members", "remove", "away", "--node", a.url)
+    poll(lambda: b.post(*payment).ok, 20, "the share is inherited", every=0.2)
+
+    world.heal()
+    poll(lambda: away.get("/health").json()["status"] == "removed", 30, "it learns of its removal")
+    assert away.get("/health").status_code == 503
+    refused = away.post(*payment)
+    assert refused.status_code == 503 and "removed" in refused.json()["message"]
+    poll(lambda: a.get("/api/context/global/note").ok, 20, "its earlier writes are merged")
+    assert roles(a) == {"a": "voter", "b": "voter", "away": "none"}
+    assert [account["balance"] for account in call(a, "GET", "/api/accounts")] == [0, 100]
+
+
+def test_a_removal_reaches_the_roster_of_a_tenant(acme_cluster):
+    first, *others = acme_cluster
+    store(acme_cluster, "before")
+
+    def write() -> int:
+        return first.post("/api/events?ack=majority", bus("jobs"), headers=in_acme(first)).status_code
+
+    def remove(node):
+        node.kill()
+        poll(lambda: first.request("DELETE", f"/api/cluster/members/{node.name}").status_code == 204, 30, "it is removed")
+
+    for node in others:
+        remove(node)
+    poll(lambda: write() == 201, 20, "the remaining node is the tenant's majority")
+
+
+def test_a_removal_spares_the_tenants_of_a_new_node_at_the_same_address(acme_cluster):
+    first, _, last = acme_cluster
+    store(acme_cluster, "before")
+    last.kill()
+    shutil.rmtree(last.data)
+    last.command[last.command.index("--name") + 1] = "successor"
+    last.start()
+
+    def write(node) -> int:
+        return node.post("/api/events?ack=3", bus("jobs"), headers=in_acme(node)).status_code
+
+    poll(lambda: write(last) == 201, 30, "the successor serves the tenant")
+    poll(lambda: first.request("DELETE", f"/api/cluster/members/{last.name}").status_code == 204, 30, "the old node is removed")
+    assert write(first) == 201
+    assert write(last) == 201
+
+
+@pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])
+def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, durable):
+    a, b = nodes = world.launch("a b", durable=durable)
+    world.cut([a], [b])
+    for node, colour in (a, "red"), (b, "blue"):
+        call(node, "PUT", "/api/context/global/colour", {"value": colour})
+    world.outlast_limits() if durable else world.elapse(6 * MINUTE, 1)
+
+    world.heal()
+    settle(nodes)
+    report = poll(lambda: call(a, "GET", "/api/events/topic/hypha.cluster"), 20, "the heal is reported")[0]["data"]
+    assert sorted(side[0]["name"] for side in report["sides"]) == ["a", "b"]
+    [conflict] = report["conflicts"]
+    assert conflict["detail"] == "key/colour" and call(a, "GET", "/api/context/global/colour")["value"] in conflict["kept"], report
+
+
+def test_a_restart_is_not_reported_as_a_heal(world):
+    first, *_ = nodes = world.launch("a b c")
+    first.end()
+    first.start()
+    settle(nodes)
+    world.elapse(1)
+    assert call(first, "GET", "/api/events/topic/hypha.cluster") == []
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    """A file system of 64 MiB in the place of the data directory of the node `full`."""
+    path = tmp_path / "full.data"
+    path.mkdir()
+    if os.geteuid() != 0 or subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m,mode=700", "none", path]).returncode:
+        pytest.skip("mounting needs root")
+    yield path
+    subprocess.run(["umount", "-l", path], check=True)
+
+
+def test_healthy_nodes_take_over_from_a_node_with_a_full_disk(small_disk, world):
+    full, b, _ = nodes = world.launch("full b c")
+    for agent in "ada", "bob":
+        call(full, "PUT", f"/api/agents/{agent}", {})
+    call(full, "POST", "/api/tasks", {"id": "t1", "created_by": "ada", "description": "sum"})
+    call(full, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    call(full, "POST", "/api/workflows", {"name": "two", "steps": [{"id": "one", "agent_id": "cat"}]})
+    call(full, "POST", "/api/workflows/two/execute?wait_ms=0", {"id": "run"})
+    receivers = [f"agent{number}" for number in range(12)]
+    for agent in receivers:
+        call(full, "POST", "/api/bus/messages", {"sender": "ada", "receiver": agent, "message_type": "request", "content": 1})
+    token = call(full, "POST", "/api/access/tokens", {"subject": "mallory"})
+    settle(nodes)
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler", "bs=64k"], capture_output=True)
+    poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20).status_code == 507, 60, "the disk is full")
+    call(b, "DELETE", f"/api/access/tokens/{token['id']}")
+    world.elapse(1, HOUR)
+
+    health = full.get("/health")
+    assert (health.status_code, health.json()["status"]) == (503, "read-only") and "disk" in health.json()["reason"]
+    poll(lambda: re.search(r"^full +impaired ", hypha("members", "--node", b.url), re.M), 20, "its peers know")
+    assert full.get("/api/tasks", headers={"Authorization": f"Bearer {token['token']}"}).status_code in (401, 503)
+    call(b, "POST", "/api/tasks/t1/claim", {"agent_id": "bob"})
+    assert call(b, "POST", "/api/tasks/claim", {"agent_id": "cat", "wait_ms": 5_000})
+    # The full node's share of the credits may wait for it.
+    assert respond(b, "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 10}).status_code in (200, 409)
+    for agent in receivers:
+        call(b, "POST", f"/api/bus/mailbox/{agent}/take")
+
+
+@pytest.fixture
+def key(tmp_path) -> str:
+    """The path of a new cluster key."""
+    file = tmp_path / "key"
+    file.write_text(hypha("key", "new").split()[0])
+    file.chmod(0o600)
+    return str(file)
+
+
+def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_disk, world, key):
+    full, = world.launch("full", "--key-file", key)
+    operator = {"Authorization": f"Bearer {hypha('key', 'show', '--token', '--key-file', key).split()[0]}"}
+    acme = operator | {"Hypha-Tenant": "acme"}
+    assert full.request("PUT", "/api/access/tenants/acme", headers=operator).status_code == 201
+    poll(lambda: full.post("/api/events", bus("jobs"), headers=acme).ok, 20, "the tenant is served")
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler", "bs=4k"], capture_output=True)
+    poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20, headers=acme).status_code == 507, 60,
+         "the disk is full")
+    health = full.get("/health")
+    assert (health.status_code, health.json()["status"]) == (503, "read-only")
+
+    full.end()
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler2", "bs=4k"], capture_output=True)
+    full.start()
+    assert call(full, "GET", "/api/cluster")["name"] == "full"
+
+
+def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world, tmp_path):
+    a, = world.launch("a")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    hypha("data", "backup", str(a.data), str(tmp_path / "backup"))
+    world.nodes.remove(a)
+    copy = world.machine("copy")
+    world.nodes.append(a)
+    hypha("data", "restore", str(tmp_path / "backup"), str(copy.data))
+    a.end()
+    copy.start()
+
+    transfer = {"to": "bob", "amount": 100}
+    assert respond(copy, "POST", "/api/accounts/ada/transfers", transfer).status_code == 409
+    assert roles(copy) == {"a": "voter", "copy": "pending"}
+    assert "100 credits of 1 account are held by a" in hypha("members", "--node", copy.url)
+    hypha("members", "remove", "a", "--node", copy.url)
+    poll(lambda: copy.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the share and the vote")
+
+
+@pytest.mark.parametrize("is_off", [False, True], ids=["running", "off"])
+def test_an_evicted_node_refuses_writes(world, key, is_off):
+    a, b, out = world.launch("a b out", "--key-file", key)
+    if is_off:
+        out.end()
+        settle([a, b])
+    hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
+    if is_off:
+        settle([a, b])
+        out.start()
+    status = "locked out" if is_off else "removed"
+    poll(lambda: out.get("/health").json()["status"] == status, 20, "it reports its eviction")
+    assert out.post("/api/events", bus("jobs")).status_code == 503
+
+
+def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(world, key):
+    a, b, c = nodes = world.launch("a b c", "--key-file", key)
+    token = hypha("key", "show", "--token", "--key-file", key).split()[0]
+    operator = {"Authorization": f"Bearer {token}"}
+    twin = operator | {"Hypha-Tenant": "twin"}
+    world.cut([a], [b, c])
+    for node in a, b:
+        assert node.request("PUT", "/api/access/tenants/twin", headers=operator).status_code == 201
+        poll(lambda: node.request("PUT", f"/api/context/global/{node.name}", json={"value": 1}, headers=twin).ok, 20,
+             "the tenant is served")
+    assert a.post("/api/events?ack=majority", bus("jobs"), headers=twin).status_code == 409
+
+    world.heal()
+    settle(nodes)
+    for node in nodes:
+        poll(lambda: all(node.get(f"/api/context/global/{name}", headers=twin).ok for name in "ab"), 30,
+             f"{node.name} has the writes of both sides")
+
+
+def test_nodes_with_one_name_do_not_replace_each_other(world):
+    nodes = [world.machine(name, durable=False) for name in "abc"]
+    for node in nodes:
+        node.command[node.command.index("--name") + 1] = "host"
+        node.start()
+    a, b, c = nodes
+    poll(lambda: all([m["roster"] for m in call(node, "GET", "/api/cluster")["members"]] == ["voter"] * 3 for node in nodes),
+         20, "all three vote")
+    call(a, "PUT", "/api/agents/bob", {})
+    call(a, "POST", "/api/tasks?ack=mem:3", {"id": "t", "created_by": "eve", "description": "d", "strict": True})
+    world.separate([a, b], [c])
+    poll(lambda: sum(m["state"] in ("alive", "suspect") for m in call(c, "GET", "/api/cluster")["members"]) == 1, 30,
+         "the cut is noticed")
+    assert c.post("/api/tasks/t/claim", {"agent_id": "bob"}).status_code == 503
+
+
+def test_a_restored_node_that_has_not_met_its_cluster_spends_nothing(world, tmp_path):
+    a, = world.launch("a")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    hypha("data", "backup", str(a.data), str(tmp_path / "backup"))
+    b = world.machine("b").start()
+    settle([a, b])
+    call(a, "POST", "/api/accounts/ada/transfers?ack=2", {"to": "bob", "amount": 100})
+    a.kill()
+    shutil.rmtree(a.data)
+    hypha("data", "restore", str(tmp_path / "backup"), str(a.data))
+    world.cut([a], [b])
+    a.command += ["--join", b.gossip_address]
+    a.start()
+    settle([a])
+    poll(lambda: a.metric("hypha_retired_logs") > 0, 20, "the old id is known to have ended")
+    assert respond(a, "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 100}).status_code == 409

@@ -1,0 +1,127 @@
+"""Runs every command and sample of the documentation, and builds the site in strict mode.
+
+Each page runs from top to bottom in a sandbox with its own network, processes, /etc, /var and home directory, so it can
+use the ports and paths that a reader would. Shell variables and the working directory carry over between blocks.
+`python -m programs.pages PAGE`, in Tests/EndToEnd, runs one page and prints each block's output.
+
+| fenced block | meaning |
+|---|---|
+| `sh` | Runs in `bash -e -o pipefail`. An HTTP error fails `curl`. |
+| `text` after `sh` | The output (both streams) contains these lines, in this order. `…` matches anything. |
+| `json` after `sh` | The output is these JSON values. Objects may omit fields. `"…"` matches any value, or any further elements at the end of an array, and `…` matches anything inside a string. |
+| any, `title="agent.py"` | Written to this file, which a later block must name. |
+| `text title="ws://…"` | A WebSocket, which stays open for later blocks with this URL. `> JSON` is sent, and `< JSON` must arrive. |
+| `mermaid` | A picture. |
+
+Any other block is an error. A directive is a line `<!-- test: WORDS -->`. These apply to the next block:
+
+| directive | meaning |
+|---|---|
+| `background NAME` | Keeps running in a terminal of its own. An output block after it is waited for. |
+| `output NAME` | This is an output block for that terminal, which is waited for. |
+| `fails` | The command must fail. Its output block shows how. |
+| `retry` | Repeated for up to 30 s until it passes. |
+| `on 10.0.0.5` | Runs on another machine of the same network. Files with a title can be put there, too. |
+| `in PATH` | The block's text is part of that file of the repository, which another test or a CI script runs. |
+| `installed NAME` | A `pip install` of packages in `requirements/NAME.txt`. That environment is activated instead. |
+| `needs docker` | Not run. Only `docker`, `kubernetes` and `systemd` are allowed. |
+
+These act by themselves, in place of something that the text tells the reader to do:
+
+| directive | meaning |
+|---|---|
+| `cluster [FLAGS]` | Starts `hypha cluster` in the terminal `cluster`, and waits until it is ready. |
+| `type NAME TEXT` | Types into a terminal. `\\n` is Enter, and variables are expanded. |
+| `stop NAME` | Presses Ctrl-C in a terminal, and waits for the command's end. |
+| `run COMMAND` | Runs a command that the page does not show. It can follow `on`, `retry` and `background`. |
+"""  # noqa: E501 (a row of a table cannot be wrapped)
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from programs import pages
+from support.cluster import ROOT, SUITE, clean_environment, hypha_binary
+
+PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+               if ".build" not in path.parts)
+UNCHECKED = {"docs/guides/market.md"}
+
+
+def run_page(path: Path) -> subprocess.CompletedProcess:
+    if reason := pages.sandbox_problem():
+        assert not os.environ.get("HYPHA_REQUIRE_NAMESPACES"), reason
+        pytest.skip(reason)
+    return subprocess.run([sys.executable, "-m", "programs.pages", path], cwd=SUITE, env=clean_environment(HYPHA_BIN=hypha_binary()),
+                          stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+                          timeout=600)
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page not in UNCHECKED and "```" in (ROOT / page).read_text()])
+def test_a_page_works_as_written(page):
+    result = run_page(ROOT / page)
+    assert result.returncode == 0, result.stdout[-6_000:]
+
+
+def test_the_soorma_guide_works_with_the_older_sdk(tmp_path):
+    (tmp_path / "page.md").write_text((ROOT / "docs/guides/soorma.md").read_text().replace("installed soorma-0.9.1", "installed soorma-0.7.7"))
+    result = run_page(tmp_path / "page.md")
+    assert result.returncode == 0, result.stdout[-6_000:]
+
+
+@pytest.mark.parametrize("page, error", [
+    ("```sh\nfalse | true\n```", "exited with 1"),
+    ("<!-- test: cluster -->\n```sh\ncurl -s localhost:5000/api/nothing\n```", "exited with 22"),
+    ("<!-- test: fails -->\n```sh\ntrue\n```", "should have failed"),
+    ("```sh\necho a; echo b\n```\n```text\nb\na\n```", "does not match"),
+    ("```sh\necho '[1, 2]'\n```\n```json\n[1]\n```", "does not match"),
+    ("```sh\necho '{\"a\": 1}'\n```\n```json\n{\"a\": true}\n```", "does not match"),
+    ("```json\n{}\n```", "no test runs"),
+    ("```python title=\"a.py\"\nprint(1)\n```", "no later block names"),
+    ("<!-- test: in Package.swift -->\n```swift\nlet nothing = 1\n```", "is not in"),
+    ("<!-- test: needs luck -->\n```sh\nfalse\n```", "only docker"),
+    ("<!-- test: background a -->\n```sh\nfalse\n```\n```sh\nsleep 1\n```", "exited with 1"),
+])
+def test_a_wrong_page_fails(page, error, tmp_path):
+    (tmp_path / "page.md").write_text(page + "\n")
+    result = run_page(tmp_path / "page.md")
+    assert result.returncode != 0 and error in result.stdout, result.stdout
+
+
+def test_the_site_builds_in_strict_mode(tmp_path):
+    """mkdocs.yml turns broken links, missing anchors and pages outside the navigation into errors."""
+    result = subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path], cwd=ROOT,
+                            capture_output=True, text=True, timeout=300)
+    assert result.returncode == 0, result.stderr
+    assert "anti-entropy" in (tmp_path / "search/search_index.json").read_text()
+
+
+def anchors(path: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)", path.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_links_from_outside_the_site_resolve():
+    """Links in the top-level pages, and every path under docs that a page or a source file mentions."""
+    links = [(page, link) for page in PAGES if "/" not in page
+             for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)"]+)', (ROOT / page).read_text())]
+    sources = [path for folder in ["Sources", "Clients", "Simulations", "Tests", "Packaging", ".ci"]
+               for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    for path in [*sources, ROOT / "Package.swift", *(ROOT / page for page in PAGES)]:
+        found = re.findall(r"(?<![\w-])(?<!\w/)docs/[\w/-]+\.\w+(?:#[\w-]+)?", path.read_text(errors="replace"))
+        links += [(path.relative_to(ROOT), link) for link in found]
+    broken = []
+    for source, link in links:
+        name, _, anchor = link.partition("#")
+        target = ROOT / (name or source)
+        if not target.exists() or anchor and anchor not in anchors(target):
+            broken.append(f"{source}: {link}")
+    assert len(links) > 50 and not broken, "\n".join(broken)
+
+
+def test_the_readme_is_short():
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 120

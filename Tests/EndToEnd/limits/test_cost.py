@@ -1,0 +1,89 @@
+"""Instructions and allocations per event. Unlike times, these do not depend on the load of the machine.
+
+After an optimisation, lower the expected number.
+"""
+
+import json
+import platform
+import re
+import shutil
+import signal
+import socket
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+from websockets.sync.client import connect
+
+from support.cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
+
+# Instructions of the whole node per event, with Swift 6.3 on x86-64.
+EXPECTED = {"posts": 12_450, "lists of 100": 8_150, "bus events": 12_850, "events with 10 subscribers": 17_550}
+
+
+def event(number: int) -> dict:
+    return {"type": "reward", "scope": f"bench.s{number % 90 + 10}", "trace_id": f"trace-{number:016x}",
+            "agent_id": "bench-agent-1", "parent_ids": [], "payload": {"value": 0.01, "note": f"{number:032x}"}}
+
+
+def bus_event(number: int) -> dict:
+    return {"topic": f"jobs.{number % 50}", "type": "requested", "source": f"agent-{number % 20}", "data": {"n": number}}
+
+
+def allocations(profile: str) -> int:
+    """The calls of malloc in a profile of callgrind."""
+    return sum(int(calls) for calls in re.findall(r"^cfn=malloc\ncalls=(\d+)", profile, re.MULTILINE))
+
+
+def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
+    """Instructions and allocations of a node from start to exit. It receives the bodies sixteen at a time."""
+    port = free_ports(1)
+    node = subprocess.Popen(
+        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", hypha_binary(),
+         "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
+        stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
+    connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 60, "the node listens")
+    with ExitStack() as stack:
+        stack.enter_context(connection)
+        responses = stack.enter_context(connection.makefile("rb"))
+        sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None)) for _ in range(subscribers)]
+        for subscriber in sockets:
+            subscriber.send(json.dumps({"type": "subscribe", "filter": {"topic": "jobs.>"}, "ref": 1}))
+            assert json.loads(subscriber.recv(60))["type"] == "subscribed"
+        for start in range(0, len(bodies), 16):
+            several = bodies[start:start + 16]
+            connection.sendall(b"".join(
+                b"POST /api/events HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+                b"Content-Length: %d\r\n\r\n%b" % (len(body), body) for body in several))
+            for _ in several:
+                status, length = responses.readline(), 0
+                assert b" 20" in status, status
+                while (line := responses.readline()) != b"\r\n":
+                    if line.startswith(b"Content-Length"):
+                        length = int(line.split(b":")[1])
+                responses.read(length)
+                assert all(json.loads(subscriber.recv(60))["type"] == "event" for subscriber in sockets)
+    node.send_signal(signal.SIGTERM)
+    output = node.communicate(timeout=60)[1]
+    return int(re.search(r"Collected : (\d+)", output)[1]), allocations(profile.read_text())
+
+
+@pytest.mark.parametrize("form", EXPECTED)
+def test_an_event_costs_no_more_than_before(form, tmp_path):
+    if not shutil.which("valgrind") or platform.machine() != "x86_64":
+        pytest.skip("this needs valgrind on x86-64: apt-get install valgrind")
+    size = 100 if form == "lists of 100" else 1
+    subscribers = 10 if form == "events with 10 subscribers" else 0
+    make = bus_event if form == "bus events" or subscribers else event
+
+    def bodies(count: int) -> list[bytes]:
+        events = [make(number) for number in range(count)]
+        return [json.dumps(events[i] if size == 1 else events[i:i + size]).encode() for i in range(0, count, size)]
+
+    few, many = 1_600, 8_000
+    less, more = (costs(bodies(count), subscribers, tmp_path / "profile") for count in (few, many))
+    cost, allocated = ((a - b) / (many - few) for a, b in zip(more, less))
+    print(f"{form}: {cost:.0f} instructions and {allocated:.2f} allocations per event")
+    assert 0.8 * EXPECTED[form] < cost < 1.05 * EXPECTED[form]
+    # Requests that come together allocate a little; an event itself does not.
+    assert less[1] > 0 and allocated < 1

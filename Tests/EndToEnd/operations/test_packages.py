@@ -1,0 +1,177 @@
+"""The packages as a user without Swift installs them, and the files for Prometheus, Grafana and systemd."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+
+import pytest
+import requests
+import yaml
+
+from programs import pages
+from support.cluster import LOOPBACK, ROOT, SUITE, clean_environment, free_ports, hypha_binary, poll
+
+MONITORING = ROOT / "Packaging" / "monitoring"
+
+# The commands of docs/guides/install.md. test_docs.py checks that the page shows them exactly as they are here.
+BUILD = "bash Packaging/build.sh"
+UNPACK_AND_START = """tar xf hypha-0.2.0-dev-linux-x86_64.tar.xz
+./hypha-0.2.0-dev-linux-x86_64/hypha cluster"""
+
+INSTALL_WHEEL = """python3 -m venv .venv
+. .venv/bin/activate
+pip install hypha_cluster-*.whl pytest"""
+
+
+def run(*command, **options) -> subprocess.CompletedProcess:
+    if not shutil.which(str(command[0])):
+        pytest.skip(f"{command[0]} is missing")
+    return subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=300,
+                          **{"env": clean_environment(), **options})
+
+
+def passed(*command, **options) -> str:
+    done = run(*command, **options)
+    assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout}\n{done.stderr}"
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory):
+    """The folder with all packages."""
+    made = tmp_path_factory.mktemp("packages")
+    passed(*BUILD.split(), made, cwd=ROOT)
+    return made
+
+
+@pytest.fixture(scope="module")
+def installed(packages, tmp_path_factory):
+    """The files of the Debian package, as they are installed."""
+    root = tmp_path_factory.mktemp("installed")
+    passed("dpkg-deb", "-x", next(packages.glob("*.deb")), root)
+    return root
+
+
+def test_the_debian_package_has_no_errors(packages):
+    assert "E:" not in passed("lintian", "--allow-root", next(packages.glob("*.deb")))
+
+
+def test_the_package_declares_all_dependencies_of_the_binary(packages, installed):
+    program = installed / "usr" / "bin" / "hypha"
+    libraries = set(re.findall(r"^\s*(\S+\.so\S*)", passed("ldd", program), re.M))
+    assert all(re.match(r"linux-vdso|lib(c|m|stdc\+\+|gcc_s)\.so|/lib64/ld-linux|/lib/ld-linux", name)
+               for name in libraries), libraries
+    needs = passed("dpkg-deb", "--field", next(packages.glob("*.deb")), "Depends")
+    assert needs.strip() == "libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1"
+    newest = max(tuple(map(int, version.split("."))) for version in
+                 re.findall(r"GLIBC_([\d.]+)", passed("objdump", "-T", program)))
+    assert newest <= (2, 35)
+
+
+def test_the_archive_runs_as_the_guide_says(packages):
+    with tarfile.open(next(packages.glob("*.tar.xz"))) as archive:
+        assert all(member.uid == member.gid == 0 for member in archive)
+    unpack, start = UNPACK_AND_START.splitlines()
+    subprocess.run(unpack.split(), cwd=packages, check=True)
+    http, gossip = free_ports(3), free_ports(3)
+    with subprocess.Popen([*start.split(), "--http-port", str(http), "--gossip-port", str(gossip)], cwd=packages,
+                          stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
+                          env={"PATH": "/nowhere"}) as cluster:
+        assert f"browser: http://127.0.0.1:{http}/" in cluster.stdout.readline()
+        assert "<title>Hypha" in requests.get(f"http://127.0.0.1:{http}/", timeout=5).text
+        cluster.send_signal(signal.SIGINT)
+    assert cluster.returncode == 0
+
+
+def test_the_wheel_is_enough_for_the_tutorial(packages):
+    passed("bash", "-ec", INSTALL_WHEEL, cwd=packages, env=clean_environment(PATH="/usr/bin:/bin"))
+    if problem := pages.sandbox_problem():
+        pytest.skip(problem)
+    environment = clean_environment(PATH="/usr/bin:/usr/sbin:/bin", HYPHA_BIN=str(packages / ".venv/bin/hypha"))
+    passed(sys.executable, "-m", "programs.pages", ROOT / "docs/tutorials/refund-desk.md", cwd=SUITE, env=environment)
+
+
+def test_systemd_accepts_the_unit_and_rates_it_as_sandboxed(installed, tmp_path):
+    unit = tmp_path / "hypha.service"
+    unit.write_text((installed / "lib/systemd/system/hypha.service").read_text()
+                    .replace("/usr/bin/hypha", str(installed / "usr/bin/hypha")))
+    checked = run("systemd-analyze", "verify", "--man=no", unit)
+    assert checked.returncode == 0 and "hypha" not in checked.stderr, checked.stderr
+    exposure = re.search(r"exposure level for hypha.service: ([\d.]+)",
+                         passed("systemd-analyze", "security", "--offline=true", unit))
+    assert float(exposure[1]) <= 1.5
+
+
+def test_the_packaged_config_file_is_valid(installed):
+    text = (installed / "etc/hypha/hypha.conf").read_text()
+    names = set(re.findall(r"^#([a-z-]+) = ", text, re.M))
+    assert names >= {"http", "lan", "join", "insecure"}
+    shown = passed(hypha_binary(), "serve", "--help")
+    assert all(f"--{name} " in shown for name in names), names
+
+
+# Prometheus and Grafana
+
+
+def expressions() -> list[str]:
+    """The queries of the dashboard's panels, with Grafana's variables substituted."""
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    return [target["expr"].replace("$job", "hypha").replace("$__rate_interval", "5s")
+            for panel in panels for target in panel.get("targets", [])]
+
+
+def test_prometheus_accepts_the_alerts_and_each_fires_when_it_should():
+    passed("promtool", "check", "rules", MONITORING / "alerts.yml")
+    passed("promtool", "test", "rules", MONITORING / "alerts.test.yml")
+
+
+def test_alerts_and_dashboard_use_only_existing_metrics():
+    rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
+    asked = set(re.findall(r"hypha_\w+", " ".join([rule["expr"] for rule in rules] + expressions())))
+    known = set(re.findall(r"`(hypha_\w+)`", (ROOT / "docs/reference/metrics.md").read_text()))
+    assert {name.removesuffix("_bucket") for name in asked} <= known
+    tried = (MONITORING / "alerts.test.yml").read_text()
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
+    for rule in rules:
+        assert f'alertname="{rule["alert"]}"' in tried and f"`{rule['alert']}`" in page, rule["alert"]
+
+
+def test_a_prometheus_shows_a_working_cluster(make_cluster, tmp_path):
+    if not shutil.which("prometheus"):
+        pytest.skip("Prometheus is missing: apt-get install prometheus")
+    cluster = make_cluster(3).start()
+    port = free_ports(1)
+    scrape = {"job_name": "hypha", "static_configs": [{"targets": [f"{node.host}:{node.http}" for node in cluster]}]}
+    (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [str(MONITORING / "alerts.yml")], "scrape_configs": [scrape]}))
+    url = f"http://{LOOPBACK}:{port}/api/v1"
+
+    def asked(expression: str) -> list:
+        reply = requests.get(f"{url}/query", params={"query": expression}, timeout=5).json()
+        assert reply["status"] == "success", reply
+        return reply["data"]["result"]
+
+    with open(tmp_path / "prometheus.log", "wb") as log:
+        server = subprocess.Popen(
+            ["prometheus", f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data",
+             f"--web.listen-address={LOOPBACK}:{port}"], stdout=log, stderr=log, env=dict(os.environ))
+    try:
+        def works():
+            for node in cluster:
+                node.emit({"topic": "a", "type": "b", "source": "c", "data": 1})
+            return len(asked('rate(hypha_events_accepted_total[5s]) > 0')) == 3
+        poll(works, 30, "three nodes are scraped", every=0.2)
+        # These nodes have no disk, no queue group and no rejected requests, so those panels are empty.
+        silent = [text for text in expressions() if not asked(text) and not re.search("fsync|group|4xx|ack_wait", text)]
+        assert not silent
+        assert [alert["labels"]["alertname"] for alert in
+                requests.get(f"{url}/alerts", timeout=5).json()["data"]["alerts"] if alert["state"] == "firing"] == []
+    finally:
+        server.terminate()
+        server.wait(20)

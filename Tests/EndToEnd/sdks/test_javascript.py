@@ -1,0 +1,337 @@
+"""The JavaScript client in Node.js and Chromium, its type declarations, and its guide."""
+
+import json
+import re
+import shutil
+import signal
+import subprocess
+
+import pytest
+from hypha_cluster import Client
+from hypha_cluster.testing import serving
+
+from support.browser import Page, Site
+from support.cluster import ROOT, Process, clean_environment
+from support.painter import painter
+
+LIBRARIES = ROOT / "Sources/Node/CLISupport/Libraries"
+FILES = ["hypha.mjs", "hypha.d.mts"]
+PRELUDE = """
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { setTimeout as sleep } from "node:timers/promises";
+import * as hypha from "./hypha.mjs";
+const { Client, NonRetryableError } = hypha;
+const [nodes, pids, errors, stop] = [%s, %s, [], new AbortController()];
+const connect = (agent, urls = nodes, options) => new Client(urls, { agent, onError: (error) => errors.push(error), ...options });
+const [ada, bob] = [connect("ada"), connect("bob")];
+const register = (name, node = nodes[0]) => connect(name, node).request("PUT", `/api/agents/${name}`, {});
+const until = async (condition) => { while (!(await condition())) await sleep(20); };
+const all = async (iterator) => { const items = []; for await (const item of iterator) items.push(item); return items; };
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A directory with the client and its declarations."""
+    if not shutil.which("node"):
+        pytest.skip("Node.js is missing: apt-get install nodejs")
+    for name in FILES:
+        shutil.copy(LIBRARIES / name, tmp_path)
+    return tmp_path
+
+
+def execute(directory, *command: str) -> str:
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=90, env=clean_environment())
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture
+def run(project):
+    """Runs a script after PRELUDE. It must exit by itself, so a leaked timer or connection fails the test."""
+    def run(nodes, script: str) -> str:
+        urls = [node.url for node in nodes] or ["http://127.0.0.1:5000"]
+        (project / "test.mjs").write_text(PRELUDE % (urls, [node.pid for node in nodes]) + script)
+        return execute(project, "node", "test.mjs")
+    return run
+
+
+def test_a_node_serves_both_files(one):
+    for name in FILES:
+        assert one.get(f"/clients/{name}").content == (LIBRARIES / name).read_bytes(), name
+
+
+def test_the_guide(three, project):
+    page = (ROOT / "docs/guides/javascript.md").read_text()
+    for index, node in enumerate(three):
+        page = page.replace(f'"http://127.0.0.1:500{index}"', f'"{node.url}"')
+    blocks = re.findall(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```', page, re.M | re.S)
+    worker = Process("worker", ["node", str(project / "worker.mjs")], project / "worker.log")
+    unused, output = set(), None
+    try:
+        for language, title, text in blocks:
+            if language == "js":
+                (project / title).write_text(text)
+                unused.add(title)
+            elif language == "text":
+                assert output == text
+            elif text.startswith("node "):
+                unused.remove(text.split()[1])
+                output = worker.start() if "worker.mjs" in text else execute(project, *text.split())
+        worker.child.send_signal(signal.SIGINT)
+        assert (worker.child.wait(30), worker.output(), unused) == (0, "", {"client.mjs"})
+    finally:
+        if worker.running:
+            worker.kill()
+
+
+def test_streams_tasks_and_workers_fail_over(make_cluster, run):
+    cluster = make_cluster(3).start()
+    with Client(cluster[2].url) as client, serving(painter, client=client):
+        run(cluster, """
+            const [received, eva] = [[], connect("eva", nodes[2])];
+            await ada.subscribe("jobs.>", (event) => received.push(event.data), { signal: stop.signal });
+            await register("bob", nodes[2]);
+            const working = bob.work(async (input, task) => [task.attempt, await task.ask("Ready?")], { signal: stop.signal });
+            const running = await eva.postTask("survive", null, { to: "bob" });
+            assert.equal((await eva.waitForTask(running.id)).question, "Ready?");
+            for (const number of [0, 1, 2]) await eva.publish("jobs.a", "t", number);
+            await ada.setContext("plan", "grow");
+            process.kill(pids[0], "SIGKILL");
+            for (const number of [3, 4, 5]) await ada.publish("jobs.a", "t", number);
+            assert.equal((await ada.getContext("plan")).value, "grow");
+            await until(() => received.includes(5));
+            assert.deepEqual(received.sort(), [0, 1, 2, 3, 4, 5]);
+            await eva.answer(running.id, { ready: true });
+            assert.deepEqual((await eva.waitForTask(running.id)).result, [1, { ready: true }]);
+            const { id } = await ada.postTask("ask js", undefined, { capability: "paint" });
+            assert.equal((await ada.waitForTask(id)).question, "Which colour?");
+            await ada.answer(id, "blue");
+            assert.equal((await ada.waitForTask(id)).result, "ASK JS BLUE");
+            stop.abort();
+            await working;
+            assert.deepEqual(errors, []);
+        """)
+
+
+def test_signals_messages_context_and_pages(three, run):
+    run(three, """
+        const events = await ada.events({ scope: "ui" }, { types: ["penalty", "test"] });
+        await ada.reward("ui", "fast");
+        await ada.penalize("ui", "fast", 0.1);
+        assert.equal((await events.next()).value.type, "penalty");
+        await events.return();
+        assert.deepEqual((await ada.signals("ui", { minStrength: 0.01 })).map((it) => it.pattern), ["fast"]);
+        await ada.send("zoë", { a: 1 });
+        assert.deepEqual((await connect("zoë", nodes[1]).receive({ waitMs: 20_000 })).map((it) => it.content), [{ a: 1 }]);
+        for (let n = 0; n < 120; n++) await ada.setContext(`a/${n}`, n === 7 ? "seven ants" : n, { namespace: "pages" });
+        assert.equal((await all(ada.listContext({ namespace: "pages" }))).length, 120);
+        assert.deepEqual((await all(ada.listContext({ namespace: "pages", search: "ants" }))).map((it) => it.key), ["a/7"]);
+        assert.equal(await ada.getContext("none"), null);
+    """)
+
+
+def test_a_subscription_survives_exceptions_and_reports_gaps(make_cluster, run):
+    run(make_cluster(1, extra=("--log-events", "1000")).start(), """
+        const received = [];
+        const handler = async (event) => { received.push(event); throw new Error("broken"); };
+        await ada.subscribe("a", handler, { signal: stop.signal });
+        for (const number of [1, 2]) await ada.publish("a", "t", number);
+        await until(() => errors.length === 2);
+        for (let n = 0; n < 60; n++) await Promise.all(Array.from({ length: 50 }, () => ada.publish("filler", "t")));
+        await ada.publish("b", "t", "last");
+        const options = { cursor: received[0].cursor, signal: stop.signal };
+        const events = await ada.events("b", options);
+        await assert.rejects(events.next(), (error) => error instanceof hypha.EventsMissed && error.gaps.length > 0);
+        assert.equal((await events.next()).value.data, "last");
+        await ada.subscribe("b", (event) => received.push(event), options);
+        await until(() => received.length === 3);
+        assert.deepEqual(errors.map((error) => error.name), ["Error", "Error", "EventsMissed"]);
+        await assert.rejects(ada.subscribe("a.>.b", handler), { status: 400 });
+        stop.abort();
+    """)
+
+
+def test_outcomes_of_tasks(three, run):
+    run(three, """
+        const handlers = {
+          nothing: (task) => { task.output("one "); task.output("two"); },
+          resumed: async function crash(task) {
+            if (task.lastCheckpoint) return task.lastCheckpoint;
+            await task.checkpoint({ page: 7 });
+            throw new RangeError("😀".repeat(1_000));
+          },
+          refused: () => { throw new NonRetryableError("never"); },
+          bigint: () => 1n,
+          function: () => () => {},
+          huge: () => "x".repeat(20 << 20),
+          unanswered: (task) => task.ask("Anybody?", { timeoutMs: 50 }).catch((error) => error.name),
+        };
+        await register("outcomes");
+        const worker = connect("outcomes");
+        const working = worker.work((name, task) => handlers[name](task), { signal: stop.signal });
+        const tasks = {};
+        for (const name in handlers) {
+          const { id } = await ada.postTask(name, name, { to: "outcomes" });
+          await until(async () => !(tasks[name] = await ada.waitForTask(id)).question);
+        }
+        assert.deepEqual([tasks.nothing.status, tasks.nothing.result], ["completed", null]);
+        const { events } = await ada.request("GET", `/api/tasks/${tasks.nothing.id}/events`);
+        assert.equal(events.map((event) => event.data.text ?? "").join(""), "one two");
+        assert.deepEqual([tasks.resumed.result, tasks.unanswered.result], [{ page: 7 }, "TimeoutError"]);
+        const lines = await all(ada.paginate("/api/logs", { agent_id: "outcomes" }));
+        assert(lines.some((line) => line.level === "error" && /RangeError.*crash.*test.mjs/s.test(line.message)));
+        for (const name of ["refused", "bigint", "function", "huge"]) {
+          assert.deepEqual([name, tasks[name].status, tasks[name].attempts.length], [name, "failed", 1]);
+          assert.match(tasks[name].reason, name === "refused" ? /never/ : /cannot be stored/);
+        }
+        stop.abort();
+        await working;
+    """)
+
+
+def test_heartbeats_concurrency_cancellation_and_stopping(three, run):
+    run(three, """
+        const [started, release] = [new Map(), new AbortController()];
+        async function handler(input, task) {
+          started.set(task.id, task);
+          await once((input === "first" ? release : task).signal, "abort");
+          return input;
+        }
+        await register("slow");
+        const working = connect("slow").work(handler, { concurrency: 2, signal: stop.signal });
+        const read = (id) => ada.request("GET", `/api/tasks/${id}`);
+        for (const id of ["first", "second"]) await ada.postTask(id, id, { id, to: "slow" });
+        await until(() => started.size === 2);
+        await ada.postTask("third", null, { id: "third", to: "slow", timeoutMs: 300, attempts: 1 });
+        const lease = (await read("first")).lease_expires_at;
+        await until(async () => (await read("first")).lease_expires_at > lease);
+        assert.equal(started.size, 2);
+        await ada.cancelTask("second");
+        await until(() => started.get("third")?.signal.aborted);
+        assert.deepEqual([...started.values()].map((task) => task.signal.aborted).sort(), [false, true, true]);
+        // A stopping worker finishes its running task.
+        stop.abort();
+        assert.equal(await Promise.race([working, sleep(200, "running")]), "running");
+        release.abort();
+        await working;
+        const tasks = await Promise.all(["first", "second", "third"].map((id) => ada.waitForTask(id)));
+        assert.deepEqual(tasks.map((it) => [it.status, it.result]), [["completed", "first"], ["cancelled", null], ["failed", null]]);
+        assert.deepEqual(errors, []);
+    """)
+
+
+def test_rejected_and_cancelled_executions(three, run):
+    run(three, """
+        await ada.request("PUT", "/api/workflows/gate", { steps: [{ id: "check", approve: { question: "Ship?", by: ["ada"] } }] });
+        const [first, second] = [await ada.start("gate"), await ada.start("gate", null, { id: "second-run" })];
+        await until(async () => (await all(ada.approvals(undefined, { workflow: "gate" }))).length === 2);
+        await assert.rejects(ada.result(first.id, { timeoutMs: 0 }), { name: "TimeoutError" });
+        const [approval, ...others] = await all(ada.approvals(first.id));
+        assert.deepEqual([approval.question, others], ["Ship?", []]);
+        await ada.reject(approval);
+        await ada.request("POST", `/api/executions/${second.id}/cancel`);
+        for (const [{ id }, status] of [[first, "failed"], [second, "cancelled"]]) {
+          await assert.rejects(ada.result(id), (error) => error instanceof hypha.ExecutionFailed && error.execution.status === status);
+        }
+    """)
+
+
+def test_only_safe_requests_are_retried(run):
+    run([], """
+        let replies, requests;
+        const server = createServer((request, response) => {
+          requests.push(request);
+          const [status, code] = replies.shift() ?? [200];
+          if (!status) return request.socket.destroy();
+          response.writeHead(status, { Location: "/elsewhere", Connection: "close" }).end(JSON.stringify({ code, message: "m" }));
+        });
+        await once(server.listen(0, "127.0.0.1"), "listening");
+        const url = `127.0.0.1:${server.address().port}`;
+        const client = connect("ada", url, { token: "secret" });
+        async function count(reply, call) {
+          [replies, requests] = [[reply], []];
+          const error = await call().then(() => null, (error) => error);
+          assert.equal(error === null, requests.length === 2);
+          return requests.length;
+        }
+        for (const [reply, idempotent, other] of [
+          [[503, "catching_up"], 2, 2], [[429, "rate_limited"], 2, 2], [[507, "disk_full"], 2, 2],
+          [[504, "ack_timeout"], 2, 1], [[502], 2, 1], [[], 2, 1],
+          [[500, "internal_error"], 1, 1], [[507, "limit_reached"], 1, 1], [[307], 1, 1],
+        ]) {
+          assert.equal(await count(reply, () => client.publish("a", "t")), idempotent, `${reply}`);
+          assert.deepEqual([requests[0].headers["hypha-ack"], requests[0].headers.authorization], ["peer", "Bearer secret"]);
+          for (const call of [() => client.receive(), () => client.answer("t", "a"), () => client.request("POST", "/a")]) {
+            assert.equal(await count(reply, call), other, `${reply} ${call}`);
+          }
+        }
+        assert.equal(await count([307], () => client.events("a")), 1);
+        await assert.rejects(client.request("GET", "@example.org"), TypeError);
+        await new Promise((closed) => server.close(closed));
+        const impatient = connect("ada", url, { retryTimeoutMs: 0 });
+        await assert.rejects(impatient.receive(), { name: "ClusterUnreachable", maybeExecuted: false });
+    """)
+
+
+def test_a_page_from_another_origin(make_cluster, project):
+    (project / "index.html").write_text("<title>client</title>")
+    with Site(project) as site:
+        node = make_cluster(1, extra=("--origin", site.url)).start()[0]
+        page = Page(f"{site.url}/index.html")
+        try:
+            assert page.run("""import("./hypha.mjs").then(async ({ Client }) => {
+                const client = new Client("NODE_URL", { agent: "ada" });
+                const events = await client.events("a");
+                for (const key of ["x", "y"]) await client.setContext(key, 1);
+                for await (const entry of client.paginate("/api/context/global", { limit: 1 })) await client.publish("a", entry.key);
+                return [(await events.next()).value.type, (await events.next()).value.type].sort();
+            })""".replace("NODE_URL", node.url)) == ["x", "y"]
+        finally:
+            page.close()
+
+
+def test_declared_and_real_members_are_the_same(three, run):
+    text = (LIBRARIES / "hypha.d.mts").read_text()
+    classes = re.findall(r"^export class (\w+)(.*?)^\}", text, re.M | re.S)
+    declared = {name: sorted({"constructor", *re.findall(r"^  (\w+)[<(]", body, re.M)}) for name, body in classes}
+    task = re.search(r"^export interface Task \{(.*?)^\}", text, re.M | re.S)[1]
+    declared["Task"] = sorted(re.findall(r"^  (?:readonly )?(\w+)[<(:]", task, re.M))
+    assert declared == json.loads(run(three, """
+        const real = {};
+        for (const name in hypha) real[name] = Object.getOwnPropertyNames(hypha[name].prototype).sort();
+        await register("mirror");
+        await ada.postTask("reflect", null, { to: "mirror" });
+        await connect("mirror").work((_, task) => { real.Task = Object.keys(task).sort(); stop.abort(); }, { signal: stop.signal });
+        console.log(JSON.stringify(real));
+    """))
+
+
+@pytest.mark.skipif(not shutil.which("tsc"), reason="TypeScript is missing: apt-get install node-typescript")
+def test_the_declarations_accept_and_reject_usage(project):
+    (project / "usage.mts").write_text("""
+        import { APIError, Client, NonRetryableError, type Task } from "./hypha.mjs";
+        const client = new Client(["http://127.0.0.1:5000"], { agent: "ada", ack: "mem:2" });
+        for await (const event of await client.events<{ n: number }>("a.>")) console.log(event.data.n + 1, event.cursor.length);
+        await client.subscribe({ scope: "ui" }, (event) => event.payload, { signal: new AbortController().signal });
+        await client.work(async (input: { topic: string }, task: Task) => {
+          if (task.signal.aborted) throw new NonRetryableError(input.topic);
+          // @ts-expect-error: unknown level
+          task.log("text", "fatal");
+          return (await task.ask<string>("Tone?")).toUpperCase();
+        }, { concurrency: 2 });
+        for await (const approval of client.approvals()) await client.approve(approval);
+        const sum: number = await client.result<number>((await client.start("sum", [1])).id);
+        await client.request("GET", "/health").catch((error: unknown) => error instanceof APIError && error.code.length);
+        // @ts-expect-error: unknown option
+        await client.postTask("text", null, { skill: "writing" });
+        // @ts-expect-error: the entry may be null
+        (await client.getContext("key")).value;
+        // @ts-expect-error: unknown status
+        (await client.waitForTask("id")).status === "done";
+        // @ts-expect-error: unknown level
+        new Client(undefined, { ack: "all" });
+    """)
+    execute(project, "tsc", "--strict", "--noEmit", "--target", "es2022", "--module", "node16", "usage.mts")

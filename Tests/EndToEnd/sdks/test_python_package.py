@@ -1,0 +1,131 @@
+"""The static checks of the Python SDK and its tutorial, and the tutorial with other agents and models."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+import requests
+from hypha_cluster import Client, __version__
+from hypha_cluster.testing import eventually
+
+from support import environments
+from support.cluster import ROOT, free_ports, hypha_binary
+from support.folders import Folder
+from support.provider import Provider
+
+PACKAGE, TUTORIAL = ROOT / "Clients/python", ROOT / "docs/examples/refund-desk"
+
+USAGE = """
+from hypha_cluster import AsyncClient, AsyncTask, Client, Task, agent, call, gather, remote, workflow
+
+@agent
+def count(text: str, task: Task) -> int:
+    return len(text)
+
+@agent(concurrency=2)
+async def name(number: int, task: AsyncTask) -> str:
+    return str(number)
+
+@workflow
+async def both(text: str) -> bool:
+    reveal_type(await gather(call(count, text), call(name, 1), call(remote(agent="a", returns=float), 1)))
+    await call(count, 1)  # wrong
+    return True
+
+async def main(client: AsyncClient) -> None:
+    reveal_type(await client.execute(both, "a"))
+    reveal_type(Client().execute(both, "a"))
+    reveal_type(Client().result("e", count))
+    reveal_type(next(Client().approvals()).step)
+    Client().publish(1, "t")  # wrong
+    Client().execute(both, 1)  # wrong
+"""
+
+
+def check(*arguments, cwd) -> subprocess.CompletedProcess:
+    return subprocess.run([sys.executable, "-m", *arguments], cwd=cwd, capture_output=True, text=True, timeout=300)
+
+
+def test_ruff_and_mypy_pass(tmp_path):
+    (tmp_path / "usage.py").write_text(USAGE)
+    for folder in (PACKAGE, TUTORIAL):
+        for command in (["check"], ["format", "--check"]):
+            result = check("ruff", *command, "--no-cache", cwd=folder)
+            assert result.returncode == 0, result.stdout
+    output = check("mypy", "--strict", "--python-version", "3.10", PACKAGE / "src", TUTORIAL, "usage.py", cwd=tmp_path).stdout
+    wrong = {f"usage.py:{number}" for number, line in enumerate(USAGE.splitlines(), 1) if "# wrong" in line}
+    assert set(re.findall(r"^(\S+): error", output, re.M)) == wrong, output
+    revealed = [text.replace("builtins.", "") for text in re.findall(r'Revealed type is "(.*)"', output)]
+    assert revealed == ["tuple[int, str, float]", "bool", "bool", "int", "str"]
+
+
+def test_the_package_has_the_version_of_the_binary():
+    shown = subprocess.run([hypha_binary(), "--version"], capture_output=True, text=True).stdout.split()[1]
+    assert __version__ == shown.replace("-dev", ".dev0")
+
+
+def test_the_example_folder_has_the_files_of_the_tutorial():
+    page = (ROOT / "docs/tutorials/refund-desk.md").read_text()
+    files = dict(re.findall(r'^```\w+ title="desk/(.*?)"\n(.*?)^```', page, re.M | re.S))
+    assert files == {path.name: path.read_text() for path in TUTORIAL.iterdir() if path.suffix in (".py", ".json")}
+
+
+def refund(cluster, tmp_path, provider: str, model: str, python: str = sys.executable, **changes: str):
+    """Runs the tutorial's large refund, and returns its execution and the question to Ann."""
+    files = {name: (TUTORIAL / name).read_text() for name in ("steps.py", "refunds.py")}
+    files |= {f"{name}.py": text for name, text in changes.items()}
+    files["llm.json"] = json.dumps({"providers": {"local": {"url": provider}}, "models": {"default": [f"local/{model}"]}})
+    folder = Folder(tmp_path / "desk", cluster, "--python", python, files=files)
+    try:
+        with Client([node.url for node in cluster], agent="ann") as client:
+            ticket = {"customer": "lee", "order": "B42", "message": "The chair is broken. I want a refund."}
+            eventually(lambda: client.start("refund", ticket, id="e"), "the workflow is defined")
+            eventually(lambda: list(client.approvals()) or client.execution("e").has_ended, "Ann is asked", timeout=240)
+            approvals = list(client.approvals())
+            assert approvals, (client.execution("e"), list(client.logs("e")))
+            client.approve(approvals[0])
+            assert client.result("e", timeout=60)["payment"] == "refund-B42"
+            costs = [cost["agent_id"] for cost in client.paginate("/api/costs")]
+            assert {"triage", "write"} == set(costs), "the model calls belong to their tasks"
+            print(approvals[0].question, client.execution("e").token_usage)
+            return client.execution("e"), approvals[0].question
+    finally:
+        folder.stop()
+        print(folder.log.read_text())
+
+
+@pytest.mark.soak
+def test_the_tutorial_with_a_langgraph_graph_as_an_agent(make_cluster, tmp_path):
+    provider = Provider()
+    steps = re.sub(r"@agent\nasync def write.*?\n\n\n", "", (TUTORIAL / "steps.py").read_text(), flags=re.S)
+    refunds = (TUTORIAL / "refunds.py").read_text().replace(", write\n", "\nfrom langgraph_writer import write\n")
+    python = environments.require("large/langgraph")
+    subprocess.run([*environments.UV, "pip", "install", "--python", python, "--editable", PACKAGE], check=True)
+    execution, question = refund(make_cluster(3).start(), tmp_path, provider.url, "m", python, steps=steps, refunds=refunds,
+                                 langgraph_writer=(ROOT / "docs/examples/frameworks/langgraph_writer.py").read_text())
+    provider.stop()
+    assert "Shorten this: You said: Tell a customer" in question
+    # The triage, and the two nodes of the graph.
+    assert len(provider.seen) == 3
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("transformers"), reason="needs `transformers serve`, which takes gigabytes")
+def test_the_tutorial_with_a_real_model(make_cluster, tmp_path):
+    model, port = "HuggingFaceTB/SmolLM2-135M-Instruct", free_ports(1)
+    with subprocess.Popen(["transformers", "serve", "--host", "127.0.0.1", "--port", str(port)]) as server:
+        try:
+            def is_up():
+                try:
+                    return requests.get(f"http://127.0.0.1:{port}/health", timeout=5).ok
+                except requests.RequestException:
+                    return False
+
+            eventually(is_up, "the model is served", timeout=240)
+            execution, _ = refund(make_cluster(3).start(), tmp_path, f"http://127.0.0.1:{port}/v1", model)
+        finally:
+            server.kill()
+    assert execution.token_usage.completion_tokens > 10

@@ -1,0 +1,156 @@
+"""One token serves all agents of a Soorma tenant and no others, and a response does not outlive the connection that asked."""
+
+import contextlib
+import json
+
+import jwt
+import pytest
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import connect
+
+from support.access import Guarded, bearer, fetch, status
+from support.cluster import poll
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    cluster = Guarded(tmp_path_factory.mktemp("soorma-tenants")).start()
+    yield cluster
+    cluster.stop()
+
+
+class Tenant:
+    """A tenant as Soorma's examples set it up: all requests carry the token of its administrator, and no other header."""
+
+    def __init__(self, node):
+        made = node.post("/v1/identity/onboarding", {"bootstrapAdminExternalRef": "example-admin"}).json()
+        self.node, self.id = node, made["platform_tenant_id"]
+        admin = bearer(made["tenant_admin_api_key"]) | {"X-Tenant-ID": self.id}
+        self.token = node.post("/v1/identity/tokens/issue", {"principalId": made["bootstrap_admin_principal_id"]}, headers=admin).json()["token"]
+        self.headers = bearer(self.token)
+
+    def call(self, method: str, path: str, body=None):
+        code, text = fetch(self.node, method, path, self.headers, None, body)
+        assert code < 300, text
+        return json.loads(text or "null")
+
+    def publish(self, source: str, topic: str, type: str, **fields):
+        self.call("POST", "/v1/events/publish", {"event": {"source": source, "topic": topic, "type": type} | fields})
+
+    @contextlib.contextmanager
+    def listen(self, topic: str, name: str, id: str | None = None):
+        """Yields the events of a stream."""
+        query = {"topics": topic, "agent_id": id or name, "agent_name": name}
+        with self.node.get("/v1/events/stream", params=query, headers=self.headers, stream=True) as stream:
+            assert stream.status_code == 200, stream.text
+            frames = (json.loads(line[6:]) for line in stream.iter_lines(chunk_size=1) if line.startswith(b"data: "))
+            next(frames)
+            yield (frame for frame in frames if "type" in frame)
+        poll(lambda: self.node.get(f"/api/presence/{self.id}.{id or name}").json().get("connections", 0) == 0, 10, "the stream has ended")
+
+
+def test_tenants_use_the_same_names_without_seeing_each_other(cluster):
+    one, other = Tenant(cluster[0]), Tenant(cluster[0])
+    assert jwt.decode(one.token, options={"verify_signature": False})["tenant_id"] == one.id
+    for tenant in (one, other):
+        tenant.call("POST", "/v1/agents", {"agentId": "worker-0123abcd", "name": "worker", "description": tenant.id})
+        tenant.call("POST", "/v1/events", {"eventName": "asked", "topic": "action-requests", "description": tenant.id})
+        tenant.call("POST", "/v1/schemas", {"schemaName": "s", "version": "1", "jsonSchema": {"title": tenant.id}, "ownerAgentId": "worker-0123abcd"})
+        tenant.call("PUT", "/v1/memory/working/plan/key", {"value": tenant.id})
+    for tenant, rival in ((one, other), (other, one)):
+        for path in ("/v1/agents", "/v1/agents?agent_id=worker-0123abcd", "/v1/events", "/v1/schemas", "/v1/schemas/s", "/v1/memory/working/plan/key"):
+            assert tenant.id in (text := json.dumps(tenant.call("GET", path))) and rival.id not in text, path
+    assert one.call("GET", "/v1/agents?name=worker")["agents"][0]["agentId"] == "worker-0123abcd"
+
+    with one.listen("business-facts", "worker") as mine, other.listen("business-facts", "worker") as theirs:
+        one.publish("client", "business-facts", "first")
+        other.publish("client", "business-facts", "second")
+        assert [(event["type"], event["source"]) for event in (next(mine), next(theirs))] == [("first", "client"), ("second", "client")]
+
+
+def test_a_tenant_token_acts_as_no_agent_outside_its_tenant(cluster):
+    node, tenant, other = cluster[0], Tenant(cluster[0]), Tenant(cluster[0])
+    assert node.request("PUT", "/api/agents/ada", json={"description": "the cluster's"}).ok
+    tenant.call("POST", "/v1/agents", {"agentId": "ada", "name": "ada"})
+    tenant.call("DELETE", "/v1/agents/ada")
+    tenant.publish("ada", "billing-events", "forged")
+    assert node.get("/api/agents/ada").json()["description"] == "the cluster's"
+    assert node.get("/api/events/topic/billing-events").json()[0]["source"] == f"{tenant.id}.ada"
+    for victim in ("ada", f"{other.id}.worker"):
+        assert status(node, "POST", f"/api/bus/mailbox/{victim}/take", tenant.headers) == 403
+        assert status(node, "POST", "/api/events", tenant.headers, {"topic": "a", "type": "t", "source": victim}) == 403
+    assert status(node, "GET", "/v1/memory/plans", tenant.headers | {"X-Tenant-ID": other.id}) == 403
+
+
+def test_a_tenant_token_is_refused_outside_the_routes_that_keep_tenants_apart(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    Tenant(node).publish("client", "billing-events", "private")
+    call = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": "remember", "arguments": {"key": "a/b", "value": "c"}}}
+    for method, path, body in [("GET", "/api/events/topic/billing-events", None), ("GET", "/api/stream?topic=billing-events", None),
+                               ("PUT", "/api/context/shared/key", {"value": 1}), ("GET", "/compat/cloudevents/topics/billing-events", None),
+                               ("POST", "/v1/plans/execute", {"tasks": [{"name": "a"}]}), ("POST", "/mcp", call)]:
+        assert "valid only for the API of Soorma" in fetch(node, method, path, tenant.headers, None, body)[1], path
+    with pytest.raises(ConnectionClosed, match="valid only"), connect(node.url.replace("http", "ws") + "/ws",
+                                                                      additional_headers=tenant.headers, proxy=None) as socket:
+        socket.recv(10)
+
+
+def test_the_response_of_a_shared_agent_reaches_only_the_tenant_that_asked(cluster):
+    one, other = Tenant(cluster[0]), Tenant(cluster[0])
+    with one.listen("action-results", "client") as mine, other.listen("action-results", "client") as theirs:
+        one.publish("client", "action-requests", "look", correlation_id=one.id)
+        other.publish("client", "action-requests", "look", correlation_id=other.id)
+        for tenant in (one, other):
+            tenant.publish("client", "action-requests", "look", correlation_id="order-1")
+        for type, correlation in (("ambiguous", "order-1"), ("unclaimed", "nobody"), ("first", one.id), ("second", other.id)):
+            cluster[0].emit({"topic": "action-results", "type": type, "source": "shared", "correlation_id": correlation})
+        assert (next(mine)["type"], next(theirs)["type"]) == ("first", "second")
+
+
+def test_the_tracker_shows_only_the_events_of_its_tenant(cluster):
+    one, other = Tenant(cluster[0]), Tenant(cluster[0])
+    one.publish("planner", "action-requests", "secret", correlation_id="plan-1", tenant_id=other.id)
+    one.call("POST", "/v1/plans/plan-1/progress", {"task_id": "t", "status": "running"})
+    timeline = json.dumps(one.call("GET", "/v1/tracker/plans/plan-1/timeline"))
+    assert "secret" in timeline and "task.progress" in timeline
+    assert status(other.node, "GET", "/v1/tracker/plans/plan-1/timeline", other.headers) == 404
+
+
+def test_a_task_reaches_the_worker_of_a_tenant(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    tenant.call("POST", "/v1/agents", {"agentId": "scribe-0123abcd", "name": "scribe", "capabilities": ["scribing"], "consumedEvents": ["scribing"]})
+    with tenant.listen("action-requests", "scribe", "scribe-0123abcd") as events:
+        task = node.post("/api/tasks", {"created_by": "ada", "description": "a note", "skills_required": ["scribing"], "conversation_id": "c"}).json()
+        asked = next(events)
+        assert (asked["data"]["assigned_to"], asked["data"]["text"], asked["data"]["conversation_id"]) == ("scribe-0123abcd", "a note", "c")
+        tenant.publish("scribe", asked["response_topic"], asked["response_event"], correlation_id=asked["correlation_id"], data={"result": {"n": 1}})
+        assert node.get(f"/api/tasks/{task['id']}?wait_ms=9000").json()["status"] == "completed"
+
+
+@pytest.mark.parametrize("ids", [(None, None), ("agent-00000001", "agent-00000002")], ids=["named", "default ids"])
+@pytest.mark.parametrize("when", ["before the first run ends", "between the runs", "during the second run"])
+def test_a_response_does_not_reach_the_next_run_of_a_client(cluster, when, ids):
+    tenant = Tenant(cluster[0])
+
+    def respond(to: str, moment: str):
+        if moment in (when, ""):
+            tenant.publish("worker", "action-results", "greeted", correlation_id=f"{to}{tenant.id}", data={"to": to})
+
+    with tenant.listen("action-results", "client", ids[0]):
+        tenant.publish("client", "action-requests", "greet", correlation_id=f"alice{tenant.id}", response_event="greeted")
+        respond("alice", "before the first run ends")
+    respond("alice", "between the runs")
+    with tenant.listen("action-results", "client", ids[1]) as events:
+        respond("alice", "during the second run")
+        tenant.publish("client", "action-requests", "greet", correlation_id=f"bob{tenant.id}", response_event="greeted")
+        respond("bob", "")
+        assert next(events)["data"] == {"to": "bob"}
+
+
+def test_a_restarted_agent_gets_the_responses_that_it_has_missed(cluster):
+    tenant = Tenant(cluster[0])
+    with tenant.listen("action-results", "planner", "planner-00000001"):
+        tenant.publish("planner", "action-requests", "greet", correlation_id=tenant.id, response_event="greeted")
+    tenant.publish("worker", "action-results", "greeted", correlation_id=tenant.id)
+    with tenant.listen("action-results", "planner", "planner-00000002") as events:
+        assert next(events)["type"] == "greeted"

@@ -1,0 +1,266 @@
+"""Probes for model calls, the model gateway (`hypha llm`), and programs (`hypha run`)."""
+
+import itertools
+import time
+
+from support.cluster import poll
+from support.folders import Folder
+from support.gateways import Gateway
+from support.probes.inputs import DELETE, GET, HOUR, KIB, MIB, MINUTE, POST, PUT, fields, introduce, name, names, sized, text
+from support.probes.table import Section
+from support.probes.target import PATIENCE_S
+from support.provider import Provider, chunk, completion
+from support.rawsocket import BINARY
+from support.stub_gateway import StubGateway, announcement
+
+probe = Section("Models and programs")
+
+
+def start_provider(t, **options) -> Provider:
+    provider = Provider(**options)
+    t.cleanup.callback(provider.stop)
+    return provider
+
+
+def start_gateway(t, provider: Provider, **settings) -> Gateway:
+    """`settings` are those of the provider."""
+    configuration = {"providers": {"p": {"url": provider.url} | settings}, "models": {"*": "p/m"}, "retry": {"attempts": 1}}
+    gateway = Gateway(t.directory, t.cluster, configuration)
+    t.cleanup.callback(gateway.stop)
+    return gateway
+
+
+def prompt(content: str = "hi", **more) -> dict:
+    return {"model": "m", "messages": [{"role": "user", "content": content}], **more}
+
+
+def complete(body: dict, key: str = "ada", path: str = "/v1/chat/completions") -> bytes:
+    return POST(path, body, headers=(f"Authorization: Bearer hypha:{key}",))
+
+
+def large_call(size: int) -> bytes:
+    return complete(sized(size, lambda filler: prompt(user=filler), text))
+
+
+def never_respond(request) -> int:
+    request.is_closed(HOUR)
+    return 500
+
+
+def occupy(t) -> Gateway:
+    """Starts a gateway whose provider has one slot and never responds, so that all later calls wait."""
+    return start_gateway(t, start_provider(t, default=never_respond), concurrency=1)
+
+
+@probe("open [model calls](../guides/models.md) at one node", slow=True)
+def open_model_calls(t):
+    occupy(t)
+    t.hold(10_000, lambda _: complete(prompt()), "model_calls_open")
+
+
+@probe("body of a model request")
+def model_request_body(t):
+    for port in (t.node.http, start_gateway(t, start_provider(t)).port):
+        for size, status in ((32 * MIB, 200), (32 * MIB + 1, 413)):
+            t.send(large_call(size), status, t.connect(port))
+
+
+@probe("bodies of open model calls, at one node or at one gateway's own endpoint", slow=True)
+def open_model_call_bodies(t):
+    port, request = occupy(t).port, large_call(32 * MIB)
+    for count in range(1, 9):
+        t.connect(port).send(request)
+        t.await_metric("model_call_bytes", count * 32 * MIB)
+    for server, wire in (("node", t.connect()), ("gateway", t.connect(port))):
+        assert f"{server} is at its limit" in t.send(complete(prompt()), 503, wire)["error"]["message"]
+
+
+@probe("a model request: top-level fields; name of the model; JSON values; completions")
+def model_request_shape(t):
+    start_gateway(t, start_provider(t, default=lambda _: completion()))
+    t.boundary(256, lambda count: complete(prompt() | fields(count - 2)), 400)
+    t.boundary(256, lambda size: complete(prompt(model=name(0, size))), 400)
+    t.boundary(1_000_000, lambda count: complete({"model": "m", "input": [0] * (count - 2)}, path="/v1/embeddings"), 400)
+    t.boundary(1_024, lambda count: complete({"model": "m", "prompt": ["a"] * count}, path="/v1/completions"), 400)
+
+
+@probe("a model's response that is not streamed", slow=True)
+def model_response(t):
+    provider = start_provider(t)
+    start_gateway(t, provider)
+    for size, status in ((64 * MIB, 200), (64 * MIB + 1, 502)):
+        provider.plan = [(200, b'{"text":"%s"}' % (b"x" * (size - 11)), {})]
+        t.send(complete(prompt()), status)
+
+
+@probe("a model's stream: one event; all events, if the gateway translates them", slow=True)
+def model_stream(t):
+    provider = start_provider(t)
+    start_gateway(t, provider)
+    ending = [chunk({}, "stop"), "[DONE]"]
+    for size, status in ((31 * MIB, 200), (33 * MIB, 502)):
+        provider.plan = [[chunk({"content": "x" * size}), *ending]]
+        t.require(t.exchange(complete(prompt(stream=True))), status)
+    # The padding counts toward the limit, and is not part of the translation.
+    for count, status in ((255, 200), (256, 502)):
+        provider.plan = [itertools.chain(itertools.repeat(chunk({"content": "x"}, padding="x" * MIB), count), ending)]
+        t.send(complete(prompt(max_tokens=1_000), path="/v1/messages"), status)
+
+
+@probe("wait of a model call for a provider, a limit on concurrency or a budget", slow=True)
+def model_call_wait(t):
+    provider = start_provider(t, default=never_respond)
+    start_gateway(t, provider, concurrency=3)
+    t.send(PUT("/api/model-limits/agent/limited", {"concurrency": 1}))
+    t.send(PUT("/api/budgets/agent/poor", {"tokens": 1_500}))
+    waiting = []
+    for agent in ("limited", "poor", "ada"):
+        request, running = complete(prompt(max_tokens=1_000), agent), len(provider.seen)
+        t.connect().send(request)
+        poll(lambda: len(provider.seen) > running, PATIENCE_S, f"the first call of {agent} runs")
+        waiting.append((t.connect().send(request), time.monotonic()))
+        t.await_metric("model_calls_waiting", len(waiting))
+    for wire, since in waiting:
+        wire.socket.settimeout(3 * MINUTE)
+        t.require(wire.response(), 429)
+        assert time.monotonic() - since > 2 * MINUTE - 1
+
+
+@probe("gateways at one node; models that one announces")
+def connected_gateways(t):
+    assert t.socket().frame(BINARY, announcement(*names(1_001))).closed_with() == 1_002
+    t.socket().frame(BINARY, announcement(*names(1_000)))
+    for number in range(255):
+        t.socket().frame(BINARY, announcement("m", name=name(number)))
+    t.await_metric("model_gateways", 256)
+    assert t.socket().frame(BINARY, announcement("m")).closed_with() == 1_002
+    assert len(t.get("/v1/models")["data"]) == 1_001
+
+
+@probe("silence of a gateway", slow=True)
+def silent_gateway(t):
+    since = time.monotonic()
+    silent = t.socket().frame(BINARY, announcement("*"))
+    t.await_metric("model_gateways", 1)
+    call = t.connect().send(complete(prompt()))
+    t.await_metric("model_calls_open", 1)
+    t.cleanup.callback(StubGateway(t.node, lambda *_: completion()).close)
+    t.require(call.response(), 200)
+    assert 3 <= time.monotonic() - since < 30
+    assert silent.closed_with() == 1_008 and 30 <= time.monotonic() - since < 40
+
+
+@probe("a gateway's file: providers; models; tenants")
+def gateway_file(t):
+    provider = {"url": start_provider(t).url}
+    for field, limit, value in (("providers", 64, provider), ("models", 500, "p/m"), ("tenants", 255, {})):
+        for count in (limit + 1, limit):
+            configuration = {"providers": {"p": provider}, field: dict.fromkeys(names(count), value)}
+            gateway = Gateway(t.directory, t.cluster, configuration, links=int(count == limit))
+            t.cleanup.callback(gateway.stop)
+            if count > limit:
+                assert gateway.process.wait(PATIENCE_S) != 0 and field in gateway.log.read_text()
+            gateway.stop()
+
+
+class RecordedTask:
+    """A task whose workers get lost, and a provider whose responses have the size that the prompt names."""
+
+    def __init__(self, t):
+        self.t, self.id = t, ""
+        self.provider = start_provider(t, default=lambda request: (200, self.response(int(request.body["messages"][0]["content"])), {}))
+        start_gateway(t, self.provider)
+        t.send(introduce("bob"))
+
+    @staticmethod
+    def response(size: int) -> bytes:
+        return b'{"text":"%s"}' % (b"x" * (size - 11))
+
+    def create(self):
+        self.id = self.t.send(POST("/api/tasks", {"description": "d", "retry_ms": 0}, by="bob"))["id"]
+
+    def work(self, sizes: list[int]) -> int:
+        """Returns how many of the calls reach the provider."""
+        t, before = self.t, len(self.provider.seen)
+        token = poll(lambda: t.send(POST(f"/api/tasks/{self.id}/claim", {"lease_ms": 600_000}, by="bob"))["token"], PATIENCE_S, "the task is open")
+        for size in sizes:
+            t.send(complete(prompt(str(size)), f"bob:{self.id}@{token}"))
+        t.send(POST(f"/api/tasks/{self.id}/fail", {"token": token, "reason": "r", "lost": True}, by="bob"))
+        return len(self.provider.seen) - before
+
+
+@probe("responses recorded for a task: one; all; their number", slow=True)
+def recorded_responses(t):
+    task = RecordedTask(t)
+    for sizes in ([512 * KIB, 512 * KIB + 1], [512 * KIB] * 8 + [20], list(range(20, 1_021))):
+        task.create()
+        assert [task.work(sizes), task.work(sizes)] == [len(sizes), 1]
+
+
+@probe("lifetime of a task's recorded responses", shifted_clock=True)
+def recording_lifetime(t):
+    task = RecordedTask(t)
+    task.create()
+    assert task.work([20]) == 1
+    for seconds, calls in ((HOUR - 5 * MINUTE, 0), (10 * MINUTE, 1)):
+        t.advance(seconds)
+        assert task.work([20]) == calls
+
+
+@probe("budgets; prices; limits on model calls", slow=True)
+def model_settings(t):
+    for listing, scope, body in (("budgets", "agent/", {"tokens": 1}), ("prices", "", {"input": 1}), ("model-limits", "agent/", {"concurrency": 1})):
+        t.fill(10_000, lambda number: PUT(f"/api/{listing}/{scope}{name(number, 256)}", body), 507)
+        t.read(f"/api/{listing}?limit=1000")
+
+
+@probe("a budget: dollars; tokens")
+def budget_amounts(t):
+    start_gateway(t, start_provider(t))
+    t.send(PUT("/api/prices/m", {"input": 1}))
+    for unit, limit in (("usd", 1_000_000), ("tokens", 10**12)):
+        assert t.boundary(limit, lambda amount: PUT("/api/budgets/cluster", {unit: amount}), 400)[f"{unit}_left"] == limit
+        t.send(complete(prompt()))
+        t.send(DELETE("/api/budgets/cluster"), 204)
+
+
+@probe("combinations of agent, model and workflow in the costs of one day", slow=True)
+def cost_counts(t):
+    t.fill(1_002, lambda number: POST("/api/costs", {"agent_id": "ada", "model": name(number), "prompt_tokens": 1}))
+    by_model = t.get("/api/costs/summary")["by_model"]
+    assert len(by_model) == 1_001 and by_model["others"]["tokens"] == 2
+
+
+@probe("reported `usage`: tokens of one call; calls in one report")
+def reported_usage(t):
+    def report(calls, tokens):
+        usage = [{"model": name(number, 256), "prompt_tokens": tokens, "completion_tokens": tokens} for number in range(calls)]
+        return POST(f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": 0, "usage": usage}, by="bob")
+
+    t.send(introduce("bob"))
+    for _ in range(5):
+        t.send(POST("/api/agents/bob/execute?wait_ms=0", {}))
+        [task] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by="bob"))
+        t.send(report(1, (1 << 40) + 1), 400)
+        t.boundary(1_000, lambda calls: report(calls, 1 << 40), 400)
+    t.read("/api/costs/summary", "/api/costs", "/api/executions")
+
+
+@probe("output of a [program](../guides/run.md) that runs a task")
+def program_output(t):
+    folder = Folder(t.directory / "agents", t.cluster)
+    t.cleanup.callback(folder.stop)
+    for size, status in ((MIB - KIB, "completed"), (MIB, "failed"), (MIB + 1, "failed")):
+        folder.add(f"a{size}", f"#!/bin/sh\nhead -c {size} /dev/zero | tr '\\0' x\n")
+        step = {"id": "s", "agent_id": f"a{size}", "retry": {"attempts": 1}}
+        execution = t.send(POST("/api/executions?wait_ms=60000", {"steps": [step]}))
+        assert execution["status"] == status, str(execution)[:500]
+
+
+@probe("log of one attempt, under `hypha run` or in the Python SDK")
+def program_log(t):
+    folder = Folder(t.directory / "agents", t.cluster, files={"a": "#!/bin/sh\nyes warning | head -c 2000000 >&2\n"})
+    t.cleanup.callback(folder.stop)
+    assert t.send(POST("/api/executions?wait_ms=60000", {"steps": [{"id": "s", "agent_id": "a"}]}))["status"] == "completed"
+    lines = [line["message"] for line in t.send(GET("/api/logs"))]
+    assert "dropped" in lines[0] and 250 * KIB < sum(map(len, lines)) < 260 * KIB

@@ -1,0 +1,205 @@
+"""Partitions and the passing of days for nodes on the loopback, without root.
+
+A preloaded library moves the wall clock and the boot clock of all nodes forward together, as if the time had passed. It
+also keeps the nodes of different sides from reaching each other's gossip ports.
+"""
+
+import mmap
+import shutil
+import struct
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from support.cluster import LOOPBACK, Cluster, Node, free_ports, poll
+from support.netns import Hosts
+
+MINUTE, HOUR, DAY = 60, 3_600, 86_400
+
+SOURCE = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <netinet/in.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <sys/epoll.h>
+#include <sys/mman.h>
+#include <sys/socket.h>
+#include <time.h>
+/* Shared with the test. `side` is indexed by gossip port; side 0 reaches all others. */
+static volatile struct { int64_t seconds, cuts; uint8_t side[65536]; } *world;
+static int me;
+#define REAL(name) static typeof(name) *real; if (!real) real = dlsym(RTLD_NEXT, #name)
+__attribute__((constructor)) static void begin(void) {
+    world = mmap(0, sizeof *world, PROT_READ, MAP_SHARED, open(getenv("WORLD_FILE"), O_RDONLY), 0);
+    me = atoi(getenv("WORLD_PORT"));
+}
+static int is_cut(const struct sockaddr *to) {
+    if (!to || to->sa_family != AF_INET) return 0;
+    int side = world->side[ntohs(((struct sockaddr_in *)to)->sin_port)];
+    return side && world->side[me] && side != world->side[me];
+}
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    REAL(clock_gettime);
+    int result = real(clock, time);
+    if (world && (clock == CLOCK_REALTIME || clock == CLOCK_BOOTTIME)) time->tv_sec += world->seconds;
+    return result;
+}
+int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
+    REAL(connect);
+    return is_cut(to.__sockaddr__) ? (errno = EHOSTUNREACH, -1) : real(fd, to, size);
+}
+ssize_t sendto(int fd, const void *bytes, size_t count, int flags, __CONST_SOCKADDR_ARG to, socklen_t size) {
+    REAL(sendto);
+    return is_cut(to.__sockaddr__) ? count : real(fd, bytes, count, flags, to, size);
+}
+/* After each cut, closes the open connections that cross it. */
+int epoll_wait(int poll, struct epoll_event *events, int most, int timeout) {
+    REAL(epoll_wait);
+    static int64_t seen;
+    if (seen != world->cuts) {
+        seen = world->cuts;
+        for (int fd = 3; fd < 256; fd++) {
+            struct sockaddr_in peer;
+            socklen_t size = sizeof peer;
+            if (!getpeername(fd, &peer, &size) && is_cut((struct sockaddr *)&peer)) shutdown(fd, SHUT_RDWR);
+        }
+    }
+    return real(poll, events, most, timeout);
+}
+"""
+SECONDS_AT, CUTS_AT, SIDES_AT, PORTS = 0, 8, 16, 65_536
+
+
+def compile_preload(folder: Path, name: str, source: str) -> Path:
+    """Compiles a library for LD_PRELOAD. Skips the test if there is no C compiler."""
+    swift = shutil.which("swift")
+    compiler = shutil.which("cc") or swift and shutil.which("clang", path=str(Path(swift).resolve().parent))
+    if not compiler:
+        pytest.skip("this takes a C compiler")
+    (folder / f"{name}.c").write_text(source)
+    library = folder / f"{name}.so"
+    subprocess.run([compiler, "-O1", "-shared", "-fPIC", "-o", library, folder / f"{name}.c", "-ldl"], check=True)
+    return library
+
+
+class World(Cluster):
+    """A cluster whose network and time the test controls. It starts empty. With `hosts`, node i runs on host i."""
+
+    def __init__(self, directory: Path, profile: str = "fast", hosts: Hosts | None = None):
+        super().__init__(0, directory, profile)
+        self.hosts = hosts
+        self.library, self.file = compile_preload(directory, "world", SOURCE), directory / "world"
+        with open(self.file, "w+b") as file:
+            file.truncate(SIDES_AT + PORTS)
+            self.shared = mmap.mmap(file.fileno(), 0)
+
+    def machine(self, name: str, *extra: str, durable: bool = True) -> Node:
+        """Adds a node that joins the first one. It is not started yet."""
+        gossip = free_ports(1)
+        wrap = ("env", f"LD_PRELOAD={self.library}", f"WORLD_FILE={self.file}", f"WORLD_PORT={gossip}")
+        join = [node.gossip_address for node in self.nodes[:1]]
+        host = gossip_host = LOOPBACK
+        if self.hosts:
+            index = len(self.nodes)
+            host, gossip_host = self.hosts.client_addresses[index], self.hosts.peer_addresses[index]
+            wrap = (*self.hosts.on(index), *wrap)
+        self.nodes.append(Node(name, host, free_ports(1), gossip, join, self.profile, self.directory, extra, wrap,
+                               gossip_host, self.directory / f"{name}.data" if durable else None))
+        return self.nodes[-1]
+
+    def launch(self, names: str, *extra: str, durable: bool = True) -> list[Node]:
+        """Starts a node for each name, and waits until they have met."""
+        nodes = [self.machine(name, *extra, durable=durable).start() for name in names.split()]
+        settle(nodes)
+        return nodes
+
+    def separate(self, *sides: list[Node]):
+        """Cuts the network between the sides."""
+        for number, side in enumerate(sides, 1):
+            for node in side:
+                self.shared[SIDES_AT + node.gossip] = number
+        self.increase(CUTS_AT, 1)
+
+    def cut(self, *sides: list[Node]):
+        """Cuts the network, and waits until the running nodes of each side have noticed."""
+        self.separate(*sides)
+        for side in sides:
+            settle([node for node in side if node.running])
+
+    def heal(self):
+        self.shared[SIDES_AT:] = bytes(PORTS)
+
+    def elapse(self, *spans: int):
+        """Lets each span of seconds pass. After each, the nodes get a second for collecting and forgetting."""
+        for seconds in spans:
+            self.increase(SECONDS_AT, seconds)
+            # A timer of the event loop counts real time, so a request has to wake the node.
+            for _ in range(10):
+                for node in self.nodes:
+                    if node.running:
+                        node.get("/health")
+                time.sleep(0.1)
+
+    def outlast_limits(self):
+        """Lets four days pass, which is longer than nodes remember absent members and tombstones."""
+        self.elapse(73 * HOUR, HOUR, 22 * HOUR)
+
+    def increase(self, offset: int, amount: int):
+        struct.pack_into("<q", self.shared, offset, struct.unpack_from("<q", self.shared, offset)[0] + amount)
+
+
+@pytest.fixture
+def world(tmp_path):
+    made = World(tmp_path)
+    yield made
+    made.stop()
+
+
+def settle(nodes: list[Node], seconds: float = 60):
+    """Waits until the nodes are healthy, see only each other and have read the same entries, three times in a row."""
+    names = sorted(node.name for node in nodes)
+
+    def read(node) -> dict[str, int]:
+        assert node.running, f"{node.name} exited with {node.child.returncode}"
+        health, cluster = node.get("/health"), node.get("/api/cluster").json()
+        assert health.status_code == 200, f"{node.name}: {health.text}"
+        present = sorted((member["name"], member["state"]) for member in cluster["members"]
+                         if member["state"] in ("alive", "suspect"))
+        assert present == [(name, "alive") for name in names], f"{node.name} sees {present}"
+        return next(member["read"] for member in cluster["members"] if member["replica"] == cluster["replica"])
+
+    def agree() -> bool:
+        for _ in range(3):
+            vectors = [read(node) for node in nodes]
+            assert all(vector == vectors[0] for vector in vectors), vectors
+            time.sleep(0.15)
+        return True
+
+    poll(agree, seconds, f"{names} agree", every=0.1)
+
+
+def respond(node: Node, method: str, path: str, body=None, headers=None):
+    """Sends a request, and repeats it while the node responds with 503."""
+    def attempt():
+        reply = node.request(method, path, json=body, headers=headers)
+        assert reply.status_code != 503, reply.text
+        return [reply]
+    return poll(attempt, 30, f"{node.name} serves {method} {path}", every=0.1)[0]
+
+
+def call(node: Node, method: str, path: str, body=None, agent: str | None = None):
+    """The body of a response that must be a success."""
+    reply = respond(node, method, path, body, {"Hypha-Agent": agent} if agent else None)
+    assert reply.ok, f"{method} {path} at {node.name}: {reply.status_code} {reply.text}"
+    return reply.json() if reply.content else None
+
+
+def exists(node: Node, path: str) -> bool:
+    reply = respond(node, "GET", path)
+    assert reply.status_code in (200, 404), f"GET {path} at {node.name}: {reply.status_code} {reply.text}"
+    return reply.status_code == 200
