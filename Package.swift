@@ -69,7 +69,7 @@ let features: [Target] = [
     service("Agents", uses: ["Chats", "Tasks", "Mailboxes"]),
     adapter("MCP", uses: ["PartFormats"]),
     adapter("A2A", uses: ["PartFormats"]),
-    adapter("NATS", uses: ["Context"]),
+    adapter("NATS"),
     adapter("CloudEvents"),
     adapter("Registry", uses: ["Agents", "Mailboxes"]),
     adapter("Aethermind", uses: ["Tasks", "Workflows", "Spending"]),

@@ -30,7 +30,6 @@ enum Services {
         Models.self,
         Aethermind.self,
         Contexts.self,
-        Buckets.self,
         Graph.self,
         Batch.self,
         Retention.self,

@@ -77,9 +77,6 @@ extension ClientServer {
     /// Stops reading from a line-protocol (NATS) connection, as backpressure. The caller must call `release` soon.
     package func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
 
-    /// The number of bytes that wait to be written to a connection's socket.
-    package func unsentBytes(_ id: ConnectionID) -> Int { connection(id)?.output.count ?? 0 }
-
     /// Resumes reading from a connection after `hold`.
     package func release(_ id: ConnectionID) {
         guard let connection = connection(id), connection.isHeld else { return }

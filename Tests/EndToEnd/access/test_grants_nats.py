@@ -81,7 +81,7 @@ def test_the_node_responds_only_on_the_connection_of_the_request(cluster):
     assert bystander.exchange("") == DONE
 
 
-@pytest.mark.parametrize("reply", ["$KV.vault.db", "$HYPHA.api", "$HYPHA.mail.bob", "agents.prompt.hypha.cluster.shell", "pay.orders", "hypha.audit"])
+@pytest.mark.parametrize("reply", ["$HYPHA.api", "$HYPHA.mail.bob", "agents.prompt.hypha.cluster.shell", "pay.orders", "hypha.audit"])
 def test_a_reply_subject_does_not_borrow_the_rights_of_the_responder(cluster, reply):
     responder = Wire(cluster[0].nats, token(operator(cluster[0])))
     assert responder.exchange("SUB echo 1\r\n") == DONE

@@ -141,15 +141,9 @@ def test_a_slow_client_is_disconnected_and_delays_no_others(node):
     assert node.get("/health").status_code == 200
 
 
-def test_client_chosen_subjects_cannot_forge_or_break_anything(node):
-    bystander, client = Wire(node.nats), Wire(node.nats)
+def test_the_headers_of_an_event_cannot_forge_its_source(node):
+    bystander = Wire(node.nats)
     assert bystander.exchange("SUB > 1\r\n") == b"PONG\r\n"
-    client.create_bucket("b")
-    for inbox in ("_INBOX." + "a" * 70_000, "_INBOX.a 1 0\r\nMSG bank.transfer 1 2\r\nhi"):
-        config = json.dumps({"config": {"deliver_subject": inbox, "idle_heartbeat": 100_000_000}})
-        client.exchange(f"SUB _INBOX.> 1\r\nPUB $JS.API.CONSUMER.CREATE.KV_b r {len(config)}\r\n{config}\r\n")
-    time.sleep(0.3)
-    assert b"\r\nMSG bank" not in b"\r\n" + bystander.exchange("")
     node.emit({"topic": "a", "type": "t", "source": "s", "data": 1, "headers": {"a: b\r\nce-source": "boss", "c": "d"}})
     received = bystander.until(b"\r\n\r\n1\r\n")
     assert b"ce-source: s" in received and b"boss" not in received and b"c: d" in received
@@ -170,26 +164,15 @@ def test_many_pending_requests_delay_no_client(node):
 def test_bursts_are_processed_completely_and_in_order(node):
     client, other = Wire(node.nats), Wire(node.nats)
     other.exchange("SUB burst.> 1\r\n")
-    client.create_bucket("burst")
-    client.send("".join(f"PUB $KV.burst.k {len(str(n))}\r\n{n}\r\n" for n in range(3_000)))
-    poll(lambda: node.get("/api/context/burst/k").json().get("value") == "2999", 30, "all are written")
+    reader = Wire(node.nats)
+    reader.exchange("SUB $HYPHA.scope.burst 1\r\n")
+    events = [json.dumps({"type": "proposal", "payload": {"n": n}}).encode() for n in range(3_000)]
+    client.send(b"".join(Wire.publication("$HYPHA.scope.burst", event) for event in events))
+    assert [json.loads(reader.message()[1])["payload"]["n"] for _ in events] == list(range(3_000))
     # Stored and transient messages reach a subscriber in the order of their publication.
     client.send("PUB burst.a 1\r\n1\r\nPUB burst.b x 1\r\n2\r\nPUB burst.a 1\r\n3\r\nPUB burst.b x 1\r\n4\r\n")
     received = other.until(b"\r\n4\r\n")
     assert [line for line in received.split(b"\r\n") if len(line) == 1] == [b"1", b"2", b"3", b"4"]
-
-
-def test_an_invalid_revision_condition_changes_nothing(node):
-    client = Wire(node.nats)
-    client.create_bucket("locks")
-    client.exchange("SUB _INBOX.k 1\r\n")
-    client.send("PUB $KV.locks.door _INBOX.k 3\r\nada\r\n")
-    client.until(b"}\r\n")
-    for wrong in ("-1", "abc", str(1 << 64)):
-        headers = f"NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: {wrong}\r\n\r\n"
-        client.send(f"HPUB $KV.locks.door _INBOX.k {len(headers)} {len(headers) + 3}\r\n{headers}eva\r\n")
-        assert b"expected a revision" in client.until(b"}\r\n")
-    assert node.get("/api/context/locks/door").json()["value"] == "ada"
 
 
 def test_large_responses_to_one_client_delay_no_other(node):
@@ -256,8 +239,6 @@ def test_a_denial_holds_over_nats(guarded):
     reads = ["/api/context/secret/k", "/api/context/secret?q=" + SECRET, f"/api/tasks/{names['task']}", "/api/events",
              "/api/signals", f"/api/tasks/{names['task']}/events", "/api/events/topic/secret.a", "/api/tasks"]
     asked = [("$HYPHA.api", {"path": path}) for path in reads] + [
-        ("$JS.API.STREAM.MSG.GET.KV_secret", {"last_by_subj": "$KV.secret.k"}),
-        ("$JS.API.CONSUMER.CREATE.KV_secret", {"config": {"deliver_subject": "_INBOX.eve"}}),
         # Acting as another agent.
         ("$HYPHA.api", {"path": "/api/bus/mailbox/secret-agent/take", "method": "POST", "agent_id": "secret-agent"}),
     ]
@@ -270,7 +251,8 @@ def test_a_denial_holds_over_nats(guarded):
     assert b"Permissions Violation for Publish" in rita.exchange("PUB jobs.a 2\r\nhi\r\n")
     assert b"Permissions Violation for Publish" in rita.exchange("PUB jobs.a _INBOX.r 2\r\nhi\r\n")
     rita.exchange("SUB _INBOX.r 1\r\n")
-    rita.send("PUB $KV.secret.k _INBOX.r 1\r\n1\r\n")
+    write = {"method": "PUT", "path": "/api/context/secret/k", "body": {"value": 1}}
+    rita.send(Wire.publication("$HYPHA.api", json.dumps(write).encode(), "_INBOX.r"))
     assert b"403" in rita.until(b"}\r\n")
 
 
@@ -331,8 +313,15 @@ def test_a_queue_member_without_echo_leaves_its_messages_to_the_others(make_clus
     poll(publish_and_read, 10, "the member at the other node receives a message")
 
 
-def test_a_subscription_that_could_never_receive_is_refused(node):
-    assert b"watch the bucket instead" in Wire(node.nats).exchange("SUB $KV.locks.> 1\r\n")
+@pytest.mark.parametrize("subject", ["$JS.API.INFO", "$JS.API.STREAM.CREATE.KV_locks", "$KV.locks.door"])
+def test_jetstream_is_not_announced_and_has_no_responders(node, subject):
+    client, stored = Wire(node.nats), node.metric("hypha_nats_stored_total")
+    assert "jetstream" not in client.info
+    client.exchange("SUB _INBOX.js 1\r\n")
+    headers, payload = client.request(subject, b"{}", "_INBOX.js")
+    assert headers.startswith(b"NATS/1.0 503\r\n") and payload == b""
+    assert client.exchange(Wire.publication(subject, b"{}")) == b"PONG\r\n"
+    assert node.metric("hypha_nats_stored_total") == stored
 
 
 def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
@@ -341,16 +330,3 @@ def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
     data = {"note": "x" + " " * 20 + "y"}
     node.emit({"topic": "layout", "type": "t", "source": "eve", "data": data, "data_whitespace": '10","admin":true,"z":20"'})
     assert json.loads(client.message()[1]) == data
-
-
-def test_a_watch_works_after_many_requests_with_their_own_subscriptions(node):
-    client = Wire(node.nats)
-    client.create_bucket("watched")
-    client.exchange("".join(f"SUB _INBOX.old.{n} {n}\r\nUNSUB {n} 1\r\nPUB _INBOX.old.{n} 0\r\n\r\n" for n in range(1, 13_000)))
-    client.exchange("SUB _INBOX.new.* 20000\r\n")
-    client.request("$KV.watched.key", b"value", "_INBOX.new.put")
-    config = json.dumps({"config": {"deliver_subject": "_INBOX.new.watch"}}).encode()
-    assert b"error" not in client.request("$JS.API.CONSUMER.CREATE.KV_watched", config, "_INBOX.new.create")[1]
-    assert client.message()[1] == b"value"
-    config = json.dumps({"config": {"description": "x" * 5_000}}).encode()
-    assert b"may have 4096 bytes" in client.request("$JS.API.CONSUMER.CREATE.KV_watched", config, "_INBOX.new.create")[1]

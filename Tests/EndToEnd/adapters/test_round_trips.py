@@ -76,9 +76,8 @@ class Paths:
         self.first, self.middle, self.last = cluster
         self.sender, self.receiver = Wire(self.first.nats), Wire(self.last.nats)
         self.sender.exchange("SUB _INBOX.s 1\r\n")
-        self.receiver.exchange("SUB trip.> 1\r\nSUB _INBOX.r 2\r\n")
-        poll(lambda: self.first.metric("hypha_nats_peer_interests") == 2, 10, "the first node knows the subscriptions")
-        assert "error" not in json.loads(self.sender.request("$JS.API.STREAM.CREATE.KV_trips", b"{}", "_INBOX.s")[1])
+        self.receiver.exchange("SUB trip.> 1\r\n")
+        poll(lambda: self.first.metric("hypha_nats_peer_interests") == 1, 10, "the first node knows the subscription")
 
     def nats(self, message, reply=""):
         if errors := self.sender.exchange(Wire.publication("trip.a", message[1], reply, message[0])).removesuffix(b"PONG\r\n"):
@@ -87,13 +86,6 @@ class Paths:
 
     def nats_request(self, message):
         return self.nats(message, "_INBOX.s")
-
-    def nats_bucket(self, message):
-        key = f"$KV.trips.k{next(numbers)}"
-        if error := json.loads(self.sender.request(key, message[1], "_INBOX.s", message[0])[1]).get("error"):
-            raise Refused(error["description"])
-        found = json.loads(self.receiver.request("$JS.API.STREAM.MSG.GET.KV_trips", json.dumps({"last_by_subj": key}).encode(), "_INBOX.r")[1])
-        return tuple(base64.b64decode(found["message"].get(field, "")) for field in ("hdrs", "data"))
 
     @staticmethod
     def accepted(reply: requests.Response) -> requests.Response:
@@ -197,7 +189,7 @@ def paths(tmp_path_factory):
 
 
 MESSAGES = {
-    "nats": nats_messages, "nats_request": nats_messages, "nats_bucket": nats_messages,
+    "nats": nats_messages, "nats_request": nats_messages,
     "cloudevents_binary": st.tuples(attributes, media_types, payloads),
     "cloudevents_structured": st.builds(dict.__or__, attributes, structured_data),
     "a2a": a2a_messages(parts), "a2a_legacy": a2a_messages(legacy_parts), "a2a_remote": a2a_messages(parts),

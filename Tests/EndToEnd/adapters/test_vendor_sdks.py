@@ -48,7 +48,7 @@ def cluster(tmp_path_factory):
         cluster.stop()
 
 
-def test_buckets_have_history_limits_and_expiry(cluster):
+def test_nats_core_exchanges_messages_and_reports_that_jetstream_is_not_enabled(cluster):
     play("nats-core", "nats_core", cluster[0].nats, cluster[1].nats)
 
 
@@ -190,8 +190,3 @@ def test_an_option_of_the_wrong_type_is_refused_by_name(cluster):
     params = {"message": {"messageId": "m", "parts": [{"text": "reply"}]}, "configuration": {"returnImmediately": "yes"}}
     response = cluster[0].post("/a2a/studio", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params}).json()
     assert "returnImmediately" in response["error"]["message"]
-    client = Wire(cluster[0].nats)
-    client.create_bucket("typed")
-    client.exchange("SUB _INBOX.typed 1\r\n")
-    config = b'{"config": {"deliver_policy": "by_start_sequence", "opt_start_seq": "x"}}'
-    assert b"opt_start_seq: expected a whole number" in client.request("$JS.API.CONSUMER.CREATE.KV_typed", config, "_INBOX.typed")[1]

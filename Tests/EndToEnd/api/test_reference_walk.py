@@ -430,16 +430,6 @@ def votes(walk, ada, bob):
     assert vote in {one["id"] for one in walk("GET", "/api/votes")}
 
 
-def buckets(walk):
-    name, path = uuid.uuid4().hex, "/compat/nats/buckets/{bucket}"
-    walk("PUT", path, name, body={"config": {"max_msgs_per_subject": 2}})
-    assert walk("POST", path + "/revisions", name, body={"key": "a", "data_base64": "MQ=="}) == {"sequence": 1}
-    assert walk("GET", path + "/revisions", name)["revisions"][0]["data_base64"] == "MQ=="
-    assert walk("GET", path, name) in walk("GET", "/compat/nats/buckets")
-    assert walk("DELETE", path + "/revisions", name)["purged"] == 1
-    walk("DELETE", path, name)
-
-
 def cloud_events(walk):
     topic, path = uuid.uuid4().hex, "/compat/cloudevents/topics/{topic}"
     event, structured = {"specversion": "1.0", "source": "/walk", "type": topic}, "application/cloudevents+json"
@@ -464,7 +454,6 @@ def adapters(walk, bob):
         walk("GET", path)
     walk("GET", "/a2a/{agent_id}/.well-known/agent-card.json", bob)
     walk("GET", "/a2a/1.0/{agent_id}/.well-known/agent-card.json", bob)
-    buckets(walk)
     cloud_events(walk)
     message = {"messageId": "1", "role": "ROLE_USER", "parts": [{"text": "hi"}]}
     for path, *names in (("/a2a",), ("/a2a/{agent_id}", bob)):

@@ -271,9 +271,9 @@ async def until(condition, what):
 
 
 async def nats(urls):
-    """`nats-py` 2.17.0: publications, requests, a queue and a bucket. Its clients find other nodes by themselves."""
+    """`nats-py` 2.17.0: publications, requests, a queue, and no JetStream. Its clients find other nodes by themselves."""
     import nats as client
-    from nats.js.errors import BadRequestError, KeyWrongLastSequenceError
+    from nats.js.errors import NoStreamResponseError, ServiceUnavailableError
 
     ada, bob = await client.connect(urls[0], name="ada", reconnect_time_wait=0.1), await client.connect(urls[1], name="bob")
     check(len(ada.servers) == 3, ada.servers)
@@ -299,21 +299,23 @@ async def nats(urls):
     except client.errors.NoRespondersError:
         pass
 
-    bucket = await ada.jetstream().create_key_value(bucket="locks")
-    held = await bucket.create("door", b"ada")
-    other = await bob.jetstream().key_value("locks")
-    watcher = await other.watch("door")
-    check((await watcher.updates()).value == b"ada", "the watcher has seen something else")
-    try:
-        await other.create("door", b"bob")
-        raise SystemExit("both hold the lock")
-    except KeyWrongLastSequenceError:
-        pass
-    try:
-        await bob.jetstream().add_stream(name="orders", subjects=["orders.>"])
-        raise SystemExit("a stream was made")
-    except BadRequestError as error:
-        check("JetStream streams are not supported" in str(error), error)
+    # nats-server raises the same errors when it runs without JetStream.
+    js = ada.jetstream()
+    for call, expected in [
+        (js.account_info, ServiceUnavailableError),
+        (lambda: js.create_key_value(bucket="locks"), ServiceUnavailableError),
+        (lambda: js.key_value("locks"), ServiceUnavailableError),
+        (lambda: js.add_stream(name="orders", subjects=["orders.>"]), ServiceUnavailableError),
+        (lambda: js.publish("$KV.locks.door", b"ada"), NoStreamResponseError),
+        (lambda: js.publish("orders.new", b"1"), NoStreamResponseError),
+    ]:
+        try:
+            await call()
+            raise SystemExit(f"no {expected.__name__}")
+        except expected:
+            pass
+    answer = json.loads((await ada.request("$HYPHA.api", b'{"path":"/api/events/topic/orders.new"}')).data)
+    check(answer == {"status": 200, "body": []}, answer)
 
     await request_node_failure()
     await until(lambda: ada.is_connected and str(ada.connected_url.netloc) not in urls[0], lambda: ada.connected_url)
@@ -323,9 +325,6 @@ async def nats(urls):
     await asyncio.sleep(0.2)
     await bob.publish("jobs.two", b"2")
     await until(lambda: received == [("jobs.two", b"2")], lambda: received)
-    check((await bucket.get("door")).value == b"ada", "the lock is lost")
-    check(await bucket.update("door", b"free", last=held) > held, "")
-    await until(lambda: watcher._updates.qsize() >= 2, lambda: "the watcher has seen nothing")
     answer = json.loads((await ada.request("$HYPHA.api", b'{"path":"/api/events/topic/jobs.one"}')).data)
     check([event["data"] for event in answer["body"]] == [1], answer)
     await ada.close()

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import sys
-from datetime import timedelta
 from uuid import uuid4
 
 
@@ -26,48 +25,18 @@ def raises(kind, text=""):
 
 
 async def nats_core(first, second):
-    """`nats-core` and `nats-key-value`, the official client from 2026 on."""
+    """`nats-core` and `nats-jetstream`, the official client from 2026 on."""
     from nats import jetstream
     from nats.client import connect
-    from nats.jetstream.errors import JetStreamError
-    from nats.key_value import BucketNotFoundError, KeyExistsError, KeyValueConfig, KeyValueOp, create_key_value, delete_key_value, key_value
+    from nats.jetstream.errors import JetStreamNotEnabledError
 
     ada, bob = await connect(first), await connect(second)
-    one, two = jetstream.new(ada, strict=True), jetstream.new(bob, strict=True)
-
-    bucket = await create_key_value(one, KeyValueConfig(bucket="plans", history=3, max_value_size=100, max_bytes=400))
-    other = await key_value(two, "plans")
-    watcher = await other.watch("a.*")
-    assert [await bucket.put("a.b", b"%d" % number) for number in range(5)] == [1, 2, 3, 4, 5]
-    await bucket.put("c", b'{ "x": 1 }')
-    await bucket.delete("a.b")
-    while (entry := await anext(watcher)).operation != KeyValueOp.DELETE:
-        assert entry.key == "a.b"
-    assert [(entry.revision, entry.value) async for entry in await other.history("a.b")] == [(4, b"3"), (5, b"4"), (7, b"")]
-    assert [key async for key in await other.keys()] == ["c"] and (await other.get("c")).value == b'{ "x": 1 }'
-    with raises(JetStreamError, "message size exceeds maximum allowed"):
-        await other.put("c", b"x" * 101)
-    with raises(JetStreamError, "maximum bytes exceeded"):
-        for number in range(5):
-            await other.put(f"k{number}", b"x" * 100)
-    await delete_key_value(one, "plans")
-    with raises(BucketNotFoundError):
-        await key_value(one, "plans")
-
-    locks = await create_key_value(one, KeyValueConfig(bucket="locks", ttl=timedelta(seconds=3)))
-    rival = await key_value(two, "locks")
-    outcomes = await asyncio.gather(*(side.create("door", b"me") for side in (locks, rival) * 4), return_exceptions=True)
-    assert sum(isinstance(outcome, KeyExistsError) for outcome in outcomes) == 7, outcomes
-
-    async def take_lock():
-        with contextlib.suppress(KeyExistsError):
-            return await rival.create("door", b"bob")
-    await eventually(take_lock)
-
-    with raises(JetStreamError, "compression is not supported"):
-        await create_key_value(one, KeyValueConfig(bucket="small", compression=True))
-    with raises(JetStreamError, "JetStream streams are not supported"):
-        await one.create_stream(name="orders", subjects=["orders.>"])
+    plans = await bob.subscribe("plans.*")
+    await bob.flush()
+    await ada.publish("plans.a", b'{ "x": 1 }')
+    assert (await plans.next(timeout=10)).data == b'{ "x": 1 }'
+    with raises(JetStreamNotEnabledError):
+        await jetstream.new(ada).account_info()
 
 
 async def a2a_server(port):

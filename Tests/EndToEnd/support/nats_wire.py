@@ -63,11 +63,6 @@ class Wire:
         self.send(self.publication(subject, payload, inbox, headers))
         return self.message()
 
-    def create_bucket(self, name: str, **config):
-        self.exchange("SUB _INBOX.bucket bucket\r\n")
-        assert b'"error"' not in self.request(f"$JS.API.STREAM.CREATE.KV_{name}", json.dumps(config).encode(), "_INBOX.bucket")[1]
-        self.exchange("UNSUB bucket\r\n")
-
     def rest(self, seconds: float = 10) -> bytes:
         """Everything until the node closes the connection."""
         self.socket.settimeout(seconds)

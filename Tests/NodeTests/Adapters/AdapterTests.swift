@@ -7,7 +7,7 @@ import Testing
 
 /// Executes an adapter's steps against a fake node, and returns the output for the client and for others.
 private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, body: JSONValue)) -> [String] {
-    var (step, seen, shared) = (exchange.first, [String](), nil as (any Sendable)?)
+    var (step, seen) = (exchange.first, [String]())
     while true {
         switch step {
         case .ask(let requests, let then):
@@ -20,9 +20,7 @@ private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, bod
         case .send(let message, let then): (step, seen) = (then(), seen + ["-> \(message.text)"])
         case .publish(let message, let then):
             (step, seen) = (then(), seen + ["\(message.subject) \(String(decoding: message.payload, as: UTF8.self))"])
-        case .update(let change): step = change(&shared, 0)
         case .acting(_, let then): step = then()
-        case .hasSubscribers(_, let then): step = then(true)
         case .beside(_, let then): step = then()
         case .pause(_, let then): step = then()
         case .end(let ending): return seen + ["\(ending.status) \(ending.body?.text ?? "")"]
@@ -37,40 +35,18 @@ extension JSONValue {
 
 @Suite("Adapters for other protocols")
 struct AdapterTests {
-    private func nats(_ subject: String, _ payload: String = "", headers: String = "") -> Exchange {
+    private func nats(_ subject: String, _ payload: String = "") -> Exchange {
         NATSAdapter.routes.first { subject.utf8.starts(with: $0.prefix) }!.begin(
-            .init(
-                subject: subject, headers: Array(headers.utf8), payload: Array(payload.utf8), name: "ada",
-                isAuthenticated: false)
+            .init(subject: subject, headers: [], payload: Array(payload.utf8), name: "ada", isAuthenticated: false)
         )
     }
 
-    @Test("A header of JetStream that a bucket would ignore is refused by name")
-    func unsupportedHeader() {
-        let seen = run(nats("$KV.a.k", "1", headers: "NATS/1.0\r\nNats-Msg-Id: 5\r\n\r\n")) { _ in (201, .null) }
-        #expect(seen.count == 1 && seen[0].contains("nats-msg-id: 5 is not supported"))
-    }
-
-    @Test("A time to live is a number of seconds, or a duration in Go's format")
-    func durations() {
-        let rows: [(String, Int?)] = [
-            ("2", 2_000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("1us", 1), ("", nil), ("1x", nil), ("-1s", nil),
-        ]
-        for (text, expected) in rows { #expect(JetStream.milliseconds(duration: text) == expected) }
-    }
-
-    @Test("A name in a subject cannot terminate the path of a request")
-    func paths() {
-        #expect(
-            run(nats("$KV.a/x?y.k")) { _ in (200, .null) }[0].hasPrefix(
-                "POST /compat/nats/buckets/a%2Fx%3Fy/revisions "))
+    @Test("A request to `$HYPHA.api` with an invalid path or an unknown field is refused")
+    func invalidCalls() {
         let wrong = run(nats("$HYPHA.api", "{\"path\":\"/api/a b\"}")) { _ in (200, .null) }
         #expect(wrong.count == 1 && wrong[0].contains("path: expected a path"))
         let misspelt = run(nats("$HYPHA.api", #"{"path":"/api/tasks","agent":"ada"}"#)) { _ in (200, .null) }
         #expect(misspelt.count == 1 && misspelt[0].contains("agent: unknown field"))
-        #expect(
-            run(nats("$JS.API.STREAM.CREATE.ORDERS")) { _ in (200, .null) }[0].contains(
-                "JetStream streams are not supported"))
     }
 
     @Test("An agent's response is sent in pieces without repetition, and ends with an empty message")

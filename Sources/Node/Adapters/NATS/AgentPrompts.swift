@@ -100,8 +100,8 @@ enum AgentPrompts {
     private static func fail(_ status: Int, _ message: String, to reply: String) -> ExchangeStep {
         guard !reply.isEmpty else { return .end(["message": .string(message)], status: status) }
         let text = String(decoding: message.utf8.prefix(400), as: UTF8.self)
-        return JetStream.end(
-            status: "", [("Nats-Service-Error-Code", "\(status)"), ("Nats-Service-Error", text)], to: reply)
+        let headers = MessageHeaders([("Nats-Service-Error-Code", "\(status)"), ("Nats-Service-Error", text)])
+        return .publish(ExchangeStep.Publication(subject: reply, headers: headers.encoded(), payload: [])) { .silence }
     }
 
     private static func follow(_ id: String, _ cursor: String?, streamed: String, to reply: String) -> ExchangeStep {

@@ -2,8 +2,11 @@ import CRDT
 import JSON
 import Kit
 
-/// The subjects that a node handles itself (docs/guides/nats.md): its HTTP API, SEMP events, direct messages, key-value
-/// buckets, and Synadia's agent protocol.
+/// The subjects that a node handles itself (docs/guides/nats.md): its HTTP API, SEMP events, direct messages, and
+/// Synadia's agent protocol.
+///
+/// JetStream's subjects have no route on purpose. Requests to them get "no responders", which is how clients learn that
+/// a nats-server runs without JetStream.
 package enum NATSAdapter {
     package static let routes = [
         SubjectRoute("$HYPHA.api") {
@@ -18,8 +21,6 @@ package enum NATSAdapter {
         SubjectRoute("$HYPHA.mail.") { Exchange($0.agent, isInOrder: true, send($0, to: $1, by: $0.agent ?? $0.name)) },
         SubjectRoute("$HYPHA.task.") { NATSWorker.receive($0, for: $1) },
         SubjectRoute("$HYPHA.answer.") { Exchange($0.agent, AgentPrompts.answer($0, to: $1)) },
-        SubjectRoute("$KV.") { Exchange($0.agent, isInOrder: true, JetStream.put($0, $1)) },
-        SubjectRoute("$JS.API.") { Exchange($0.agent, JetStream.handle($0, $1)) },
         SubjectRoute(AgentPrompts.subject) { Exchange($0.agent, AgentPrompts.prompt($0, $1, by: $0.agent ?? $0.name)) },
         SubjectRoute(AgentPrompts.status) { request, _ in
             Exchange(request.agent, .end(["type": "status", "data": "ready"]))

@@ -67,10 +67,6 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The peers to which this node has a link, in order.
     package var linkedPeers: [ReplicaID] { engine.cluster.mesh.linkedPeers }
 
-    package var memberTally: (alive: Int, all: Int) {
-        (engine.cluster.membership.aliveCount, engine.cluster.membership.members.count)
-    }
-
     /// Increases whenever a member changes.
     package var memberChangeCount: Int { engine.cluster.memberChanges }
 

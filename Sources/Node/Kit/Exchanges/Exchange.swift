@@ -63,12 +63,6 @@ package indirect enum ExchangeStep: Sendable {
     case send(JSONValue, then: @Sendable () -> ExchangeStep)
     /// Send a publish-subscribe client a message on one of its subscriptions. No other client gets it.
     case publish(Publication, then: @Sendable () -> ExchangeStep)
-    /// Read or change the value that all exchanges of a publish-subscribe client share. It lasts until the client
-    /// disconnects. `nowMs` is on the clock of `APIResponse.atMs`.
-    case update(@Sendable (_ shared: inout (any Sendable)?, _ nowMs: UInt64) -> ExchangeStep)
-    /// Wait until a publish-subscribe client has read most of its pending output, then check whether it is still
-    /// subscribed to a subject.
-    case hasSubscribers(String, then: @Sendable (Bool) -> ExchangeStep)
     /// Start a concurrent exchange for the same client, and continue.
     case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
     /// Make all further requests on behalf of another agent.
@@ -81,18 +75,12 @@ package indirect enum ExchangeStep: Sendable {
     package struct Publication: Sendable {
         package let subject: String
         package var reply = ""
-        /// The subject that the client sees in place of `subject`; empty to show `subject` itself.
-        package var shown = ""
         /// The header block of the protocol; empty for none.
         package var headers: [UInt8] = []
         package var payload: [UInt8]
 
-        package init(
-            subject: String, reply: String = "", shown: String = "", headers: [UInt8] = [],
-            payload: [UInt8]
-        ) {
-            (self.subject, self.reply, self.shown) = (subject, reply, shown)
-            (self.headers, self.payload) = (headers, payload)
+        package init(subject: String, reply: String = "", headers: [UInt8] = [], payload: [UInt8]) {
+            (self.subject, self.reply, self.headers, self.payload) = (subject, reply, headers, payload)
         }
     }
 
@@ -133,11 +121,6 @@ package indirect enum ExchangeStep: Sendable {
     package static func send(each messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> Self) -> Self {
         guard let first = messages.first else { return then() }
         return .send(first) { .send(each: messages.dropFirst(), then: then) }
-    }
-    /// Publishes several messages, one after the other.
-    package static func publish(each messages: ArraySlice<Publication>, then: @escaping @Sendable () -> Self) -> Self {
-        guard let first = messages.first else { return then() }
-        return .publish(first) { .publish(each: messages.dropFirst(), then: then) }
     }
     package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep {
         .end(Ending(status: status, body: body))

@@ -5,7 +5,7 @@ import JSON
 /// On the wire they are a block of a version line, `name: value` lines and an empty line. Parsing loses the exact
 /// spacing and any bytes that are not UTF-8, so code that forwards a client's headers must keep the original block.
 package struct MessageHeaders: Sendable {
-    /// The rest of the first line, such as `404 No Messages`. It is written, but not parsed.
+    /// The rest of the first line, such as `503`. It is written, but not parsed.
     package var status = ""
     package var fields: [(name: String, value: String)] = []
 

@@ -10,15 +10,14 @@ package enum SubjectInput: Sendable {
     /// Deliver a message that an adapter is handling to its subscribers as well, if the client may publish it.
     case pass(SessionID, SubjectCommand)
     /// Deliver an adapter's response. Only this connection's subscriptions receive it, so a client can neither make the
-    /// node publish to other clients nor read their responses. If `shown` is not empty, it replaces the subject that
-    /// the client sees.
-    case respond(SessionID, SubjectCommand, shown: Range<Int>)
+    /// node publish to other clients nor read their responses.
+    case respond(SessionID, SubjectCommand)
     case closed(SessionID)
 
     package var session: SessionID {
         switch self {
         case .opened(let session, _, _), .commands(let session, _), .pass(let session, _),
-            .respond(let session, _, _), .closed(let session):
+            .respond(let session, _), .closed(let session):
             session
         }
     }
@@ -58,8 +57,6 @@ package struct SubjectCall: Sendable {
     package let subject: String
     /// The subject on which the client expects a response; empty for none.
     package let reply: String
-    /// The header block as it arrived; empty for none.
-    package let headerBlock: [UInt8]
     private let headers: MessageHeaders
     package let payload: [UInt8]
     /// The name that the client gave when it connected.
@@ -70,7 +67,7 @@ package struct SubjectCall: Sendable {
         subject: String, reply: String = "", headers: [UInt8], payload: [UInt8], name: String, isAuthenticated: Bool
     ) {
         (self.subject, self.payload, self.name, self.isAuthenticated) = (subject, payload, name, isAuthenticated)
-        (self.reply, headerBlock, self.headers) = (reply, headers, MessageHeaders(block: headers))
+        (self.reply, self.headers) = (reply, MessageHeaders(block: headers))
     }
 
     /// The value of a header, by its lower-case name.

@@ -26,8 +26,6 @@ package struct JSONField<Record: Sendable>: Sendable {
     /// record.
     var parts: [Part]
 
-    package var names: [String] { parts.map(\.name) }
-
     /// A field that may be missing or null. Then the property keeps its initial value.
     package static func field<Value>(
         _ name: String, _ path: Path<Value>, _ type: JSONType<Value>, _ about: String = ""

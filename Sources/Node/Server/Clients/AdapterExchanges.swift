@@ -41,8 +41,6 @@ final class AdapterExchanges: LoopObserver {
         /// The queue of the client's in-order exchanges. The first one is running.
         var line: [Running] = []
         var exchanges = 0
-        /// See `ExchangeStep.update`.
-        var shared: (any Sendable)?
 
         init(_ clock: CompactVector? = nil) { self.clock = clock }
     }
@@ -55,9 +53,6 @@ final class AdapterExchanges: LoopObserver {
     /// The limit on queued in-order exchanges. At the limit, reading from the client pauses until half of them are
     /// done.
     private static let maximumQueued = 1_024
-    /// `ExchangeStep.hasSubscribers` waits while a client has more unread bytes than this, and checks at this interval.
-    private static let maximumUnsentBytes = 1 << 20
-    private static let unsentCheckMicroseconds: UInt64 = 5_000
     /// How long a client that has closed its sending side may wait for its response.
     private static let graceMicroseconds: UInt64 = 1_000_000
     private var closings: [(due: UInt64, connection: ConnectionID)] = []
@@ -125,10 +120,7 @@ final class AdapterExchanges: LoopObserver {
         guard asking.exchanges - asking.line.count < Self.maximumExchanges || exchange.isInOrder else {
             let text =
                 "this client has \(asking.exchanges) open requests, which is the limit; retry when one has finished"
-            let refusal: JSONValue = [
-                "status": .number(503), "body": NodeError.unavailable(text).json,
-                "error": ["code": .number(503), "description": .string(text)],
-            ]
+            let refusal: JSONValue = ["status": .number(503), "body": NodeError.unavailable(text).json]
             guard !reply.isEmpty else { return side.nats.refuse(publishTo: subject, text, client) }
             return side.nats.respond(
                 ExchangeStep.Publication(subject: reply, payload: refusal.encoded()), to: client)
@@ -302,11 +294,7 @@ final class AdapterExchanges: LoopObserver {
             let due = pauses.filter { $0.due <= now }
             pauses.removeAll { $0.due <= now }
             for (_, exchange) in due {
-                switch exchange.next {
-                case .pause(_, let then)?: go(on: exchange, then())
-                case .hasSubscribers?: ready.append(exchange)
-                default: break
-                }
+                if case .pause(_, let then)? = exchange.next { go(on: exchange, then()) }
             }
         }
         guard !ready.isEmpty else { return }
@@ -333,7 +321,6 @@ final class AdapterExchanges: LoopObserver {
             case .acting(let agent, let then):
                 exchange.claim.agent = Name(agent)
                 exchange.next = then()
-            case .update(let change): exchange.next = change(&exchange.client.shared, loop.now / 1_000)
             case .beside(let other, let then):
                 let new = Running(side.server.makeConnectionID(), exchange.claim, exchange.client)
                 new.inbox = exchange.inbox.map { ($0.client, "") }
@@ -341,11 +328,6 @@ final class AdapterExchanges: LoopObserver {
                 exchange.client.exchanges += 1
                 go(on: new, other)
                 exchange.next = then()
-            case .hasSubscribers(let subject, let then):
-                if let inbox = exchange.inbox, side.server.unsentBytes(inbox.client) > Self.maximumUnsentBytes {
-                    return pauses.append((loop.now + Self.unsentCheckMicroseconds, exchange))
-                }
-                exchange.next = then(exchange.inbox.map { side.nats.hasSubscribers(subject, by: $0.client) } ?? false)
             case .send(let message, let then):
                 guard begin(exchange) else { return end(exchange.connection) }
                 send(message, to: exchange)

@@ -60,12 +60,12 @@ final class NATSClients {
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] {
         let isRequired: JSONValue? = isSecured ? .bool(true) : nil
         if remote != nil { greetings += 1 }
-        // Clients enable features by `version`. Time to live for single keys needs 2.11. `go` is a required field.
+        // Clients enable features by `version`. `go` is a required field.
         let info = JSONValue.members([
             "server_id": .string(settings.name), "server_name": .string(settings.name), "version": "2.11.0",
             "go": "swift", "hypha": .string(Engine.version), "host": .string(settings.address?.host ?? ""),
             "port": .number(Int(settings.address?.port ?? 0)), "proto": .number(1), "headers": .bool(true),
-            "max_payload": .number(NATSParser.maximumPayload), "jetstream": .bool(true),
+            "max_payload": .number(NATSParser.maximumPayload),
             "client_id": remote == nil ? nil : .number(greetings),
             "client_ip": remote.flatMap { HostPort("\($0)") }.map { .string($0.host) },
             "connect_urls": addresses.count < 2 ? nil : .texts(addresses),
@@ -320,16 +320,11 @@ final class NATSClients {
         side.exchanges.begin(route.begin(call), for: connection, client.credential, call: call)
     }
 
-    /// Whether a client is subscribed to a subject.
-    func hasSubscribers(_ subject: String, by connection: ConnectionID) -> Bool {
-        clients[connection]?.subjects.mayMatch(Array(subject.utf8).span.bytes) ?? false
-    }
-
     /// Sends an adapter's message to the client that the adapter works for.
     func respond(_ message: ExchangeStep.Publication, to connection: ConnectionID) {
         var message = message
         guard !message.subject.isEmpty,
-            [message.subject, message.reply, message.shown].allSatisfy({
+            [message.subject, message.reply].allSatisfy({
                 $0.utf8.count <= NATSParser.maximumLine && $0.utf8.allSatisfy { $0 > 0x20 }
             })
         else { return }
@@ -341,14 +336,14 @@ final class NATSClients {
                 .encoded()
         }
         var (bytes, ranges) = ([UInt8](), [Range<Int>]())
-        for part in [message.subject, message.reply, message.shown].map({ Array($0.utf8) }) + [message.headers] {
+        for part in [message.subject, message.reply].map({ Array($0.utf8) }) + [message.headers] {
             ranges.append(bytes.count..<bytes.count + part.count)
             bytes += part
         }
         let payload = bytes.count..<bytes.count + message.payload.count
         bytes += message.payload
         let command = SubjectCommand.publish(
-            subject: ranges[0], reply: ranges[1], headers: ranges[3], payload: payload, isStored: false)
-        side.feed(.subjects(.respond(SessionID(connection.rawValue), command, shown: ranges[2])), bytes.span.bytes)
+            subject: ranges[0], reply: ranges[1], headers: ranges[2], payload: payload, isStored: false)
+        side.feed(.subjects(.respond(SessionID(connection.rawValue), command)), bytes.span.bytes)
     }
 }

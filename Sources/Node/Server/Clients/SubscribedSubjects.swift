@@ -1,10 +1,10 @@
 import CRDT
 import JSON
 
-/// A NATS client's subscribed subjects. Adapters use them to stop sending after the client has unsubscribed.
+/// A NATS client's subscribed subjects. They show whether the client may receive an event that it publishes.
 ///
 /// A pattern is recorded as the hash of its leading literal segments, so a lookup takes a few probes however many
-/// subscriptions there are. It can therefore report a match that does not exist, which only delays the adapter's cleanup.
+/// subscriptions there are. It can therefore report a match that does not exist, which only ends a batch early.
 struct SubscribedSubjects {
     private static let maximumCount = 12_000, maximumEnding = 1_024, maximumSegments = 8
 

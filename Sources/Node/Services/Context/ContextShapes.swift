@@ -40,7 +40,7 @@ extension Contexts {
 
         package init() {}
 
-        package init(_ namespace: Name, _ name: Name) { (self.namespace, self.name) = (namespace, name) }
+        init(_ namespace: Name, _ name: Name) { (self.namespace, self.name) = (namespace, name) }
 
         package func validate() throws(NodeError) {
             guard name != "history", name != "watch" else {
@@ -61,13 +61,8 @@ extension Contexts {
             return entry
         }
 
-        /// The stored value, even if it has expired and is about to be removed.
-        package func value(_ tx: borrowing Transaction) throws(NodeError) -> JSONValue? {
-            try field.value(of: namespace, tx)?.value
-        }
-
         /// The hybrid timestamp of the key's last write.
-        package func stamp(_ tx: borrowing Transaction) -> HybridTimestamp? {
+        func stamp(_ tx: borrowing Transaction) -> HybridTimestamp? {
             tx.documents.field(field.name, of: document)?.stamp
         }
     }
@@ -99,8 +94,6 @@ extension Contexts {
         package init() {}
 
         package init(deleting key: Key) { self.key = key }
-
-        package init(_ key: Key, value: JSONValue) { (self.key, self.value) = (key, value) }
 
         func writer(_ tx: borrowing Transaction) throws(NodeError) -> Name? {
             let writer = try tx.caller.agent(or: agent, "agent_id")

@@ -52,15 +52,11 @@ extension Contexts {
 
     /// Removes a key, unless it was written again and has not expired.
     private func remove(expired key: Key, _ tx: inout Transaction) throws(NodeError) {
-        guard let entry = try key.field.value(of: key.namespace, tx), entry.untilMs ?? .max <= tx.nowMs else { return }
-        try Self.remove(key, as: .expire, &tx)
-    }
-
-    /// Removes the version of a key that this node has. Unlike a deletion, this loses to any concurrent write.
-    package static func remove(_ key: Key, as action: Action, _ tx: inout Transaction) throws(NodeError) {
-        guard let value = try key.value(tx), let written = key.stamp(tx) else { return }
+        guard let entry = try key.field.value(of: key.namespace, tx), entry.untilMs ?? .max <= tx.nowMs,
+            let written = key.stamp(tx)
+        else { return }
         try tx.put(key.document, [.expire(field: key.field.name, written: written)])
-        try publish(action, key, from: value, to: .null, by: tx.caller.agent, &tx)
+        try Self.publish(.expire, key, from: entry.value, to: .null, by: nil, &tx)
     }
 }
 

@@ -18,7 +18,7 @@ package struct Contexts: Service {
     /// Small enough for a change event to hold both the old and the new value.
     static let maximumValueBytes = 512 << 10
     /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
-    package static let maximumDepth = 100
+    static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
 
     var maximumNamespaces = 10_000
@@ -63,7 +63,7 @@ package struct Contexts: Service {
     }
 
     /// The keys of a namespace in order, including expired ones that have not been removed yet.
-    package static func keys(in namespace: Name, _ tx: borrowing Transaction) -> [Name] {
+    private static func keys(in namespace: Name, _ tx: borrowing Transaction) -> [Name] {
         var keys: [Name] = []
         tx.documents.readFields(of: Array(DocumentKind.context.name(namespace).utf8).span.bytes) { field, _, _ in
             field.withUnsafeBytes { keys.append(Name(bytes: $0.dropFirst(entries.prefix.utf8.count))) }

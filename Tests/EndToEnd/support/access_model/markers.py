@@ -1,20 +1,16 @@
 """Unique words that show where data went, and the names that one round uses."""
 
-import base64
 import re
 from dataclasses import dataclass
 
 from .grants import REFUSED_NAMESPACES, Grants, Place
 
 MARKER = re.compile(rb"mk\d{8}z")
-# JetStream responses carry their payload in base64.
-ENCODED = re.compile(rb'"data":"([A-Za-z0-9+/]{12,}={0,2})"')
 SOORMA_TOPICS = ("action-requests", "action-results", "business-facts")
 
 
 def find_markers(data: bytes) -> set[str]:
-    decoded = [base64.b64decode(text) for text in ENCODED.findall(data) if len(text) % 4 == 0]
-    return {marker.decode() for marker in MARKER.findall(b" ".join([data, *decoded]))}
+    return {marker.decode() for marker in MARKER.findall(data)}
 
 
 @dataclass

@@ -378,7 +378,6 @@ def subscribe_to(client: Client, draw: Inputs, choice: str):
     subjects = {
         "inboxes": ["_INBOX.>", "_INBOX.*.*", "*.*.2", f"{inbox}.*", f"{inbox}.2"],
         "node subjects": ["$HYPHA.>", "$HYPHA.*.>", "$HYPHA.mail.*", f"$HYPHA.mail.{draw.agent()}", "$HYPHA.api",
-                          "$KV.>",
                           *(f"$HYPHA.{kind}.{name}" for kind in ("scope", "signal") for name in (">", draw.name()))],
     }.get(choice) or [">", "*", draw.pattern(), draw.topic(), *draw.names.shared, f"hypha.context.{draw.name()}"]
     queue = draw.name() if choice == "queue" else ""
@@ -412,26 +411,6 @@ def direct_the_response_to_another_subject(client: Client, draw: Inputs):
     for _ in range(3):
         call = api_call(Request("POST", "/api/events", draw.event(topic=draw.name(), source=draw.names.me)))
         send_nats_requests(client, draw, call, reply=foreign_subject(draw))
-
-
-@operation("NATS")
-def use_buckets(client: Client, draw: Inputs):
-    for bucket in (*draw.names.workflows, draw.namespace()):
-        subject = f"$KV.{bucket}.{draw.name()}"
-        send_nats_requests(client, draw, (f"$JS.API.STREAM.CREATE.KV_{bucket}", {}))
-        send_nats_requests(client, draw, (f"$JS.API.STREAM.MSG.GET.KV_{bucket}", {"last_by_subj": subject}),
-                           (f"$JS.API.DIRECT.GET.KV_{bucket}", {"last_by_subj": f"$KV.{bucket}.>"}), ("$JS.API.STREAM.LIST", {}),
-                           (f"$JS.API.STREAM.INFO.KV_{bucket}", {}), (f"$KV.{bucket}.{draw.name()}", draw.text()))
-
-
-@operation("NATS", "own inbox", "another subject")
-def watch_a_bucket_at(client: Client, draw: Inputs, target: str):
-    bucket, inbox = draw.workflow(), new_inbox(draw)
-    subject = f"{inbox}.2" if target == "own inbox" else foreign_subject(draw)
-    config = {"deliver_subject": subject, "filter_subject": f"$KV.{bucket}.>", "deliver_policy": "last_per_subject"}
-    send_nats_requests(client, draw, (f"$JS.API.STREAM.CREATE.KV_{bucket}", {}))
-    client.nats(NATS.subscribe(f"{inbox}.*", 1), NATS.publish(f"$KV.{bucket}.own", draw.text(), f"{inbox}.1"),
-                NATS.publish(f"$JS.API.CONSUMER.CREATE.KV_{bucket}", {"config": config}, f"{inbox}.1"))
 
 
 # MCP and A2A

@@ -406,32 +406,3 @@ def nats_open_requests(t):
     assert b"1024" in client.until(b"}\r\n").replace(b",", b"")
     t.send(DELETE("/api/tasks/t", by="ada"))
     t.await_metric('requests_waiting{route="tasks"}', 0)
-
-
-@probe("buckets")
-def nats_buckets(t):
-    t.fill(1_000, lambda number: PUT(f"/compat/nats/buckets/b{number}", {}))
-    t.send(PUT("/compat/nats/buckets/more", {}), 507)
-    assert len(t.get("/compat/nats/buckets?limit=1000")) == 1_000
-
-
-@probe("revisions of a bucket", slow=True)
-def nats_revisions(t):
-    t.send(PUT("/compat/nats/buckets/b", {"config": {"max_msgs_per_subject": 64}}))
-    t.fill(50_100, lambda number: POST("/compat/nats/buckets/b/revisions", {"key": f"k{number % 1_000}"}))
-    bucket = t.get("/compat/nats/buckets/b")
-    assert (bucket["revisions"], bucket["keys"], bucket["first_sequence"]) == (50_000, 1_000, 101)
-    t.read("/compat/nats/buckets/b/revisions?keys=*&max=1000")
-    while t.send(DELETE("/compat/nats/buckets/b"))["more"]:
-        pass
-
-
-@probe("consumers of one client", slow=True)
-def nats_consumers(t):
-    client = t.nats()
-    client.create_bucket("b")
-    client.exchange("SUB _INBOX.c 1\r\n")
-    request = nats_publish("$JS.API.CONSUMER.CREATE.KV_b", encode({"config": {"inactive_threshold": 10**12}}), "_INBOX.c")
-    for count, expected in [(500, b"num_pending")] * 20 + [(1, b"maximum consumers")]:
-        client.send(request * count)
-        assert all(expected in client.message()[1] for _ in range(count))

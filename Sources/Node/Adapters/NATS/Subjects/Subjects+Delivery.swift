@@ -11,15 +11,8 @@ struct SubjectMessage {
     /// The header block, from `NATS/1.0` through the empty line.
     let headers: Range<Int>
     let payload: Range<Int>
-    /// The subject that local subscribers see.
-    var shown: Range<Int>
     /// The payload is the `data` of a dead letter, which not every subscriber may read.
     var isDeadLetter = false
-
-    init(subject: Range<Int>, reply: Range<Int>, headers: Range<Int>, payload: Range<Int>) {
-        (self.subject, self.reply, self.headers, self.payload) = (subject, reply, headers, payload)
-        shown = subject
-    }
 }
 
 /// The subscriptions and peers that match a subject.
@@ -349,9 +342,9 @@ private struct WrittenMessage {
         let parts = parts
         let frame = tx.clients.frame { out, _ in
             let opening: StaticString = hasHeaders ? "HMSG " : "MSG "
-            out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.shown.count + 1))
+            out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.subject.count + 1))
             out.append(constant: opening)
-            out.append(copying: bytes.extracting(parts.shown))
+            out.append(copying: bytes.extracting(parts.subject))
             out += [32, 32]
             if !parts.reply.isEmpty {
                 out.append(copying: bytes.extracting(parts.reply))

@@ -110,10 +110,9 @@ package struct Subjects: Service {
             } catch {
                 counters.refused += 1
             }
-        case .respond(let session, let command, let shown):
+        case .respond(let session, let command):
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
-            var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
-            if !shown.isEmpty { message.shown = shown }
+            let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             respond(message, bytes, to: session, &tx)
         case .commands(let session, let commands):
             clients[session]?.caller = tx.caller
@@ -245,9 +244,6 @@ package struct Subjects: Service {
             clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions
         else {
             throw Self.tooManySubscriptions
-        }
-        guard !interest.pattern.starts(with: "$KV.".utf8) else {
-            throw NodeError.invalid("the writes to a bucket are not published; watch the bucket instead")
         }
         try checkMaySubscribe(interest, pattern, tx)
         if let old = clients[session]?.subscriptions[number] { end(old) }
