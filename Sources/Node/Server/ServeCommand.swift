@@ -60,7 +60,6 @@ struct ServeCommand: Command, Equatable {
     /// Read commands from standard input, and exit when it closes. `hypha cluster` starts nodes like this, so that none
     /// outlives it, and prefixes their log lines with their names.
     var obeysStdin = false
-    var ioThreads = 0
     var testEcho = false
 
     static let page = HelpPage(
@@ -178,9 +177,6 @@ struct ServeCommand: Command, Equatable {
                 "ack-timeout", "DURATION", \.ackTimeoutMs,
                 "How long a request waits for other nodes", default: "5s",
                 Read.duration(0...60_000)),
-            .value(
-                "io-threads", "N", \.ioThreads, "Threads for client connections; 0 uses the main thread",
-                default: "0", Read.integer(0...16)),
             .value(
                 "log-file", "FILE", \.logFile, "Append log lines to this file", default: "standard error", Read.text),
             .value(

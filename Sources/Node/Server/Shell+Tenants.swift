@@ -14,7 +14,7 @@ extension Shell {
         tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
         // The node's own core refuses further posts of a removed tenant. Stop pipelining them, so that the refusals do
         // not overtake responses that the tenant's core still holds.
-        if !removed.isEmpty { clients.run { $0.routeAgain() } }
+        if !removed.isEmpty { clients.routeAgain() }
         for identity in removed {
             guard let tenant = tenants.instances[identity.id] else { continue }
             log(.info, "no longer serving the tenant \(identity.name)")

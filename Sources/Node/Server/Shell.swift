@@ -54,7 +54,7 @@ private var serveArguments: [String] { Array(CommandLine.arguments.dropFirst(2))
 /// It runs one event loop, which turns socket activity, timers and disk results into inputs for `NodeCore`, and
 /// executes the effects that the core returns. All cores, the node's own and one for each tenant (`Instance`), run on
 /// the loop's thread. Blocking work has its own threads: the disk (`DiskThread`), name resolution (`SeedResolver`) and
-/// logging (`LogWriter`). With `--io-threads`, client sockets move to threads too (`ClientThreads`).
+/// logging (`LogWriter`).
 final class Shell {
     /// How long a leaving node waits for its clients and peers, in microseconds. The process must exit within 5 s of
     /// SIGTERM.
@@ -76,10 +76,7 @@ final class Shell {
     /// The initial settings of tenants' cores.
     var settings: NodeSettings
     let directory: String
-    /// The client-facing servers: one on this loop, or one for each I/O thread. Empty once the threads own them.
-    private var sides: [ClientSide] = []
-    var clients: (any Clients)!
-    private var threads: ClientThreads?
+    private(set) var clients: ClientSide!
     /// The peer addresses last sent to the tenants' cores.
     var announcedPeers: [Address] = []
     /// This node's NATS client address, and the addresses of all nodes as last sent to `clients`.
@@ -130,16 +127,14 @@ final class Shell {
         let bound = try listenForPeers(on: gossip)
         if options.discovers { datagrams.join(SocketAddress(Address.multicastGroup(port: bound.port))) }
         let urls = try listenForClients(options, descriptors: descriptors)
-        for side in sides {
-            side.authorities = Array(certificates.authorities.joined().utf8)
-            try side.updateCredentials {
-                $0.webTokens = try WebTokens(options.webTokens)
-                ($0.tickets, $0.operatorTokens) = (Tickets(found.secrets), Self.operatorTokens(found.secrets))
-            }
+        publishAuthorities()
+        try clients.updateCredentials {
+            $0.webTokens = try WebTokens(options.webTokens)
+            ($0.tickets, $0.operatorTokens) = (Tickets(found.secrets), Self.operatorTokens(found.secrets))
         }
         loop.onTurnMeasured = { [unowned self] took in
             turns.observe(took)
-            if threads == nil { sides[0].turnEnded(took: took) }
+            clients.turnEnded(took: took)
         }
         settings = NodeSettings(
             name: options.name, replica: settings.replica, advertise: Address(advertise ?? bound),
@@ -174,7 +169,7 @@ final class Shell {
         settings.ackTimeoutMs = options.ackTimeoutMs
         own = try start(settings, store)
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
-            sides.first?.passPosts()
+            clients.passPosts()
             guard isDurable else { return }
             feed(.turnEnded)
             for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
@@ -186,8 +181,6 @@ final class Shell {
         loop.onWake = { [unowned self] in
             for instance in instances { takeDiskResults(of: instance) }
             takeSeeds()
-            threads?.takeInputs { take($0, $1) }
-            carryOut(own)
         }
         loop.onDeadline = { [unowned self] now in
             if let leavingUntil, now >= leavingUntil { return loop.stop() }
@@ -315,7 +308,7 @@ final class Shell {
         // Rebuild the TLS identity, so that client certificates signed with a dropped key are no longer accepted.
         renewCertificate()
         let (tickets, tokens) = (Tickets(secrets), Self.operatorTokens(secrets))
-        clients.run { $0.updateCredentials { ($0.tickets, $0.operatorTokens) = (tickets, tokens) } }
+        clients.updateCredentials { ($0.tickets, $0.operatorTokens) = (tickets, tokens) }
         publishAuthorities()
     }
 
@@ -343,37 +336,29 @@ final class Shell {
         settings.request.longBodies = Router.standard.endpoints.compactMap { endpoint in
             endpoint.operation.maximumBodyBytes.map { (Array(endpoint.operation.path.utf8), $0) }
         }
-        settings.connections /= max(1, options.ioThreads)
         let node = ClientSide.NodeProperties(
             hasEcho: options.testEcho, descriptors: descriptors, gossip: datagrams.address, log: log)
-        for number in 0..<max(1, options.ioThreads) {
-            settings.server = number
-            let loop = options.ioThreads == 0 ? loop : try EventLoop()
-            sides.append(ClientSide(loop, settings, gate: Self.gate(options), node))
-        }
+        clients = ClientSide(loop, settings, gate: Self.gate(options), node)
         var urls: [String] = []
         for place in options.http {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
-            let address = try sides[0].server.listen(on: Self.address(of: place), as: identity)
+            let address = try clients.server.listen(on: Self.address(of: place), as: identity)
             urls.append("\(identity == nil ? "http" : "https")://\(address)")
         }
         for place in options.nats {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
-            let address = try sides[0].server.listen(
+            let address = try clients.server.listen(
                 on: Self.address(of: place), option: "--nats", as: identity, isLineProtocol: true)
             // Prefer to advertise an address that other machines can reach.
             if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.advertised(address, options) }
         }
-        for side in sides {
-            side.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
-            side.nats.settings.name = options.name
-            side.nats.settings.address = HostPort(pubSubAddress)
-            side.nats.settings.requiresToken =
-                options.anonymous == .some(.none) || options.isInsecure && options.networkRole == .none
-            side.publicURL = options.publicURL
-            side.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
-        }
-        for side in sides.dropFirst() { try side.server.listen(sharingWith: sides[0].server) }
+        clients.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
+        clients.nats.settings.name = options.name
+        clients.nats.settings.address = HostPort(pubSubAddress)
+        clients.nats.settings.requiresToken =
+            options.anonymous == .some(.none) || options.isInsecure && options.networkRole == .none
+        clients.publicURL = options.publicURL
+        clients.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
         return urls
     }
 
@@ -397,7 +382,7 @@ final class Shell {
         do {
             guard let identity = try certificates.renewed() else { return }
             trust(certificates.clientAuthorities, from: .certificates)
-            clients.run { $0.server.use(identity) }
+            clients.server.use(identity)
             log(.info, "installed a new TLS certificate")
         } catch {
             log(.error, "still using the old TLS certificate: \(error)")
@@ -412,38 +397,22 @@ final class Shell {
 
     /// Updates `/authority.pem` after the keys or the name constraints have changed.
     private func publishAuthorities() {
-        let authorities = Array(certificates.authorities.joined().utf8)
-        clients.run { $0.authorities = authorities }
-    }
-
-    /// Starts accepting clients, on this loop or on I/O threads.
-    private func beginServing() {
-        if sides[0].loop !== loop {
-            let threads = ClientThreads(sides, loop) { [unowned self] in drained() }
-            (clients, self.threads, sides) = (threads, threads, [])
-        } else {
-            clients = sides[0]
-            sides[0].onDrained = { [unowned self] in drained() }
-            sides[0].feed = { [unowned self] in
-                take($0, $1)
-                carryOut(own)
-            }
-        }
+        clients.authorities = Array(certificates.authorities.joined().utf8)
     }
 
     /// Serves until the node has left, and returns the exit code.
     func run() -> Int32 {
         // Refresh the loop's cached time, because reading the data directory may have taken long.
         loop.updateClock()
-        beginServing()
+        clients.onDrained = { [unowned self] in drained() }
+        clients.feed = { [unowned self] in take($0, $1) }
         announceMembers()
         feed(.tick)
         seeds.look()
         manager?.ready("serving")
         loop.run()
         links.shutDown()
-        threads?.shutDown()
-        for side in sides { side.server.shutDown() }
+        clients.server.shutDown()
         for instance in instances { instance.close() }
         log(.info, "stopped")
         return exitCode
@@ -460,14 +429,11 @@ final class Shell {
 
     /// Applies the settings that take effect without a restart.
     func apply(_ options: ServeCommand) {
-        let gate = Self.gate(options)
-        clients.run { $0.use(gate) }
+        clients.use(Self.gate(options))
         do throws(Problem) {
             let tokens = try WebTokens(options.webTokens)
-            clients.run { side in
-                side.updateCredentials { $0.webTokens = tokens }
-                side.reportWebTokens()
-            }
+            clients.updateCredentials { $0.webTokens = tokens }
+            clients.reportWebTokens()
         } catch {
             log(.error, "the keys for JSON Web Tokens were not reloaded: \(error)")
         }
@@ -514,7 +480,7 @@ final class Shell {
         carryOut(instance)
     }
 
-    /// Handles a client's input. Its effects are batched with those of the following inputs.
+    /// Passes a client's input to the core of its tenant.
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan) {
         if case .signers(let source, let signers) = input { return trust(signers, from: source) }
         guard !tenants.isEmpty else { return take(input, bytes, own) }
@@ -524,22 +490,16 @@ final class Shell {
         var input = input
         guard let tenant = tenants.route(&input) else { return take(input, bytes, own) }
         take(input, bytes, tenant)
-        carryOut(tenant)
     }
 
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) {
-        // Flush early, so that many large responses are not in memory at once.
-        if instance.effects.bytes.count > 1 << 20 || instance.effects.list.count > 1 << 16 { carryOut(instance) }
-        switch input {
-        case .request(let id, let request, let claim, let token, let ack) where request.needsAttachment:
+        if case .request(let id, let request, let claim, let token, let ack) = input, request.needsAttachment {
             let completed = attachment(for: request, instance).map(request.attaching) ?? request
-            return instance.handle(.request(id, completed, by: claim, after: token, ack: ack), bytes, at: loop.now)
-        case .sessionOverran(let session, _):
-            carryOut(instance)
-            clients.acknowledgeOverrun(of: session)
-        default: break
+            instance.handle(.request(id, completed, by: claim, after: token, ack: ack), bytes, at: loop.now)
+        } else {
+            instance.handle(input, bytes, at: loop.now)
         }
-        instance.handle(input, bytes, at: loop.now)
+        carryOut(instance)
     }
 
     /// The data that the server attaches to a request because the core cannot produce it: random key material, a new
@@ -557,12 +517,12 @@ final class Shell {
         return metrics.status(tenantProblem: [.diskFull, .diskStuck].first(where: problems.contains))
     }
 
-    /// Notifies the client sides and the tenants' cores when the set of nodes has changed.
+    /// Notifies the client side and the tenants' cores when the set of nodes has changed.
     private func announceMembers() {
         let now = own.core.engine.cluster.membership.members.compactMap(\.url)
         if now != members {
             members = now
-            clients.run { $0.members = now }
+            clients.members = now
             let before = certificates.constraints
             certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
             if certificates.constraints != before { publishAuthorities() }
@@ -570,7 +530,7 @@ final class Shell {
         let addresses = pubSubAddress.isEmpty ? [] : own.core.natsAddresses
         if addresses != natsAddresses {
             natsAddresses = addresses
-            clients.run { $0.nats.addresses = addresses }
+            clients.nats.addresses = addresses
         }
         guard !tenants.isEmpty else { return }
         let peers = peers
@@ -604,13 +564,11 @@ final class Shell {
         // reuse.
         var work = Effects()
         swap(&work, &instance.effects)
-        clients.begin(work.bytes)
         if instance === own {
             perform(work.list, work.bytes.span.bytes)
         } else {
             perform(work.list, work.bytes.span.bytes, of: instance)
         }
-        clients.finish(&work.bytes)
         work.removeAll()
         swap(&work, &instance.effects)
     }

@@ -14,12 +14,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     private var spares: [ConnectionID] = []
     private var freeSlots: [Int32] = []
     private var serial: UInt64 = 0
-    private struct Endpoint {
-        let listener: Listener
-        let isSecured: Bool
-        let isLineProtocol: Bool
-    }
-    private var listeners: [Endpoint] = []
+    private var listeners: [Listener] = []
     /// The TLS terminators for HTTP listeners (`proxy`) and line-protocol listeners (`lineProxy`).
     private var proxy: TLSProxy?
     private var lineProxy: TLSProxy?
@@ -71,7 +66,7 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     package var counters: TransportCounters {
         var now = counts
-        now.refusedConnections += listeners.reduce(0) { $0 + $1.listener.errors }
+        now.refusedConnections += listeners.reduce(0) { $0 + $1.errors }
         return now
     }
 
@@ -131,7 +126,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         let listener = try Listener(loop, on: address, option: option) { [unowned self] descriptor, remote in
             accept(descriptor, from: remote, isSecured: isSecured, isLineProtocol: isLineProtocol)
         }
-        listeners.append(Endpoint(listener: listener, isSecured: isSecured, isLineProtocol: isLineProtocol))
+        listeners.append(listener)
         return listener.address
     }
 
@@ -176,19 +171,6 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// one.
     private var taken: Int { counts.open + (proxy?.descriptors ?? 0) + (lineProxy?.descriptors ?? 0) }
 
-    /// Accepts clients on the listening sockets of another server, which runs on another thread. Whichever server is
-    /// idle takes the next connection.
-    package func listen(sharingWith other: ClientServer) throws(SocketError) {
-        if let identity = other.proxy?.identity { use(identity) }
-        for endpoint in other.listeners {
-            let own = try Listener(loop, sharingWith: endpoint.listener) { [unowned self] descriptor, remote in
-                accept(descriptor, from: remote, isSecured: endpoint.isSecured, isLineProtocol: endpoint.isLineProtocol)
-            }
-            listeners.append(
-                Endpoint(listener: own, isSecured: endpoint.isSecured, isLineProtocol: endpoint.isLineProtocol))
-        }
-    }
-
     /// Starts serving a connected stream socket. Returns nil and closes the socket if the server is full or draining.
     @discardableResult
     package func adopt(
@@ -212,7 +194,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             connections.append(nil)
         }
         serial += 1
-        let id = ConnectionID(serial: serial, server: settings.server, slot: slot)
+        let id = ConnectionID(serial: serial, slot: slot)
         let connection = ClientConnection(id, descriptor.release(), now: seconds)
         do {
             try loop.register(connection.descriptor, for: .read, handler: self, token: UInt32(slot))
@@ -237,7 +219,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Returns a unique id that belongs to no connection, for requests that the handler generates internally.
     package func makeConnectionID() -> ConnectionID {
         serial += 1
-        return ConnectionID(serial: serial, server: settings.server, slot: 0xff_ffff)
+        return ConnectionID(serial: serial, slot: 0xff_ffff)
     }
 
     /// Returns whether the connection was accepted beyond the limit, and so closes after one response.
@@ -414,8 +396,8 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// `ClientHandler.drained` when the last connection has closed. The handler must close WebSockets and event streams
     /// itself, so that it can send them a final message.
     package func drain() {
-        for endpoint in listeners { endpoint.listener.close() }
-        counts.refusedConnections += listeners.reduce(0) { $0 + $1.listener.errors }
+        for listener in listeners { listener.close() }
+        counts.refusedConnections += listeners.reduce(0) { $0 + $1.errors }
         listeners = []
         isDraining = true
         for case let connection? in connections {
@@ -433,7 +415,7 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     /// Closes all listeners and connections immediately, without notifying the handler.
     package func shutDown() {
-        for endpoint in listeners { endpoint.listener.close() }
+        for listener in listeners { listener.close() }
         listeners = []
         proxy?.shutDown()
         lineProxy?.shutDown()

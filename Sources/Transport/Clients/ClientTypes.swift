@@ -7,11 +7,9 @@ package struct ConnectionID: Hashable, Comparable, Sendable {
     /// Orders connections from oldest to newest.
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
-    /// Packs a 34-bit serial number, a 6-bit server number and a 24-bit slot, from most to least significant.
-    init(serial: UInt64, server: Int, slot: Int) { rawValue = serial << 30 | UInt64(server) << 24 | UInt64(slot) }
+    /// Packs a 40-bit serial number and a 24-bit slot, from most to least significant.
+    init(serial: UInt64, slot: Int) { rawValue = serial << 24 | UInt64(slot) }
     var slot: Int { Int(rawValue & 0xff_ffff) }
-    /// The `ClientSettings.server` of the server that owns the connection.
-    package var server: Int { Int(rawValue >> 24 & 0x3f) }
 }
 
 /// A group of connections that receive the same broadcasts: either all WebSockets or all event streams. The caller
@@ -99,8 +97,6 @@ package struct ClientSettings: Sendable {
     package var unsentBytes = 1 << 20
     /// How far a subscriber may lag behind its channel. The same limit applies to its pending direct messages.
     package var subscriberBytes = 8 << 20
-    /// Distinguishes the servers of one process in `ConnectionID`. Must be in 0...63.
-    package var server = 0
     /// The maximum number of open connections.
     package var connections = 100_000
     /// The extra connections accepted beyond `connections`, for one request each, so that a full server still responds

@@ -13,8 +13,6 @@ public final class Listener: EventHandler, LoopObserver {
     private let loop: EventLoop
     private let descriptor: FileDescriptor
     private let accepted: (consuming FileDescriptor, SocketAddress?) -> Void
-    /// The maximum number of connections accepted per loop iteration.
-    private var batch = Listener.maximumBatch
     /// The number of failed accept(2) calls.
     public private(set) var errors = 0
     /// The end of the current pause, or `.max` if the listener is not paused.
@@ -50,20 +48,6 @@ public final class Listener: EventHandler, LoopObserver {
         loop.add(self)
     }
 
-    /// Shares the socket of a listener that runs on another thread. Both then accept one connection per loop iteration,
-    /// to spread the load.
-    init(
-        _ loop: EventLoop, sharingWith other: Listener,
-        accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
-    ) throws(SocketError) {
-        (self.loop, self.accepted, address) = (loop, accepted, other.address)
-        descriptor = FileDescriptor(adopting: fcntl(other.descriptor.raw, F_DUPFD_CLOEXEC, 0))
-        if descriptor.raw < 0 { throw .system(call: "fcntl", code: errno) }
-        (batch, other.batch) = (1, 1)
-        try loop.register(descriptor.raw, for: .read, handler: self)
-        loop.add(self)
-    }
-
     /// Stops listening. Accepted connections stay open.
     public func close() {
         loop.deregister(descriptor.raw)
@@ -73,7 +57,7 @@ public final class Listener: EventHandler, LoopObserver {
 
     /// Accepts pending connections. The event loop calls this.
     public func ready(_ token: UInt32, _ readiness: Readiness) {
-        for _ in 0..<batch {
+        for _ in 0..<Self.maximumBatch {
             let (remote, raw) = SocketAddress.filled { cepoll_accept(descriptor.raw, $0, $1, nonBlocking) }
             if raw >= 0 {
                 accepted(FileDescriptor(adopting: raw), remote)

@@ -40,13 +40,11 @@ class Configuration:
     durable: bool = False
     tls: bool = False
     other_tenant: bool = False
-    flags: tuple[str, ...] = ()
 
 
 CONFIGURATIONS = {
     "memory": Configuration(),
     "data": Configuration(durable=True),
-    "io-threads": Configuration(flags=("--io-threads", "2")),
     "tls": Configuration(durable=True, tls=True),
     "two-nodes": Configuration(nodes=2, other_tenant=True),
 }
@@ -59,7 +57,7 @@ def started(configuration: Configuration, directory):
     key = directory / "cluster.key"
     key.write_text(succeeded(hypha("key", "new")))
     token = succeeded(hypha("key", "show", "--token", "--key-file", str(key))).strip()
-    flags = ("--key-file", str(key), "--anonymous", "none", *configuration.flags)
+    flags = ("--key-file", str(key), "--anonymous", "none")
     cluster = Cluster(configuration.nodes, directory, profile="lan", extra=flags, durable=configuration.durable)
     endpoints = []
     for node in cluster:

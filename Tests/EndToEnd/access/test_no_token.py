@@ -68,7 +68,7 @@ def busy(client: Client):
         thread.join()
 
 
-@pytest.mark.parametrize("options", [{}, {"durable": True}, {"flags": ["--io-threads", "1"]}], ids=["memory", "data", "io-threads"])
+@pytest.mark.parametrize("options", [{}, {"durable": True}], ids=["memory", "data"])
 def test_frames_sent_with_a_refused_upgrade_publish_nothing(secured, options):
     cluster, mark = secured(**options), secret()
     cluster.nobody.denied("POST", "/api/events", event("pay.orders", mark))
@@ -112,7 +112,7 @@ def test_frames_sent_to_the_tls_port_neither_publish_nor_send_nor_read(networked
     {"type": "work"},
 ], ids=lambda command: "-".join([command["type"], *list(command)[1:]]))
 def test_a_command_of_a_refused_session_has_no_effect(secured, command):
-    cluster, mark = secured(flags=["--io-threads", "1"]), secret()
+    cluster, mark = secured(), secret()
     cluster.operator.ok("POST", "/api/events", event("x", mark))
     assert mark not in received(upgrade(cluster.nobody, command))
     assert_upgrade_publishes(cluster.operator)

@@ -443,11 +443,10 @@ def test_pipelined_responses_keep_their_order(one):
         assert wire.response().status == 404
 
 
-@pytest.mark.parametrize("extra", [(), ("--io-threads", "1")], ids=["one thread", "two threads"])
 @pytest.mark.parametrize("durable", [False, True], ids=["memory", "disk"])
-def test_long_pipelines_of_several_clients_keep_their_order(make_cluster, durable, extra):
+def test_long_pipelines_of_several_clients_keep_their_order(make_cluster, durable):
     """More posts and bytes than one burst takes, with large and refused ones in between."""
-    nodes = make_cluster(2, durable=durable, extra=extra).start()
+    nodes = make_cluster(2, durable=durable).start()
 
     def body(client: int, n: int) -> bytes:
         filler = "x" * (70_000 if n % 150 == 149 else 2_000 if n % 7 == 0 else 0)

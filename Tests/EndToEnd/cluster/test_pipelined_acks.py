@@ -40,9 +40,8 @@ def start(make_cluster, size: int = 3, extra=()):
     return nodes
 
 
-@pytest.mark.parametrize("extra", [(), ("--io-threads", "1")], ids=["one thread", "two threads"])
-def test_refusals_and_duplicates_keep_their_place_among_waiting_posts(make_cluster, extra):
-    nodes = start(make_cluster, extra=extra)
+def test_refusals_and_duplicates_keep_their_place_among_waiting_posts(make_cluster):
+    nodes = start(make_cluster)
     old = events(1)[0]
     assert nodes[0].post("/api/events?ack=3", old).status_code == 201
     expected = []

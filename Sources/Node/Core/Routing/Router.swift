@@ -2,7 +2,7 @@ import Engine
 import JSON
 import Kit
 
-/// The table of all routes and commands of a list of services. It is immutable, so the server's threads share it.
+/// The table of all routes and commands of a list of services.
 ///
 /// The path templates form a tree of segments. A literal segment is preferred to `{name}`, and that to `{name...}`. The
 /// first template that fits is used, even if only another one would serve the method.

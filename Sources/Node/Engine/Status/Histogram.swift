@@ -34,13 +34,6 @@ package struct Histogram: Equatable, Sendable {
         sum &+= value &* times
     }
 
-    /// Merges another histogram with the same unit.
-    package mutating func add(_ other: Histogram) {
-        for bucket in 0..<Self.bucketCount { buckets[bucket] &+= other.buckets[bucket] }
-        count &+= other.count
-        sum &+= other.sum
-    }
-
     /// Adds the time from `start` to `end`, or zero if `end` is earlier.
     package mutating func observe(from start: Instant, to end: Instant) {
         observe(end > start ? end.microseconds - start.microseconds : 0)

@@ -9,11 +9,9 @@ import Transport
 
 /// The client-facing side of the server: turns client messages into inputs for the core, and the core's effects into
 /// responses.
-///
-/// It belongs to one event loop: that of the node, or that of an I/O thread (`ClientThreads`).
-final class ClientSide: ClientHandler, Clients, LoopObserver {
+final class ClientSide: ClientHandler, LoopObserver {
     /// The node's properties that the client side needs.
-    struct NodeProperties: Sendable {
+    struct NodeProperties {
         /// Whether to serve `/ws/echo`.
         let hasEcho: Bool
         /// How many files the process may open; 0 if that is unknown.
@@ -28,7 +26,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     /// Passes an input to the core. The bytes are valid only during the call.
     var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
     /// The maximum number of posts that are batched into one input.
-    var postsPerBurst = 256
+    private static let postsPerBurst = 256
     /// Called after `drain`, when the last client has gone.
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes. Web pages that they serve may send requests to this node.
@@ -189,7 +187,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         {
             if !posts.fits(head.serial, bodyBytes: body.byteCount) { passPosts() }
             posts.add(RequestID(connection.rawValue), head: head.serial, body)
-            if posts.count == postsPerBurst { passPosts() }
+            if posts.count == Self.postsPerBurst { passPosts() }
         } else {
             // Pass on the batched `POST /api/events` requests first. Some may be from this connection, and HTTP
             // responses must keep the order of their requests.
@@ -420,6 +418,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         guard !exchanges.has(connection) else { return server.close(connection, code: 1_013, reason: "") }
         guard !relays.contains(connection) else { return endRelay(connection, isComplete: false) }
         guard !nats.has(connection) else { return nats.overran(connection) }
+        // Messages to the session were dropped until now. The core's further messages follow the gap.
+        server.resumeSending(connection)
         feed(.sessionOverran(SessionID(connection.rawValue), mark: mark), RawSpan())
     }
 
@@ -443,15 +443,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     // MARK: - Out
 
-    func run(_ work: @escaping @Sendable (ClientSide) -> Void) { work(self) }
-
-    func acknowledgeOverrun(of session: SessionID) { server.resumeSending(ConnectionID(session.rawValue)) }
-
-    func begin(_ bytes: [UInt8]) {}
-
-    /// Does nothing: output is flushed at the end of the event loop iteration.
-    func finish(_ bytes: inout [UInt8]) {}
-
+    /// Executes an effect that is addressed to clients. Output is flushed at the end of the event loop iteration.
     func perform(_ effect: Effect, _ bytes: RawSpan) {
         switch effect {
         case .reply(let request, let reply, let body): respond(request, reply, bytes, body)

@@ -6,7 +6,7 @@ import Kit
 import NodeCore
 import Transport
 
-/// Reads and writes the NATS protocol for the clients of one loop.
+/// Reads and writes the NATS protocol for the node's clients.
 ///
 /// Most operations go to the core (`Subjects`). Requests to the node itself, on subjects such as `$HYPHA.api`, are
 /// handled by their `SubjectRoute`.
@@ -28,7 +28,7 @@ final class NATSClients {
         var isVerbose = false
     }
 
-    struct Settings: Sendable {
+    struct Settings {
         /// The subjects whose messages are delivered but not stored (`--nats-pass`).
         var passed: [AddressPattern] = []
         var name = ""

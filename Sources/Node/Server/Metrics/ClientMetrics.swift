@@ -1,18 +1,10 @@
 import Engine
 import Transport
 
-/// The metrics of one `ClientSide`, or the sum of several.
+/// The metrics of the `ClientSide`.
 struct ClientMetrics: Sendable {
     var counters = TransportCounters()
     var http = HTTPMetrics()
-
-    mutating func add(_ other: ClientMetrics) {
-        for count in [
-            \TransportCounters.open, \.accepted, \.refusedConnections, \.webSockets, \.eventStreams, \.badRequests,
-            \.messages, \.badFrames, \.bytesIn, \.bytesOut, \.deliveries, \.slowSubscribers, \.sendErrors, \.timeouts,
-        ] { counters[keyPath: count] += other.counters[keyPath: count] }
-        http.add(other.http)
-    }
 
     func writeMetrics(into out: inout MetricsWriter) {
         out.gauge("connections", "Open client connections.", counters.open)

@@ -56,13 +56,6 @@ struct HTTPMetrics: Sendable {
         late.removeAll(keepingCapacity: late.capacity <= 4_096)
     }
 
-    /// Adds the counts of another instance with the same labels.
-    mutating func add(_ other: HTTPMetrics) {
-        guard !labels.isEmpty else { return self = other }
-        for index in other.answers.indices { answers[index] &+= other.answers[index] }
-        for index in other.times.indices { times[index].add(other.times[index]) }
-    }
-
     /// Writes the metrics, omitting routes that have had no requests.
     func writeMetrics(into out: inout MetricsWriter) {
         out.family("http_requests_total", .counter, "HTTP responses sent.")

@@ -225,16 +225,6 @@ def context_ttl(t):
     t.boundary(10 * 366 * DAY * 1_000, lambda ms: PUT("/api/context/n/k", {"value": 1, "ttl_ms": ms}), 400)
 
 
-@probe("bytes between `--io-threads` and the node's main thread", flags=("--io-threads", "2"))
-def io_threads(t):
-    request = publish(bus("x" * (MIB - 100)))
-    wires = [t.connect().send(request[:-1]) for _ in range(24)]
-    for wire in [wire.send(request[-1:]) for wire in wires]:
-        t.require(wire.response(), 201)
-    for wire in [wire.send(GET("/api/events/topic/probe?limit=3")) for wire in wires]:
-        t.require(wire.response(), 200)
-
-
 @probe("pipelined posts of one client")
 def pipelining(t):
     ids = [[uid(client * 300 + number) for number in range(300)] for client in range(16)]
