@@ -16,7 +16,7 @@ enum Invocation {
             CommandGroup("runners and gateways", Commands.daemons), CommandGroup("access", Commands.access),
             CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),
             CommandGroup("data directories", dataCommands + Commands.data),
-            CommandGroup("benchmarks", Commands.benchmarks + [BenchMergeCommand.self]),
+            CommandGroup("benchmarks", Commands.benchmarks),
             CommandGroup("shell support", [CompletionsCommand.self, ManCommand.self]),
         ]
     }

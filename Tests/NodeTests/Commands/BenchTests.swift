@@ -1,7 +1,6 @@
 import Gossip
 import Testing
 
-@testable import Server
 @testable import CLISupport
 @testable import Commands
 
@@ -92,42 +91,5 @@ struct BenchTests {
         }
         var hint = 0
         #expect(Mark.find(in: [UInt8]().span.bytes, run: 0, hint: &hint) == nil)
-    }
-
-    @Test(
-        "A node applies every entry that the writers of the merge benchmark send, in both kinds of frames"
-    )
-    func mergeTraffic() {
-        var settings = BenchMergeCommand()
-        (settings.documents, settings.entries) = (40, 300)
-        for push in [false, true] {
-            settings.push = push
-            let traffic = MergeWriters.traffic(settings)
-            #expect(push ? traffic.frames.count > 340 : traffic.frames.count < 40)
-            for _ in 0..<2 {
-                var reader = MergeReader()
-                reader.take(traffic, frames: 0..<traffic.filled)
-                #expect(reader.appliedEntries() == 40, "the documents first, so that they are not measured")
-                reader.take(traffic, frames: traffic.filled..<traffic.frames.count)
-                #expect(reader.appliedEntries() == 340)
-            }
-        }
-    }
-
-    @Test("The merge benchmark's result is printed as readable text and as one line of JSON")
-    func mergeResult() {
-        var settings = BenchMergeCommand()
-        (settings.documents, settings.entries) = (10, 2_000)
-        var result = MergeResult(settings: settings, frames: 7, fills: [1_000], merges: [4_000_000, 2_000_000])
-        #expect(
-            result.output.hasPrefix(
-                "merge: 2,000 entries of 3 writers on 10 documents, 7 frames\n  entries/s     500,000  1,000,000\n"))
-        #expect(result.output.contains("  best          1000 ns per entry\n"))
-        settings.json = true
-        result = MergeResult(settings: settings, frames: 7, fills: [1_000], merges: [4_000_000], missing: 3)
-        #expect(
-            result.output
-                == #"{"bench":"merge","documents":10,"entries":2000,"frames":7,"entries_per_second":[500000],"#
-                + #""fills_per_second":[10000000],"missing":3}"# + "\n")
     }
 }

@@ -93,7 +93,7 @@ struct InvocationTests {
         #expect(refusal("")?.message.hasPrefix("a command is missing") == true)
         #expect(
             refusal("bench fan")?.message
-                == "bench: expected post, fanout, executions or merge, not 'fan'; did you mean fanout?")
+                == "bench: expected post, fanout or executions, not 'fan'; did you mean fanout?")
         #expect(refusal("members --jsn")?.command == "members")
     }
 
@@ -311,9 +311,6 @@ struct InvocationTests {
         #expect(fanout.load.nodes.map(\.description) == ["http://a:1", "http://b:2"])
         #expect(fanout.rate == 200 && fanout.load.seconds == 0.5 && fanout.subscribers == 1_000 && fanout.window == 32)
         #expect(refusal("bench post --connections 0")?.message.hasSuffix("from 1 to 10000, not '0'") == true)
-        let merge = try read(BenchMergeCommand.self, "bench merge --documents 1000000 --entries 5000 --push")
-        #expect(merge.documents == 1_000_000 && merge.entries == 5_000 && merge.repeats == 3 && merge.push)
-        #expect(refusal("bench merge --entries 0")?.message.hasSuffix("from 1 to 5000000, not '0'") == true)
         #expect(refusal("bench post --seconds 1e9")?.message.contains("from 0.1 to 600") == true)
     }
 }

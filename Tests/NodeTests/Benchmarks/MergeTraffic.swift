@@ -5,7 +5,7 @@ import JSON
 import NodeCore
 
 /// The frames sent to one node, recorded for replay to other nodes.
-struct Traffic {
+struct MergeTraffic {
     /// All frames, one after the other.
     var bytes: [UInt8] = []
     /// The link of each frame, and where the frame ends in `bytes`.
@@ -44,7 +44,7 @@ struct MergeReader: ~Copyable {
         handle(.linkFrame(link), frame)
     }
 
-    mutating func take(_ traffic: borrowing Traffic, frames: Range<Int>) {
+    mutating func take(_ traffic: borrowing MergeTraffic, frames: Range<Int>) {
         var start = frames.lowerBound == 0 ? 0 : traffic.frames[frames.lowerBound - 1].end
         for frame in frames {
             let (link, end) = traffic.frames[frame]
@@ -85,7 +85,7 @@ struct MergeWriters: ~Copyable {
     /// The nodes at the ends of each link: writers 0 to 2, or the reader.
     private var ends: [LinkID: (dialler: Int, other: Int)] = [:]
     private var parcels: [(to: Int, link: LinkID, frame: [UInt8])] = []
-    private var traffic = Traffic()
+    private var traffic = MergeTraffic()
 
     private static let reader = 3
     private static let fields = ["status", "holder", "deadline", "progress"]
@@ -93,24 +93,24 @@ struct MergeWriters: ~Copyable {
     /// entries depend on others, and some do not.
     private static let entriesBetweenReads = 16
 
-    /// The frames for these settings: live frames with one entry each from all writers, or repairs by the first writer.
-    static func traffic(_ settings: BenchMergeCommand) -> Traffic {
+    /// Records the frames: live frames with one entry each from all writers, or repairs by the first writer.
+    static func traffic(documents: Int, entries: Int, isLive: Bool) -> MergeTraffic {
         var writers = MergeWriters()
-        if settings.push { for i in 0..<3 { writers.connect(i, reader) } }
-        for number in 0..<settings.documents {
+        if isLive { for i in 0..<3 { writers.connect(i, reader) } }
+        for number in 0..<documents {
             writers.write(number, [.create] + fields.map { .set(field: $0, value: value(UInt64(number))) })
         }
         writers.deliver()
-        if !settings.push { writers.connect(0, reader) }
+        if !isLive { writers.connect(0, reader) }
         writers.traffic.filled = writers.traffic.frames.count
-        if !settings.push { writers.disconnect() }
-        for _ in 0..<settings.entries {
+        if !isLive { writers.disconnect() }
+        for _ in 0..<entries {
             let (a, b) = (writers.rng.next(), writers.rng.next())
             let field = fields[Int(a >> 32) % fields.count]
-            writers.write(Int(a % UInt64(settings.documents)), [.set(field: field, value: value(b))])
+            writers.write(Int(a % UInt64(documents)), [.set(field: field, value: value(b))])
         }
         writers.deliver()
-        if !settings.push { writers.connect(0, reader) }
+        if !isLive { writers.connect(0, reader) }
         return writers.traffic
     }
 
