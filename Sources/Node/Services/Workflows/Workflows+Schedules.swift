@@ -168,7 +168,8 @@ extension Workflows {
         }
         // Writing restarts the schedule's clock, which would skip a run that is due.
         if let old = try Self.findSchedule(name, tx), old.stopped == nil, old.author == author, old.json == schedule.json {
-            return .ok(NamedSchedule(name: name, schedule: old))
+            let stamp = tx.documents.fields(of: document, prefix: Self.plan.name).first?.stamp
+            return .with(Reply(status: 200, stamp: stamp), NamedSchedule(name: name, schedule: old))
         }
         let stamp = try tx.putOrCreate(
             document, [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset])
