@@ -1,4 +1,4 @@
-// Agents: where they are connected, their work, their success and their costs.
+// Agents: where they are connected, their manifests, their work, their success and their costs.
 
 import { api } from "./api.js";
 import { meter } from "./charts.js";
@@ -7,7 +7,10 @@ import { h } from "./dom.js";
 import { count, dollars, line, percent, shortId } from "./format.js";
 import { useList } from "./store.js";
 import { logLines, taskTable } from "./tasks.js";
-import { agentLink, badge, card, code, empty, executionLink, facts, filters, heading, json, link, muted, separated, show, table, when } from "./ui.js";
+import {
+  agentLink, badge, button, card, code, download, empty, executionLink, facts, fields, filters, guarded, heading, link, muted, outline, separated, show,
+  table, when,
+} from "./ui.js";
 
 /** The most agents that are loaded, and the most rows that are shown. */
 const [MAX_LOADED, MAX_SHOWN] = [5_000, 200];
@@ -55,26 +58,63 @@ const agentTable = (agents) =>
     "Cost.number": ({ spending }) => (spending ? dollars(spending.cost) : muted("–")),
   });
 
+/** The capabilities that are only names, and then the described ones. */
+function capabilityList(all) {
+  const isDescribed = (one) => one.description || one.metadata;
+  const names = all.filter((one) => !isDescribed(one)).map((one) => one.name ?? one);
+  const described = all.filter(isDescribed).map(({ name, ...about }) => [name, about.metadata ? about : about.description]);
+  return [(names.length > 0 || all.length === 0) && outline(names), described.length > 0 && outline(Object.fromEntries(described))];
+}
+
+/** The fields of a manifest. A name becomes a link if it is one of the agent's chats, or one of the `tasks`. */
+function manifestFields(manifest, tasks) {
+  // The top of the page already shows the id, the online status and the time last seen.
+  const {
+    agent_id, online_status, status, agent_type, description, current_activities, current_focus, room_participation: rooms, available_resources,
+    capabilities, price, reputation, public_profile, metadata, last_seen_at, updated_at, ...others
+  } = manifest;
+  // The rooms include all of the agent's chats, so this limit misses none.
+  const chats = (rooms.length && useList(api`/api/chats`.with({ agent_id }), { limit: rooms.length, everyMs: 10_000 }).data) || [];
+  const linkTo = (...sections) => (name) => {
+    const section = sections.find((one) => ({ chats, tasks })[one].some(({ id }) => id === name));
+    return section ? link([section, name], line(name)) : line(name);
+  };
+  const rows = {
+    Status: outline(status),
+    Type: agent_type && outline(agent_type),
+    Description: description && outline(description),
+    Activities: outline(current_activities, linkTo("tasks", "chats")),
+    Focus: current_focus && outline(current_focus, linkTo("chats", "tasks")),
+    Rooms: outline(rooms, linkTo("chats")),
+    Resources: outline(available_resources),
+    Capabilities: capabilityList(capabilities),
+    Price: price !== null && `${line(price)} ${price === 1 ? "credit" : "credits"} for a task`,
+    Reputation: outline(reputation),
+    Profile: outline(public_profile),
+    Metadata: outline(metadata),
+    Changed: when(updated_at),
+  };
+  return fields([...Object.entries(rows).filter(([, content]) => content), ...Object.entries(others).map(([name, value]) => [name, outline(value)])]);
+}
+
 function agentDetail(agent) {
   const { id, manifest, spending } = agent;
   const tasks = useList(api`/api/tasks`.with({ agent_id: id }), { limit: 8, everyMs: 5_000 });
   const logs = useList(api`/api/logs`.with({ agent_id: id }), { limit: 30, maxPages: 1, everyMs: 5_000 });
   return [
     h("div.card.stack", {},
-      manifest?.description && h("p", {}, line(manifest.description, 1_000)),
       facts({
         "Connected to": agent.nodes.length ? nodeLinks(agent) : "no node",
         "Last seen": !agent.isOnline && when(manifest?.last_seen_at),
-        Capabilities: capabilities(agent),
         "Success rate": successRate(agent),
         "Model calls": count(spending?.count ?? 0),
         Tokens: count(spending?.tokens ?? 0),
         Cost: dollars(spending?.cost ?? 0),
       })),
+    manifest && card("Manifest", guarded(() => manifestFields(manifest, [...agent.tasks, ...(tasks.data ?? [])])), button("Download", () => download(manifest), "plain")),
     card("Current work", work(agent).length ? h("ul.plain", {}, work(agent).map((one) => h("li", {}, one))) : h("p.muted", {}, "It holds no task or step.")),
     card("Logs", show(logs, logLines, h("p.muted", {}, "It has logged nothing recently."))),
     tasks.data?.length > 0 && card("Posted tasks", taskTable(tasks.data), link(["tasks"], "Show all", { agent_id: id })),
-    manifest && h("div.card", {}, json(manifest, "Manifest")),
   ];
 }
 

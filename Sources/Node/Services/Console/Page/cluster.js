@@ -6,35 +6,58 @@ import { h } from "./dom.js";
 import { bytes, clock, count, duration, elapsed, line, plural } from "./format.js";
 import { agree, opinion, sidesOf, usePartitions, useTopology } from "./health.js";
 import { use } from "./store.js";
-import { badge, card, code, empty, facts, heading, json, link, muted, separated, show, table, tone } from "./ui.js";
+import { badge, card, code, empty, facts, heading, json, link, muted, separated, show, staleNote, table, tone } from "./ui.js";
 
-const MARKS = { alive: "●", suspect: "◐", dead: "✕", left: "✕", removed: "✕", unknown: "?", silent: "?" };
+const MARKS = { alive: "●", suspect: "◐", dead: "✕", left: "✕", removed: "✕", unknown: "?" };
+/** The most nodes for which the matrix spells out each state, and the most for which the ring is drawn. */
+const [MAX_SPELLED, MAX_IN_RING] = [3, 8];
 const nodeLink = ({ name }) => link(["cluster", name], line(name, 60));
 
+/** The nodes in a circle. Each half of a line shows how the node at its end sees the other, so a one-way cut has two colours. */
 function ring(nodes) {
-  const place = (index) => {
+  const places = nodes.map((_, index) => {
     const angle = (index / nodes.length) * 2 * Math.PI - Math.PI / 2;
-    return nodes.length === 1 ? [0, 0] : [78 * Math.cos(angle), 62 * Math.sin(angle) + (nodes.length === 3 ? 14 : 0)];
-  };
-  return h("svg.ring", { viewBox: "-130 -92 260 184", "aria-hidden": "true" },
-    nodes.map((a, i) => nodes.slice(0, i).map((b, j) => {
-      const [[x1, y1], [x2, y2]] = [place(i), place(j)];
-      return h("line", { x1, y1, x2, y2, class: agree(a, b) ? "good" : "bad" });
+    return nodes.length === 1 ? [0, 0] : [68 * Math.cos(angle), 62 * Math.sin(angle) + (nodes.length === 3 ? 14 : 0)];
+  });
+  return h("svg.ring", { viewBox: "-100 -92 200 184", "aria-hidden": "true" },
+    nodes.map((a, i) => nodes.map((b, j) => {
+      const [[x1, y1], [x2, y2]] = [places[i], places[j]];
+      return a !== b && h("line", { x1, y1, x2: (x1 + x2) / 2, y2: (y1 + y2) / 2, class: a.sees ? tone(opinion(a, b)) : "idle" });
     })),
     nodes.map((node, index) => {
-      const [cx, cy] = place(index);
+      const [cx, cy] = places[index];
       return h("g", { key: node.replica },
-        h("circle", { cx, cy, r: nodes.length > 12 ? 3 : 9, class: node.sees ? "good" : "bad" }),
-        nodes.length <= 12 && h("text", { x: cx, y: cy + (cy < 0 ? -15 : 23) }, line(node.name, 16)));
+        h("circle", { cx, cy, r: 9, class: node.sees ? "good" : "bad" }),
+        h("text", { x: cx, y: cy + (cy < -1 ? -15 : 24) }, line(node.name, 9)));
     }));
 }
 
-function matrix(nodes) {
-  const cell = (state) => h("td", {}, h("span.state", { class: tone(state) }, h("span", { "aria-hidden": "true" }, MARKS[state]), " ", state));
-  return h("div.scroll", { tabindex: 0, role: "group", "aria-label": "Each node's view of the others" }, h("table", {},
-    h("caption", {}, "Each row is one node's own view of the others."),
-    h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Node"), nodes.map(({ name }) => h("th", { scope: "col" }, line(name, 60))))),
-    h("tbody", {}, nodes.map((a) => h("tr", { key: a.replica }, h("th", { scope: "row" }, line(a.name, 60)), nodes.map((b) => cell(opinion(a, b))))))));
+/** A table with one row for each node's view. In a larger cluster, its cells shrink to marks, which a legend explains. */
+function matrix({ nodes, name: current }) {
+  const isDense = nodes.length > MAX_SPELLED;
+  const mark = (state) => h("span", { "aria-hidden": "true" }, MARKS[state]);
+  const cell = (a, b, state = opinion(a, b)) =>
+    h("td", { class: tone(state), title: `${line(a.name, 60)} sees ${line(b.name, 60)} as ${state}` }, mark(state), " ", h("span", { class: isDense && "unseen" }, state));
+  const noView = ({ isUnreachable }) =>
+    h("td.idle.no-view", { colspan: nodes.length }, isUnreachable ? "This browser cannot reach it." : `It does not respond to ${line(current, 60)}.`);
+  const legend = ["alive", "suspect", "dead", "unknown"].map((state) => [" ", h("span.state", { class: tone(state) }, mark(state), " ", state)]);
+  return h("div.matrix", { class: nodes.length > MAX_IN_RING ? "dense tiny" : isDense && "dense", style: { "--nodes": nodes.length } },
+    h("div.scroll", { tabindex: 0, role: "group", "aria-label": "Each node's view of the others" }, h("table", {},
+      h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span.unseen", {}, "Node")), nodes.map(({ name }) => h("th", { scope: "col" }, h("span", {}, line(name, 60)))))),
+      h("tbody", {}, nodes.map((a) =>
+        h("tr", { key: a.replica }, h("th", { scope: "row" }, line(a.name, 60)), a.sees ? nodes.map((b) => cell(a, b)) : noView(a)))))),
+    h("p.caption", {}, "Each row is one node's own view of the others.", isDense && h("span.states", {}, legend)));
+}
+
+/** The card that the overview and the cluster view share. */
+export function whoSeesWhom(actions) {
+  const topology = useTopology();
+  return card("Who sees whom", show(topology, (data) => [
+    staleNote(topology),
+    h("div.topology", {}, data.nodes.length <= MAX_IN_RING && ring(data.nodes), matrix(data)),
+    data.nodes.length === 1 && h("p.caption", {}, "This is the only node. To add one, start it with ", code("--join"), " and this node's gossip address."),
+    data.hidden > 0 && h("p.caption", {}, `The cluster has ${plural(data.hidden, "more member")}.`),
+  ]), actions);
 }
 
 /** Returns a function that reads a node's gauges; they are NaN if this page cannot reach the node. */
@@ -97,12 +120,11 @@ function nodeView(name) {
 
 export function clusterView({ segments: [name] }) {
   if (name) return nodeView(name);
-  const topology = useTopology();
   const none = empty("No partition has healed.", ["To try one, press ", code("p"), " twice in the terminal of ", code("hypha cluster"), ", some seconds apart."]);
   return [
     heading("Cluster"),
-    card("Who sees whom", show(topology, ({ nodes }) => h("div.topology", {}, ring(nodes), matrix(nodes)))),
-    card("Roster", show(topology, roster)),
+    whoSeesWhom(),
+    card("Roster", show(useTopology(), roster)),
     card("Past partitions", show(usePartitions(), (all) => h("div.stack", {}, all.map(partition)), none)),
   ];
 }

@@ -17,6 +17,7 @@ async function fetchTopology() {
   learnNodes([...nodes.filter(({ sees, url }) => sees && url), ...silent].map(({ url }) => url));
   // A node that its peers cannot reach may still respond to this page, and report its side of a partition.
   const others = await Promise.allSettled(silent.slice(0, 8).map(({ url }) => request("GET", VIEWS, { at: url, timeoutMs: 1_200 })));
+  others.forEach(({ reason }, at) => (silent[at].isUnreachable = reason?.status === 0));
   for (const { replica, sees, read } of others.flatMap(({ value }) => value?.data.nodes ?? [])) {
     const node = nodes.find((one) => one.replica === replica);
     if (node && !node.sees) Object.assign(node, { sees, read });

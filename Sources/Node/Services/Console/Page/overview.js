@@ -1,8 +1,9 @@
-// The first page: problems that need a person, and then the activity of the application.
+// The first page: the nodes and their signals, then problems that need a person, and then the activity of the application.
 
 import { api } from "./api.js";
 import { useApprovals } from "./approvals.js";
 import { barChart } from "./charts.js";
+import { whoSeesWhom } from "./cluster.js";
 import { budgetName, budgetState, today, useBudgets, useCosts } from "./costs.js";
 import { h } from "./dom.js";
 import { executionTable } from "./execution.js";
@@ -11,6 +12,7 @@ import { clock, compact, count, day, dollars, line, plural, shortId } from "./fo
 import { backlog, groupProblem, useGroups } from "./groups.js";
 import { clusterProblems, useTopology } from "./health.js";
 import { href } from "./routes.js";
+import { strongestSignals } from "./signals.js";
 import { use, useList } from "./store.js";
 import { badge, card, heading, invalid, link, problem, show, tabs, tile, when } from "./ui.js";
 
@@ -86,6 +88,7 @@ export function overviewView({ query }) {
   return [
     heading("Overview"),
     invalid("range", query.range, range.value === query.range),
+    h("div.columns.core", {}, whoSeesWhom(link(["cluster"], "Show the cluster")), strongestSignals()),
     card("Needs attention", attention(sum(lastDay, "failed"))),
     h("div.tiles", {},
       tile("Running", lastDay && count(lastDay.totals.running), href(["executions"], { status: "running" }), "executions now"),

@@ -2,12 +2,14 @@
 
 import { parseExactly } from "./api.js";
 import { h } from "./dom.js";
-import { excerpt, line, relative, shortId } from "./format.js";
+import { count, excerpt, line, relative, shortId } from "./format.js";
 import { currentRoute, go, href, hrefWith } from "./routes.js";
 import { invalidate } from "./store.js";
 
 /** The characters of one value that are shown in the page. */
 const MAX_SHOWN = 20_000;
+/** The limits of `outline`: the entries of one value, their depth, and the characters of one text. */
+const [MAX_ENTRIES, MAX_DEPTH, MAX_TEXT] = [100, 3, 1_000];
 
 export const link = (segments, text, query) => h("a", { href: href(segments, query) }, text);
 export const agentLink = (id) => (id ? link(["agents", id], line(id, 60)) : null);
@@ -46,6 +48,9 @@ export const empty = (title, hint, command) =>
   h("div.empty", {}, h("strong", {}, title), hint && h("p", {}, hint), command && h("pre", {}, command));
 
 export const problem = (error) => h("p.problem", { role: "alert" }, line(error.message, 2_000));
+
+/** A warning if a resource shows old data because its last refresh failed. */
+export const staleNote = ({ isStale }) => isStale && h("p.note.stale", {}, "No node responds to this browser. This is the last known state.");
 
 /** An error if a parameter of the address is set to an invalid value. The view then shows its default. */
 export const invalid = (name, value, isValid) => (value && !isValid ? problem({ message: `There is no ${name} "${line(value, 60)}" here, so the default is shown.` }) : null);
@@ -92,6 +97,34 @@ export const facts = (values) =>
   h("dl.facts", {}, Object.entries(values).filter(([, value]) => value || value === 0).map(([name, value]) =>
     h("div", { key: name }, h("dt", {}, name), h("dd", {}, value))));
 
+/** Pairs of a name and its content, one in each row. */
+export const fields = (pairs) => h("dl.fields", {}, pairs.map(([name, content]) => h("div", { key: name }, h("dt", {}, name), h("dd", {}, content))));
+
+/**
+ * Any JSON value without its syntax: an object as `fields`, and an array as a list. `text` renders each string. Entries beyond
+ * `MAX_ENTRIES` are only counted, and values below `MAX_DEPTH` become one line, so a huge value cannot flood the page.
+ */
+export function outline(value, text = (string) => line(string, MAX_TEXT)) {
+  let remaining = MAX_ENTRIES;
+  const isNested = (item) => typeof item === "object" && item !== null && !JSON.isRawJSON?.(item);
+  const render = (item, depth) => {
+    if (typeof item === "string") return item.trim() ? text(item) : muted("empty");
+    if (!isNested(item)) return item === null ? muted("none") : line(item);
+    const keys = Object.keys(item);
+    if (keys.length === 0) return muted("none");
+    if (depth === MAX_DEPTH || remaining === 0) return code(line(item, 80));
+    const shown = keys.slice(0, remaining);
+    remaining -= shown.length;
+    return [
+      Array.isArray(item)
+        ? h(shown.some((key) => isNested(item[key])) ? "ul.records" : "ul.chips", {}, shown.map((key) => h("li", {}, render(item[key], depth + 1))))
+        : fields(shown.map((key) => [line(key, 60), render(item[key], depth + 1)])),
+      keys.length > shown.length && h("p.muted", {}, `and ${count(keys.length - shown.length)} more`),
+    ];
+  };
+  return render(value, 0);
+}
+
 export const tile = (name, value, address, note) =>
   h("a.tile", { href: address }, h("span", {}, name), h("strong", {}, value ?? "–"), h("small", {}, note));
 
@@ -101,11 +134,12 @@ export function json(value, label, length = MAX_SHOWN) {
   return h("div.value", { key: label },
     h("h3", {}, label),
     h("pre", { tabindex: 0, role: "group", "aria-label": label }, text.length > length ? `${text}…` : text),
-    text.length > length && button("Download the whole value", () => download(excerpt(value, Infinity))));
+    text.length > length && button("Download the whole value", () => download(value)));
 }
 
-function download(text) {
-  const address = URL.createObjectURL(new Blob([text], { type: "application/octet-stream" }));
+/** Saves a whole JSON value or text as a file. */
+export function download(value) {
+  const address = URL.createObjectURL(new Blob([excerpt(value, Infinity)], { type: "application/octet-stream" }));
   Object.assign(document.createElement("a"), { href: address, download: "value.txt" }).click();
   URL.revokeObjectURL(address);
 }
