@@ -114,7 +114,7 @@ function agentDetail(agent) {
     manifest && card("Manifest", guarded(() => manifestFields(manifest, [...agent.tasks, ...(tasks.data ?? [])])), button("Download", () => download(manifest), "plain")),
     card("Current work", work(agent).length ? h("ul.plain", {}, work(agent).map((one) => h("li", {}, one))) : h("p.muted", {}, "It holds no task or step.")),
     card("Logs", show(logs, logLines, h("p.muted", {}, "It has logged nothing recently."))),
-    tasks.data?.length > 0 && card("Posted tasks", taskTable(tasks.data), link(["tasks"], "Show all", { agent_id: id })),
+    tasks.data?.length > 0 && card("Recent tasks", taskTable(tasks.data), link(["tasks"], "Show all", { agent_id: id })),
   ];
 }
 

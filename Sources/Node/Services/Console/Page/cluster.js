@@ -9,9 +9,12 @@ import { use } from "./store.js";
 import { badge, card, code, empty, facts, heading, json, link, muted, separated, show, staleNote, table, tone } from "./ui.js";
 
 const MARKS = { alive: "●", suspect: "◐", dead: "✕", left: "✕", removed: "✕", unknown: "?" };
-/** The most nodes for which the matrix spells out each state, and the most for which the ring is drawn. */
-const [MAX_SPELLED, MAX_IN_RING] = [3, 8];
+/** The most nodes for which the matrix spells out each state, the ring is drawn, and the matrix has cells of full size. */
+const [MAX_SPELLED, MAX_IN_RING, MAX_FULL_SIZE] = [3, 6, 12];
 const nodeLink = ({ name }) => link(["cluster", name], line(name, 60));
+
+/** A long name keeps its end, because the names of nodes usually differ there. */
+const shortName = (name, length) => line(name.length > length ? `…${name.slice(1 - length)}` : name);
 
 /** The nodes in a circle. Each half of a line shows how the node at its end sees the other, so a one-way cut has two colours. */
 function ring(nodes) {
@@ -28,24 +31,26 @@ function ring(nodes) {
       const [cx, cy] = places[index];
       return h("g", { key: node.replica },
         h("circle", { cx, cy, r: 9, class: node.sees ? "good" : "bad" }),
-        h("text", { x: cx, y: cy + (cy < -1 ? -15 : 24) }, line(node.name, 9)));
+        h("text", { x: cx, y: cy + (cy < -1 ? -15 : 24) }, shortName(node.name, 10)));
     }));
 }
 
 /** A table with one row for each node's view. In a larger cluster, its cells shrink to marks, which a legend explains. */
 function matrix({ nodes, name: current }) {
   const isDense = nodes.length > MAX_SPELLED;
+  const label = ({ name }, length) => h("span", { title: name }, shortName(name, length));
   const mark = (state) => h("span", { "aria-hidden": "true" }, MARKS[state]);
   const cell = (a, b, state = opinion(a, b)) =>
     h("td", { class: tone(state), title: `${line(a.name, 60)} sees ${line(b.name, 60)} as ${state}` }, mark(state), " ", h("span", { class: isDense && "unseen" }, state));
   const noView = ({ isUnreachable }) =>
     h("td.idle.no-view", { colspan: nodes.length }, isUnreachable ? "This browser cannot reach it." : `It does not respond to ${line(current, 60)}.`);
   const legend = ["alive", "suspect", "dead", "unknown"].map((state) => [" ", h("span.state", { class: tone(state) }, mark(state), " ", state)]);
-  return h("div.matrix", { class: nodes.length > MAX_IN_RING ? "dense tiny" : isDense && "dense", style: { "--nodes": nodes.length } },
+  const style = { "--nodes": nodes.length, "--letters": Math.min(12, Math.max(...nodes.map(({ name }) => name.length))) };
+  return h("div.matrix", { class: isDense && (nodes.length > MAX_FULL_SIZE ? "dense tiny" : "dense"), style },
     h("div.scroll", { tabindex: 0, role: "group", "aria-label": "Each node's view of the others" }, h("table", {},
-      h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span.unseen", {}, "Node")), nodes.map(({ name }) => h("th", { scope: "col" }, h("span", {}, line(name, 60)))))),
+      h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span.unseen", {}, "Node")), nodes.map((node) => h("th", { scope: "col" }, label(node, 10))))),
       h("tbody", {}, nodes.map((a) =>
-        h("tr", { key: a.replica }, h("th", { scope: "row" }, line(a.name, 60)), a.sees ? nodes.map((b) => cell(a, b)) : noView(a)))))),
+        h("tr", { key: a.replica }, h("th", { scope: "row" }, label(a, 12)), a.sees ? nodes.map((b) => cell(a, b)) : noView(a)))))),
     h("p.caption", {}, "Each row is one node's own view of the others.", isDense && h("span.states", {}, legend)));
 }
 

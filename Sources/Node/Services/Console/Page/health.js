@@ -1,6 +1,6 @@
 // How the nodes see each other, and the health line that sums it up.
 //
-// The line is built only from `/api/cluster/views` and from the topic `hypha.cluster`, on which no client can publish.
+// The line is built only from `/api/cluster`, `/api/cluster/views` and the topic `hypha.cluster`, on which no client can publish.
 
 import { api, learnNodes, request } from "./api.js";
 import { clock, plural } from "./format.js";
@@ -10,9 +10,26 @@ const VIEWS = api`/api/cluster/views`;
 /** How long the health line mentions a healed partition. */
 const HEALED_MS = 600_000;
 
+/** The last list of members. It is large and changes slowly, so it is kept for five seconds. */
+let roster = { members: [], dueAt: 0 };
+
+/**
+ * The dead members of the roster that are missing from `views`. A node forgets a member after a long absence, and without
+ * them one side of a long partition would look like a healthy cluster.
+ */
+async function forgottenMembers(views) {
+  if (views.members > views.nodes.length) return [];
+  if (roster.dueAt <= Date.now() || roster.name !== views.name) {
+    roster = { ...(await request("GET", api`/api/cluster`, { timeoutMs: 2_500 })).data, dueAt: Date.now() + 5_000 };
+  }
+  return roster.members
+    .filter((member) => member.state === "dead" && !views.nodes.some(({ name, replica }) => name === member.name || replica === member.replica))
+    .map(({ name, replica, url, state }) => ({ name, replica, url, state }));
+}
+
 async function fetchTopology() {
   const { data: views } = await request("GET", VIEWS, { timeoutMs: 2_500 });
-  const nodes = views.nodes.filter(({ state }) => !["left", "removed"].includes(state));
+  const nodes = views.nodes.filter(({ state }) => !["left", "removed"].includes(state)).concat(await forgottenMembers(views));
   const silent = nodes.filter(({ sees, url }) => !sees && url);
   learnNodes([...nodes.filter(({ sees, url }) => sees && url), ...silent].map(({ url }) => url));
   // A node that its peers cannot reach may still respond to this page, and report its side of a partition.

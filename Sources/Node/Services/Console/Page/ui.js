@@ -24,7 +24,7 @@ export const separated = (parts, separator = " · ") => parts.filter(Boolean).fl
 const TONES = new Map(
   Object.entries({
     good: ["completed", "online", "alive", "approved"],
-    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent", "undo failed"],
+    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent", "unknown", "undo failed"],
     warn: ["waiting", "paused", "suspect", "open", "nearly used up"],
     info: ["running", "claimed", "undoing"],
   }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
