@@ -7,7 +7,7 @@ import contextvars
 import functools
 import json
 import operator
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 from urllib.parse import quote
 
@@ -17,7 +17,7 @@ from ._attempt import Attempt
 from ._client import AsyncClient
 from ._loop import block, submit
 from ._sync import Client
-from ._transport import unreachable
+from ._transport import BodyReader, unreachable
 from ._values import Duration, encode, present, seconds, to_json
 from .errors import ModelError, TaskCancelled
 from .models import Part
@@ -121,9 +121,9 @@ class BaseTask:
         server = transport.nodes.gateway or transport.nodes.current
         return {"base_url": f"{server.rstrip('/')}/v1", "api_key": self._model_key(transport.token)}
 
-    async def _chat(self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any]) -> str:
-        if parameters.get("stream") or parameters.get("tools") or parameters.get("n", 1) != 1:
-            raise ValueError("chat() returns one text; for streams, tools and n, pass model_options() to OpenAI's SDK")
+    async def _call_model(
+        self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], read: BodyReader
+    ) -> httpx.Response:
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
         messages = [{"role": "system", "content": system}, *messages] if system else messages
         body = encode({"model": model, "messages": messages} | parameters)
@@ -133,7 +133,7 @@ class BaseTask:
             url = f"{server.rstrip('/')}/v1/chat/completions"
             headers = {"Authorization": f"Bearer {self._model_key(transport.token)}", "Content-Type": "application/json"}
             try:
-                return await transport.nodes.send("POST", url, headers, body, _MODEL_TIMEOUT)
+                return await transport.nodes.send("POST", url, headers, body, _MODEL_TIMEOUT, read)
             except httpx.RequestError as error:
                 raise unreachable(server, error) from error
 
@@ -143,10 +143,48 @@ class BaseTask:
             response = await transport.failover(send, idempotent=False, retry_timeout=_MODEL_FAILOVER_TIMEOUT)
         if not response.is_success:
             raise ModelError(f"{model}: HTTP {response.status_code}: {response.text[:500]}", response.status_code)
-        message = json.loads(response.content)["choices"][0]["message"]
-        if not isinstance(text := message.get("content"), str):
+        return response
+
+    async def _completion(self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any]) -> Any:
+        """Returns a response of the Chat Completions API whose first choice is a text."""
+        if parameters.get("stream") or parameters.get("tools") or parameters.get("n", 1) != 1:
+            raise ValueError("chat() returns one text; for streams, tools and n, pass model_options() to OpenAI's SDK")
+        completion = json.loads((await self._call_model(prompt, model, system, parameters, httpx.Response.aread)).content)
+        message = completion["choices"][0]["message"]
+        if not isinstance(message.get("content"), str):
             raise ModelError(f"{model} has returned no text: {message}")
+        return completion
+
+    async def _chat(self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any]) -> str:
+        text: str = (await self._completion(prompt, model, system, parameters))["choices"][0]["message"]["content"]
         return text
+
+    async def _stream_chat(
+        self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], on_text: Callable[[str], None]
+    ) -> None:
+        """Passes each piece of a reply to `on_text`. Raises `ModelError` if the stream ends before the reply does."""
+        if parameters.get("tools") or parameters.get("n", 1) != 1:
+            raise ValueError("a stream has one text; for tools and n, pass model_options() to OpenAI's SDK")
+
+        async def read(response: httpx.Response) -> None:
+            is_complete, unfinished = False, b""
+            try:
+                # `aiter_lines` would also split at characters such as U+2028, which JSON strings may contain.
+                async for data in response.aiter_bytes():
+                    *lines, unfinished = (unfinished + data).split(b"\n")
+                    for event in (line[5:].strip() for line in lines if line.startswith(b"data:")):
+                        if event == b"[DONE]":
+                            is_complete = True
+                        elif (chunk := json.loads(event)).get("error"):
+                            raise ModelError(f"{model}: the stream has failed: {chunk['error']}")
+                        elif chunk.get("choices") and (text := chunk["choices"][0].get("delta", {}).get("content")):
+                            on_text(text)
+            except httpx.RequestError as error:
+                raise ModelError(f"{model}: the stream was interrupted: {str(error) or 'timeout'}") from error
+            if not is_complete:
+                raise ModelError(f"{model}: the stream has ended before the reply was complete")
+
+        await self._call_model(prompt, model, system, parameters | {"stream": True}, read)
 
     def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:
         self.last_checkpoint = to_json(value)

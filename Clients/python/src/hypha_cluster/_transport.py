@@ -24,6 +24,7 @@ from ._values import encode
 from .errors import APIError, ClusterUnreachable
 
 T = TypeVar("T")
+BodyReader = Callable[[httpx.Response], Awaitable[object]]
 
 logger = logging.getLogger("hypha_cluster")
 
@@ -97,9 +98,18 @@ class Nodes:
                 del self._clocks[next(iter(self._clocks))]
 
     async def send(
-        self, method: str, url: str, headers: Mapping[str, str], content: bytes | None, timeout: float
+        self,
+        method: str,
+        url: str,
+        headers: Mapping[str, str],
+        content: bytes | None,
+        timeout: float,
+        read: BodyReader = httpx.Response.aread,
     ) -> httpx.Response:
-        """Sends one request. httpx's transport follows no redirect and uses no proxy, so tokens reach only `url`."""
+        """Sends one request. httpx's transport follows no redirect and uses no proxy, so tokens reach only `url`.
+
+        `read` consumes the body of a successful response. The body of an error is always read whole.
+        """
         limits = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
         request = httpx.Request(method, url, headers=headers, content=content, extensions={"timeout": limits})
         idle = self._idle_connections()
@@ -107,7 +117,7 @@ class Nodes:
         try:
             response = await connection.handle_async_request(request)
             try:
-                await response.aread()
+                await (read(response) if response.is_success else response.aread())
             finally:
                 await response.aclose()
         finally:

@@ -9,20 +9,24 @@ from __future__ import annotations
 import enum
 import importlib.util
 import inspect
+import json
 import os
+import queue
 import sys
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, ClassVar
 
 from ._agent import Agent, Definition
-from ._loop import block
+from ._loop import submit
+from ._pipeline import Pipeline
 from ._sync import Client
 from ._task import Task, current_task
 from ._values import segment
-from .errors import HyphaError
+from .errors import HyphaError, TaskCancelled
 from .models import Message
 
 
@@ -41,6 +45,63 @@ class MessageType(str, enum.Enum):
     SHUTDOWN = "shutdown"
     ERROR = "error"
     BROADCAST = "broadcast"
+
+
+@dataclass
+class LLMResponse:
+    content: str
+    model: str
+    #: `prompt_tokens`, `completion_tokens` and `total_tokens`, if the provider reports them.
+    usage: dict[str, Any]
+    finish_reason: str | None
+
+
+class LLMProvider:
+    """Powerhouse's interface to models. Calls go through the cluster's gateway, and count toward the current task.
+
+    The options are `model`, `temperature`, `system_prompt`, `json_mode`, and the fields of OpenAI's Chat Completions API.
+    """
+
+    def invoke(self, prompt: str, **options: Any) -> LLMResponse:
+        task = self._task()
+        completion = task._block(task._completion(prompt, *self._settings(options)))
+        choice = completion["choices"][0]
+        usage = completion.get("usage") or {}
+        return LLMResponse(choice["message"]["content"], completion.get("model", ""), usage, choice.get("finish_reason"))
+
+    def invoke_streaming(self, prompt: str, **options: Any) -> Iterator[str]:
+        """Yields the reply in pieces, and also streams each piece to the clients that follow the task."""
+        task = self._task()
+        pieces: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+        call = submit(task._stream_chat(prompt, *self._settings(options), pieces.put))
+        call.add_done_callback(lambda _: pieces.put(None))
+        try:
+            while not task.cancelled:
+                try:
+                    piece = pieces.get(timeout=0.2)
+                except queue.Empty:
+                    continue
+                if piece is None:
+                    return call.result()
+                task.output(piece)
+                yield piece
+            raise TaskCancelled
+        finally:
+            call.cancel()
+
+    @staticmethod
+    def _task() -> Task:
+        if not isinstance(task := current_task(), Task):
+            raise HyphaError("models can be called only during execute()")
+        return task
+
+    @staticmethod
+    def _settings(options: dict[str, Any]) -> tuple[str, str | None, dict[str, Any]]:
+        """The model, the system prompt and the other fields of a request. Powerhouse passes None for unset options."""
+        fields: dict[str, Any] = {"temperature": 0.7} | {name: it for name, it in options.items() if it is not None}
+        if fields.pop("json_mode", False):
+            fields["response_format"] = {"type": "json_object"}
+        return fields.pop("model", os.environ.get("HYPHA_MODEL", "default")), fields.pop("system_prompt", None), fields
 
 
 class BaseAgent:
@@ -63,6 +124,7 @@ class BaseAgent:
         self.agent_type = agent_type or type(self).__name__
         self.capabilities = list(capabilities or self.CAPABILITIES)
         self.metadata = metadata or {}
+        self.llm_provider = LLMProvider()
         self._run_id: str | None = None
         self._own_client: Client | None = None
         #: The responses that `request` has returned. They are still in the mailbox.
@@ -138,12 +200,7 @@ class BaseAgent:
         self.client.request("PATCH", self._path, {"status": status})
 
     def invoke_llm(self, prompt: str, system_prompt: str | None = None, temperature: float = 0.7, **options: Any) -> str:
-        if (task := current_task()) is None:
-            raise HyphaError("invoke_llm() works only during execute()")
-        if options.pop("json_mode", False):
-            options["response_format"] = {"type": "json_object"}
-        model = options.pop("model", None) or os.environ.get("HYPHA_MODEL", "default")
-        return block(task._chat(prompt, model, system_prompt, options | {"temperature": temperature}))
+        return self.llm_provider.invoke(prompt, system_prompt=system_prompt, temperature=temperature, **options).content
 
 
 def _unwrap(result: Any) -> Any:
@@ -156,19 +213,39 @@ def _unwrap(result: Any) -> Any:
     return result.get("output") if is_plain else result
 
 
+def _task_text(input: Any, task: Task) -> str:
+    """The value of `context["task"]`, which Powerhouse's agents expect to be a text."""
+    text = input.get("task") if isinstance(input, dict) else input
+    if isinstance(text, str):
+        return text
+    # The description of a step is its id, unless its definition has one.
+    is_described = task.execution_id is None or task.description != task.id.partition(":")[2]
+    return task.description if is_described else "" if input is None else json.dumps(input, ensure_ascii=False)
+
+
 def as_agent(instance: Any, *, name: str | None = None, concurrency: int = 1) -> Agent[Any, Any]:
     """Wraps an object with `execute(input_data, context)` or `run(context)`, for `run`, a `Worker` or `call`."""
     method: Callable[..., Any] = getattr(instance, "execute", None) or instance.run
     takes_input = len(inspect.signature(method).parameters) > 1
 
-    async def finish(result: Any) -> Any:
-        return _unwrap(await result)
-
     def execute(input: Any, task: Any) -> Any:
-        context = {"task": input if isinstance(input, str) else task.description, "input": input, "task_id": task.id}
-        context |= {"run_id": task.execution_id, "attempt": task.attempt, "checkpoint": task.last_checkpoint}
+        pipeline = Pipeline.of(task, input)
+        input = pipeline.input if pipeline else input
+        context = {"task": _task_text(input, task), "input": input, "task_id": task.id, "run_id": task.execution_id}
+        context |= {"outputs": pipeline.outputs if pipeline else [], "state": pipeline.copy_state() if pipeline else {}}
+        context |= {"attempt": task.attempt, "checkpoint": task.last_checkpoint}
+
+        def finish(result: Any) -> Any:
+            output = _unwrap(result)
+            if pipeline:
+                pipeline.save_state(context.get("state", {}))
+            return output
+
+        async def finish_later(result: Any) -> Any:
+            return finish(await result)
+
         result = method(input, context) if takes_input else method(context)
-        return finish(result) if inspect.isawaitable(result) else _unwrap(result)
+        return finish_later(result) if inspect.isawaitable(result) else finish(result)
 
     capabilities = getattr(instance, "capabilities", None) or getattr(instance, "CAPABILITIES", ())
     name = name or getattr(instance, "name", None) or type(instance).__name__
