@@ -7,123 +7,46 @@
 /// invariants and the workloads, and `Scenarios` the runs. `Mutants` tests the checkers by planting bugs in the node.
 /// `Cost` is a separate, lighter simulation that measures the gossip layer. See docs/internals/simulator.md.
 @main
-enum Command {
-    static let usage = """
-        simulate: deterministic simulation of Hypha clusters on a virtual network, clock and disk
+enum Program {
+    static var help: String {
+        """
+        simulate runs a cluster of Hypha nodes on a virtual network, clock and disk, injects faults, and checks
+        the guarantees. The same seed always gives the same run.
 
-          simulate list                                  list the scenarios and their invariants
-          simulate run <scenario> [--seed N] [--trace]   run one scenario; --trace prints every input and effect
-              --plan PLAN       use this fault schedule, as printed for a failure, instead of generating one
-          simulate sweep [--seeds N] [--from M]          run the pinned seeds, the scenarios, and N random runs
-              --jobs N          number of parallel runs (default: the number of processors)
-              --scenario NAME   run only this scenario, with N seeds
-              --first           stop at the first violation, and print machine-readable output
-          simulate <seed>                                repeat one random run
-          simulate hash <scenario> [--seed N]            print only the trace hash
-          simulate flips [--count N] [--from M]          flip single bits in data directories and start nodes on them
-          simulate cost [--write FILE]                   measure traffic and detection times; see simulate cost --help
-          simulate mutants [NAME…] [--seeds N]           build the node with each deliberate bug, and report which
-                                                         invariant detects it (about a minute each)
+        Commands:
+        \(TextTable.lines(Command.all.map { [$0.name, $0.summary] }).joined(separator: "\n"))
 
-        Options of run and sweep:
-          --report FILE.html    write a timeline of the run, or of the first failing run
-          --no-shrink           print a failing run without minimizing it first
+        Examples:
+          simulate partition --nodes 5 --split 2/3 --report run.html
+          simulate run random --plan \(Plan.example)
+          simulate 18      the same as `simulate run random --seed 18`
 
+        `simulate COMMAND --help` describes a command, and `simulate run --help` gives the grammar of plans.
         Exit status: 0 if all invariants held, 1 if one was violated, 2 for invalid usage.
         """
+    }
 
     static func main() async {
-        var arguments = Arguments(Terminal.arguments)
-        do throws(UsageError) {
-            switch arguments.word() {
-            case nil, "help"?, "--help"?, "-h"?: print(usage)
-            case "list"?: list()
-            case "run"?:
-                let scenario = try arguments.scenario()
-                let seed = try arguments.number("--seed") ?? 1
-                let keep = try arguments.plan("--plan")
-                if keep != nil, scenario.init().plan == nil {
-                    throw UsageError("\(scenario.name) is scripted and does not accept --plan")
-                }
-                let runOptions = try RunOptions(&arguments)
-                try arguments.end()
-                finish(play(scenario, seed, keep, runOptions))
-            case "hash"?:
-                let scenario = try arguments.scenario()
-                let seed = try arguments.number("--seed") ?? 1
-                try arguments.end()
-                print(String(Outcome.of(scenario, seed: seed).hash, radix: 16))
-            case "sweep"?:
-                var sweep = Sweep(
-                    scenario: try arguments.named("--scenario"),
-                    count: try arguments.number("--seeds") ?? 100, from: try arguments.number("--from") ?? 1,
-                    jobs: Int(try arguments.number("--jobs") ?? UInt64(Terminal.processors)))
-                sweep.shrinks = !arguments.flag("--no-shrink")
-                sweep.page = try arguments.text("--report")
-                let isFirst = arguments.flag("--first")
-                try arguments.end()
-                finish(isFirst ? try await sweep.runUntilViolation() : await sweep.run())
-            case "flips"?:
-                let flips = Flips(
-                    count: Int(try arguments.number("--count") ?? 10_000), from: try arguments.number("--from") ?? 1)
-                try arguments.end()
-                finish(flips.run())
-            case "cost"?:
-                if arguments.flag("--help") { return print(CostCommand.usage) }
-                finish(await (try CostCommand(&arguments)).run())
-            case "mutants"?:
-                let seeds = try arguments.number("--seeds") ?? 2_000
-                let jobs = Int(try arguments.number("--jobs") ?? UInt64(Terminal.processors))
-                var names: [String] = []
-                while let name = arguments.word() { names.append(name) }
-                finish(try runMutants(MutationRun(names: names, seeds: seeds, jobs: jobs)))
-            case let word?:
-                guard let seed = UInt64(word) else { throw UsageError("unknown command \"\(word)\"") }
-                let runOptions = try RunOptions(&arguments)
-                try arguments.end()
-                finish(play(RandomRun.self, seed, nil, runOptions))
-            }
-        } catch {
-            Terminal.printError("simulate: \(error.text); see simulate --help")
+        var words = Terminal.arguments
+        let wantsHelp = words.first == "help" || words.contains("--help") || words.contains("-h")
+        if words.first == "help" { words.removeFirst() }
+        words.removeAll { $0 == "--help" || $0 == "-h" }
+        if let first = words.first, UInt64(first) != nil {
+            words.insert(contentsOf: ["run", "random", "--seed"], at: 0)
+        }
+        guard let name = words.first else { return print(help) }
+        guard let command = Command.all.first(where: { $0.name == name }) else {
+            let names = Command.all.map(\.name).joined(separator: ", ")
+            Terminal.printError("simulate: unknown command \"\(name)\". The commands are \(names); see simulate --help")
             Terminal.exit(2)
         }
-    }
-
-    private static func runMutants(_ runMutants: MutationRun) throws(UsageError) -> Bool {
-        do throws(Mutant.Problem) { return try runMutants.run() } catch { throw UsageError(error.text) }
-    }
-
-    private static func finish(_ passed: Bool) { if !passed { Terminal.exit(1) } }
-
-    private static func list() {
-        for scenario in Scenarios.all {
-            print(scenario.name + String(repeating: " ", count: 26 - scenario.name.utf8.count) + scenario.invariant)
+        if wantsHelp { return print(command.help) }
+        var arguments = Arguments(Array(words.dropFirst()))
+        do throws(UsageError) {
+            if try await !command.run(&arguments) { Terminal.exit(1) }
+        } catch {
+            Terminal.printError("simulate \(name): \(error.text)\n\(command.usage)\nSee simulate \(name) --help.")
+            Terminal.exit(2)
         }
-    }
-
-    /// The command-line options that control the output of a single run.
-    private struct RunOptions {
-        let detail: Trace.Detail
-        let shrinks: Bool
-        let page: String?
-
-        init(_ arguments: inout Arguments) throws(UsageError) {
-            detail = arguments.flag("--trace") ? .everything : .none
-            shrinks = !arguments.flag("--no-shrink")
-            page = try arguments.text("--report")
-        }
-    }
-
-    private static func play(_ scenario: any Scenario.Type, _ seed: UInt64, _ keep: Plan?, _ runOptions: RunOptions)
-        -> Bool
-    {
-        let outcome = Outcome.of(scenario, seed: seed, keep: keep, detail: runOptions.detail)
-        if outcome.violation != nil {
-            print(Report.failure(Explanation(outcome, shrinks: runOptions.shrinks)))
-        } else {
-            print(Report.success(outcome))
-        }
-        if let page = runOptions.page { Report.write(outcome, to: page) }
-        return outcome.violation == nil
     }
 }

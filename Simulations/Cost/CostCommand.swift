@@ -13,22 +13,6 @@ struct CostCommand: Sendable {
         case spread(CostMeasure.Spread)
     }
 
-    static let usage = """
-        simulate cost: measure the traffic and the failure detection of clusters on a simulated LAN
-
-          simulate cost [--peers 3,10,30,100,300] [--parts idle,deaths,loss,heal,repair,spread] [--write FILE]
-          simulate cost --soak                      100 peers, 24 hours, 1 % loss; fails on a false death
-
-          simulate cost --parts spread --peers 10000
-                                                    dissemination in a very large cluster (slow)
-
-          --seed N     the random seed (default: 1)
-          --kills N    kills for each size (default: 200); a quarter of that above 100 peers
-          --hours N    simulated hours for each loss rate at 100 peers (default: 24); other sizes get
-                       the same peer-hours, within 1 to 24 hours
-          --jobs N     number of parallel measurements (default: the number of processors)
-        """
-
     static let lossRates = [0.0, 0.01, 0.05, 0.1]
     /// The cases of the repair table: the number of missing entries, and the size of the log.
     static let repairs = [
@@ -65,15 +49,16 @@ struct CostCommand: Sendable {
             parts = []
             for word in list.split(separator: ",") {
                 guard let part = Part(rawValue: String(word)) else {
-                    throw UsageError("there is no part \"\(word)\" of the cost table")
+                    let names = Part.allCases.map(\.rawValue).joined(separator: ", ")
+                    throw UsageError("there is no table \"\(word)\"; the tables are \(names)")
                 }
                 parts.insert(part)
             }
         }
         seed = try arguments.number("--seed") ?? seed
-        kills = Int(try arguments.number("--kills") ?? UInt64(kills))
-        hours = Int(try arguments.number("--hours") ?? UInt64(hours))
-        jobs = Int(try arguments.number("--jobs") ?? UInt64(jobs))
+        kills = try arguments.count("--kills", 1...1_000_000) ?? kills
+        hours = try arguments.count("--hours", 1...10_000) ?? hours
+        jobs = try arguments.jobs()
         path = try arguments.text("--write")
         isSoak = arguments.flag("--soak")
         try arguments.end()

@@ -56,6 +56,8 @@ final class Cluster {
     var pastApproximations = 0
     /// Measurements of the scenario, as lines for the report.
     var figures: [String] = []
+    /// The states of the sides of a partition, for the report.
+    var comparisons: [Comparison] = []
     /// The nodes' timeout for `Hypha-Clock`. It is shorter than the agents' request timeout, so agents see the 503.
     static let clockWaitMs: UInt64 = 800
     /// The nodes' timeout for acknowledgements from replicas.

@@ -17,7 +17,7 @@ enum DiskFault: Equatable, Sendable {
     case lostFile(downMs: UInt64)
     /// The disk is replaced with an empty one.
     case wipe(downMs: UInt64)
-    /// The disk is copied now, and replaced with the copy after `afterMs`. With `isTold`, the node is started as a
+    /// The disk is copied now, and replaced with the copy after `afterMs`. With `isReported`, the node is started as a
     /// restored backup. Otherwise it cannot know of the rollback.
     case stale(afterMs: UInt64, downMs: UInt64, isReported: Bool)
 }
@@ -36,23 +36,6 @@ extension DiskFault {
         case .wipe(let downMs): ("wipe", [downMs])
         case .stale(let afterMs, let downMs, false): ("stale", [afterMs, downMs])
         case .stale(let afterMs, let downMs, true): ("restore", [afterMs, downMs])
-        }
-    }
-
-    /// The inverse of `words`; returns nil for invalid input.
-    init?(_ name: String, _ numbers: [UInt64]) {
-        switch (name, numbers.count) {
-        case ("slowdisk", 1): self = .slow(ms: numbers[0])
-        case ("stuckdisk", 1): self = .stuck(ms: numbers[0])
-        case ("fulldisk", 2): self = .full(leftBytes: numbers[0], ms: numbers[1])
-        case ("flakyarchive", 2) where numbers[0] <= 100: self = .flakyArchive(percent: numbers[0], ms: numbers[1])
-        case ("baddisk", 1): self = .failure(downMs: numbers[0])
-        case ("rot", 2) where 1...10_000 ~= numbers[0]: self = .rot(bits: numbers[0], downMs: numbers[1])
-        case ("lostfile", 1): self = .lostFile(downMs: numbers[0])
-        case ("wipe", 1): self = .wipe(downMs: numbers[0])
-        case ("stale", 2): self = .stale(afterMs: numbers[0], downMs: numbers[1], isReported: false)
-        case ("restore", 2): self = .stale(afterMs: numbers[0], downMs: numbers[1], isReported: true)
-        default: return nil
         }
     }
 

@@ -60,8 +60,8 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var segmentBytes: Int = 32 << 10
     /// `--history-bytes` of the durable nodes; 0 for no archive.
     var archiveBytes = 0
-    /// Whether agents also use chats, turns, tasks, accounts, mailboxes and queue groups.
-    var usesServices = false
+    /// Whether agents also use manifests, chats, turns, tasks, accounts, mailboxes and queue groups.
+    var usesServices = true
     /// Above this cluster size, nodes link to a few neighbours instead of forming a full mesh.
     var meshLimit: UInt64 = 128
     /// Whether the cluster has a key. An attacker then replays datagrams.
@@ -81,7 +81,7 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
             + "\(memoryMs) ms, compacts after "
             + "\(operationsMs) ms, collects tombstones after \(tombstonesMs) ms and forgets dead members after \(forgetMs) ms, \(knowsAll ? "every node is a seed" : "the first node is the seed"), \(diskSummary)"
             + (meshLimit < size ? ", neighbours above \(meshLimit) nodes" : "")
-            + (usesServices ? ", with services" : "")
+            + (usesServices ? ", with manifests, chats and tasks" : "")
             + (isSealed ? ", sealed" : "") + (statesSize ? "" : ", no --cluster-size")
             + WorkloadKind.allCases.filter(workloads.contains).map { ", \($0.rawValue)" }.joined()
     }

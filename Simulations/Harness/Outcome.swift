@@ -2,7 +2,8 @@ import Gossip
 
 /// The result of one run of a scenario.
 struct Outcome: Sendable {
-    var scenario: String
+    /// The scenario as it was before the run, so that the run can be replayed.
+    let instance: any Scenario
     var seed: UInt64
     var options: Options
     var violation: Violation?
@@ -15,17 +16,27 @@ struct Outcome: Sendable {
     var warnings: [String] = []
     /// Measurements of the scenario, as lines for the report.
     var figures: [String] = []
+    /// The states of the sides of a partition, if the scenario shows them.
+    var comparisons: [Comparison] = []
     /// The fault schedule; nil for a scripted scenario.
     var plan: Plan?
     /// Whether `plan` was supplied by the caller instead of generated from the seed.
     var isKept = false
 
-    /// Runs a scenario. `keep` replaces the plan that the seed would generate. A recorder does not affect the run.
+    var scenario: String { type(of: instance).name }
+
+    /// Runs a scenario with its default parameters.
     static func of(
         _ scenario: any Scenario.Type, seed: UInt64, keep: Plan? = nil, detail: Trace.Detail = .none,
         recorder: Recorder? = nil
+    ) -> Outcome { of(scenario.init(), seed: seed, keep: keep, detail: detail, recorder: recorder) }
+
+    /// Runs a scenario. `keep` replaces the plan that the seed would generate. A recorder does not affect the run.
+    static func of(
+        _ scenario: any Scenario, seed: UInt64, keep: Plan? = nil, detail: Trace.Detail = .none,
+        recorder: Recorder? = nil
     ) -> Outcome {
-        var instance = scenario.init()
+        var instance = scenario
         instance.prepare(seed: seed, keep: keep)
         var rng = SeededRandom(seed: (seed, 0x6f_7074_696f_6e73, 0, 0))
         let options = instance.options(&rng)
@@ -38,14 +49,15 @@ struct Outcome: Sendable {
         } catch { violation = error }
         recorder?.end(cluster, violation)
         return Outcome(
-            scenario: scenario.name, seed: seed, options: options, violation: violation, statistics: cluster.statistics,
+            instance: scenario, seed: seed, options: options, violation: violation, statistics: cluster.statistics,
             hash: cluster.trace.hash, virtualMs: cluster.now / 1_000, lines: cluster.trace.lines,
-            warnings: cluster.warnings, figures: cluster.figures, plan: instance.plan, isKept: keep != nil)
+            warnings: cluster.warnings, figures: cluster.figures, comparisons: cluster.comparisons, plan: instance.plan,
+            isKept: keep != nil)
     }
 
     /// The command that reproduces the run.
     var again: String {
-        let command = "swift run -c release simulate run \(scenario) --seed \(seed)"
+        let command = "\(instance.command) --seed \(seed)"
         guard isKept, let plan else { return command }
         return "\(command) --plan \(plan.text)"
     }
@@ -68,7 +80,7 @@ extension Explanation {
     /// Minimizes a failing run if `shrinks` is set, and replays the result with tracing enabled.
     init(_ outcome: Outcome, shrinks: Bool, budget: Int = Shrinker.budget) {
         original = outcome
-        let scenario = Scenarios.named(outcome.scenario)!
+        let scenario = outcome.instance
         var keep = outcome.isKept ? outcome.plan : nil
         var count = 0
         if shrinks, let plan = outcome.plan, let violation = outcome.violation {

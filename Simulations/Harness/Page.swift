@@ -50,7 +50,7 @@ enum Page {
             "world": text("\(outcome.options)"), "trace": text(String(outcome.hash, radix: 16)),
             "end": number(recorder.endUs), "peers": list(recorder.names.map(text)),
             "plan": list((outcome.plan?.summary ?? []).map(text)),
-            "invariant": text(Scenarios.named(outcome.scenario)?.invariant ?? ""),
+            "invariant": text(type(of: outcome.instance).invariant),
             "log": list(outcome.warnings.suffix(200).map(text)),
         ]
         if let plan = outcome.plan {
@@ -63,6 +63,14 @@ enum Page {
         if let violation = outcome.violation {
             entries["broken"] = object(["invariant": text(violation.invariant), "detail": text(violation.detail)])
         }
+        entries["comparisons"] = list(
+            outcome.comparisons.map { comparison in
+                object([
+                    "title": text(comparison.title), "sides": list(comparison.sides.map(text)),
+                    "rows": list(comparison.rows.map { list(([$0.label] + $0.values).map(text)) }),
+                    "notes": list(comparison.notes.map(text)),
+                ])
+            })
         entries["tally"] = list(
             Statistic.allCases.filter { outcome.statistics[$0] > 0 }.map {
                 list([text($0.rawValue), "\(outcome.statistics[$0])"])

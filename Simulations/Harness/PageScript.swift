@@ -192,6 +192,11 @@ enum PageScript {
         put("invariant", escape(run.broken ? run.broken.invariant : run.invariant));
         put("seen", run.broken ? escape(run.broken.detail) : "");
         put("world", escape(run.world).replace(/, /g, "<br>"));
+        const cells = (tag, texts) => texts.map(text => `<${tag}>${escape(text)}</${tag}>`).join("");
+        put("comparisons", run.comparisons.map(({ title, sides, rows, notes }) =>
+          `<div class="card"><h2>${escape(title)}</h2><table><tr><td></td>${cells("th", sides)}</tr>` +
+          rows.map(row => `<tr${new Set(row.slice(1)).size > 1 ? ' class="differs"' : ""}>${cells("td", row)}</tr>`)
+            .join("") + `</table>${cells("p", notes)}</div>`).join(""));
         put("again", escape(run.again));
         put("tally", run.tally.map(([name, count]) =>
           `<tr><td>${count.toLocaleString("en")}</td><td>${escape(name)}</td></tr>`).join(""));

@@ -47,6 +47,12 @@ enum PageStyle {
         pre.command { overflow-wrap: anywhere; }
         table { border-collapse: collapse; font-size: 12.5px; }
         td { padding: 1px 10px 1px 0; } td:first-child { text-align: right; font-variant-numeric: tabular-nums; }
+        #comparisons { display: flex; flex-wrap: wrap; gap: 0 16px; }
+        #comparisons .card { flex: 1 1 auto; }
+        #comparisons th, #comparisons td { text-align: left; padding: 2px 14px 2px 0; vertical-align: top; }
+        #comparisons td:first-child { color: var(--soft); }
+        #comparisons .differs td + td { color: var(--curve2); font-weight: 600; }
+        #comparisons p { margin: 8px 0 0; font-size: 12.5px; color: var(--soft); max-width: 70ch; }
         #tip {
           position: absolute; pointer-events: none; display: none; background: var(--card); color: var(--ink);
           border: 1px solid var(--line); border-radius: 8px; padding: 8px 11px; font-size: 12px; line-height: 1.45;
@@ -67,6 +73,7 @@ enum PageStyle {
           <p><span id="verdict"></span><span id="invariant"></span></p>
           <p id="seen" class="soft"></p>
         </header>
+        <div id="comparisons"></div>
         <div class="card" id="figure"><div class="legend" id="legend"></div><div id="drawing"></div>
           <div id="tip"></div></div>
         <div class="columns">

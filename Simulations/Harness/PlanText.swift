@@ -1,105 +1,138 @@
 import Gossip
 
-/// Serializes a plan as one shell-safe word, such as `peers=3,loss=0.05,ms=9000/partition@1200:0.1/heal@5000`. Options
+/// Serializes a plan as one shell-safe word, such as `peers=3,loss=0.05,ms=9000/partition@1200:0.1/heal@5000`. Settings
 /// with default values are omitted.
+///
+/// The parser, its errors and the help are all derived from two tables, `PlanSetting.all` and `FaultForm.all`.
 extension Plan {
-    var text: String {
-        let usual = Plan()
-        var settings = OptionField.all.filter { $0.write(options) != $0.write(usual.options) }
-            .map { "\($0.key)=\($0.write(options))" }
-        settings += Plan.times.filter { self[keyPath: $0.path] != usual[keyPath: $0.path] }
-            .map { "\($0.key)=\(self[keyPath: $0.path])" }
-        let head = settings.isEmpty ? "usual" : settings.joined(separator: ",")
-        return
-            ([head]
-            + faults.map { timed in
-                let words = timed.fault.words
-                return (["\(words[0])@\(timed.atMs)"] + words[1...]).joined(separator: ":")
-            }).joined(separator: "/")
+    static let example = "peers=5,ms=20000/partition@1000:0.1/crash@4000:3:2000/heal@12000"
+
+    /// The grammar of plans, with every setting and fault.
+    static var grammar: String {
+        let settings = PlanSetting.all.map { ["\($0.key)=\($0.write(Plan()))", $0.about] }
+        return """
+            A plan is a list of settings, followed by faults in the order of their times:
+
+              PLAN     = SETTINGS { "/" FAULT }
+              SETTINGS = "usual" | KEY=VALUE { "," KEY=VALUE }
+              FAULT    = NAME@TIME { ":" ARGUMENT }
+
+            For example, this plan cuts nodes 0 and 1 off after 1 s, kills node 3 for 2 s, and heals after 12 s:
+
+              \(example)
+
+            Times are milliseconds. TIME counts from the start of the agents. Nodes are numbered from 0, and NODES
+            is a list with dots, such as 0.1. After the plan, all faults end and the nodes must converge.
+
+            Faults:
+            \(TextTable.lines(FaultForm.all.map { [$0.syntax, $0.about] }).joined(separator: "\n"))
+
+            Settings, with their defaults:
+            \(TextTable.lines(settings).joined(separator: "\n"))
+            """
     }
 
-    /// Parses the format of `text`.
+    var text: String {
+        let settings = PlanSetting.all.filter { $0.write(self) != $0.write(Plan()) }.map {
+            "\($0.key)=\($0.write(self))"
+        }
+        return ([settings.isEmpty ? "usual" : settings.joined(separator: ",")] + faults.map(\.text))
+            .joined(separator: "/")
+    }
+
+    /// Parses the format of `text`. The error shows the valid form of the part that is wrong.
     init(text: String) throws(UsageError) {
         let parts = text.split(separator: "/", omittingEmptySubsequences: false)
-        for setting in parts[0].split(separator: ",") where setting != "usual" {
-            let sides = setting.split(separator: "=").map(String.init)
-            guard sides.count == 2, try set(sides[0], to: sides[1]) else {
-                throw UsageError("\"\(setting)\" is not a valid plan setting")
+        var given: Set<Substring> = []
+        for setting in parts[0].split(separator: ",", omittingEmptySubsequences: false) where setting != "usual" {
+            let sides = setting.split(separator: "=", omittingEmptySubsequences: false)
+            guard sides.count == 2 else {
+                throw UsageError(
+                    "\"\(setting)\" is not a setting. A plan begins with settings of the form KEY=VALUE, or with "
+                        + "\"usual\", as in \(Plan.example)")
             }
-        }
-        guard 1...64 ~= options.size else { throw UsageError("a plan has 1 to 64 peers") }
-        for part in parts.dropFirst() {
-            let words = part.split(separator: ":").map(String.init)
-            let head = words.first.map { $0.split(separator: "@").map(String.init) } ?? []
-            guard head.count == 2, let at = UInt64(head[1]), let fault = Fault(head[0], Array(words.dropFirst())) else {
-                throw UsageError("\"\(part)\" is not a valid fault")
+            guard let known = PlanSetting.all.first(where: { $0.key == sides[0] }) else {
+                throw UsageError(
+                    "\"\(setting)\" is not a known setting. The settings are "
+                        + PlanSetting.all.map(\.key).joined(separator: ", "))
             }
-            guard fault.machines.allSatisfy({ 0..<options.size ~= $0 }) else {
-                throw UsageError("\"\(part)\" names a peer that is not in the plan")
+            guard known.read(String(sides[1]), &self) else {
+                throw UsageError("\"\(setting)\" is not valid: \(known.key) takes \(known.expected)")
             }
-            faults.append(TimedFault(atMs: at, fault: fault))
+            guard given.insert(sides[0]).inserted else { throw UsageError("the plan sets \(known.key) twice") }
         }
-        guard zip(faults, faults.dropFirst()).allSatisfy({ $0.atMs <= $1.atMs }) else {
-            throw UsageError("the faults of a plan must be in the order of their times")
+        guard options.disks & ~Options.allDisks(options.size) == 0 else {
+            throw UsageError(
+                "\"disks=\(options.disks)\" names a node that is not in the plan; with peers=\(options.size), "
+                    + "disks=\(Options.allDisks(options.size)) gives every node a disk")
         }
+        for part in parts.dropFirst() { try add(TimedFault(text: part)) }
     }
 
-    private mutating func set(_ key: String, to value: String) throws(UsageError) -> Bool {
-        if let time = Plan.times.first(where: { $0.key == key }) {
-            guard let ms = UInt64(value), ms <= 86_400_000 else { return false }
-            self[keyPath: time.path] = ms
-            return true
+    private mutating func add(_ timed: TimedFault) throws(UsageError) {
+        guard timed.fault.machines.allSatisfy({ $0 < options.size }) else {
+            throw UsageError(
+                "\"\(timed.text)\" names a node that is not in the plan; with peers=\(options.size), the nodes are 0 to "
+                    + "\(options.size - 1)")
         }
-        return OptionField.all.first { $0.key == key }?.read(value, &options) ?? false
+        guard timed.atMs <= durationMs else {
+            throw UsageError(
+                "\"\(timed.text)\" comes after the end of the plan at \(durationMs) ms; add the setting "
+                    + "ms=\(timed.atMs + 1_000)")
+        }
+        if let last = faults.last, last.atMs > timed.atMs {
+            throw UsageError(
+                "faults must be in the order of their times; put \"\(timed.text)\" before \"\(last.text)\"")
+        }
+        faults.append(timed)
     }
 
-    private static var times: [(key: String, path: WritableKeyPath<Plan, UInt64>)] {
-        [("quiet", \.quietMs), ("ms", \.durationMs), ("settle", \.settleMs)]
+    /// A sentence for each fault that the plan's settings leave without effect. Such faults are valid, because generated
+    /// and minimized plans contain them.
+    var warnings: [String] {
+        faults.compactMap { timed in
+            let cause: String? =
+                switch timed.fault {
+                case .disk, .clone:
+                    timed.fault.machines.first { !options.hasDisk($0) }.map {
+                        "node \($0) has no disk; add the setting disks=\(Options.allDisks(options.size))"
+                    }
+                case .rotate where !options.isSealed: "the cluster has no key; add the setting sealed=true"
+                case .partition(let side) where Set(side).count == options.size: "all nodes are on one side"
+                case .oneWay(let a, let b) where a == b, .slowLink(let a, let b, _, _) where a == b:
+                    "it names the same node twice"
+                default: nil
+                }
+            return cause.map { "\"\(timed.text)\" has no effect, because \($0)" }
+        }
     }
 }
 
-/// Converts one field of `Options` to and from its `key=value` form in a plan.
-struct OptionField {
-    let key: String
-    let write: (Options) -> String
-    /// Sets the option from text. Returns false if the text is not a valid value.
-    let read: (String, inout Options) -> Bool
-
-    private init<T: LosslessStringConvertible>(_ key: String, _ path: WritableKeyPath<Options, T>) {
-        self.key = key
-        write = { $0[keyPath: path].description }
-        read = { text, options in
-            guard let value = T(text) else { return false }
-            options[keyPath: path] = value
-            return true
-        }
+extension TimedFault {
+    var text: String {
+        let words = fault.words
+        return (["\(words[0])@\(atMs)"] + words[1...]).joined(separator: ":")
     }
 
-    private init(profile key: String) {
-        self.key = key
-        write = { $0.profile == .lan ? "lan" : "fast" }
-        read = { text, options in
-            guard let profile: Profile = text == "lan" ? .lan : text == "fast" ? .fast : nil else { return false }
-            options.profile = profile
-            return true
+    fileprivate init(text: Substring) throws(UsageError) {
+        let words = text.split(separator: ":", omittingEmptySubsequences: false)
+        let head = words[0].split(separator: "@", omittingEmptySubsequences: false)
+        guard let form = FaultForm.all.first(where: { $0.name == head[0] }) else {
+            throw UsageError(
+                "\"\(text)\" is not a known fault. The faults are \(FaultForm.all.map(\.name).joined(separator: ", "))")
         }
-    }
-
-    static var all: [OptionField] {
-        [
-            .init("peers", \.size), .init(profile: "profile"), .init("latency", \.latencyUs),
-            .init("jitter", \.jitterUs), .init("loss", \.lossRate), .init("duplicates", \.duplicateRate),
-            .init("reorder", \.reorderRate), .init("link", \.bytesPerMs), .init("skew", \.skewMs),
-            .init("broken", \.brokenClockMs), .init("drift", \.driftPpm), .init("agents", \.agents),
-            .init("every", \.postIntervalMs), .init("subscribers", \.subscribersPerNode),
-            .init("wanderers", \.roamers), .init("clients", \.clients), .init("twins", \.duplicateIDRate),
-            .init("conflicts", \.conflictRate),
-            .init("hops", \.hopRate), .init("filler", \.filler), .init("all-seeds", \.knowsAll),
-            .init("social", \.usesServices), .init("sealed", \.isSealed),
-            .init("keeps", \.keptEntries), .init("folds", \.operationsMs), .init("tombstones", \.tombstonesMs),
-            .init("mesh", \.meshLimit), .init("forgets", \.forgetMs), .init("disks", \.disks),
-            .init("segments", \.segmentBytes), .init("sized", \.statesSize), .init("archive", \.archiveBytes),
-        ] + WorkloadKind.allCases.map { OptionField($0.rawValue, \.[runs: $0]) }
+        guard head.count == 2, let atMs = UInt64(head[1]), atMs <= PlanSetting.dayMs,
+            words.count - 1 == form.parameters.count
+        else { throw UsageError("\"\(text)\" is not valid; write \(form.syntax)") }
+        var arguments = FaultForm.Arguments()
+        for (parameter, word) in zip(form.parameters, words.dropFirst()) {
+            guard parameter.accepts(word) else {
+                throw UsageError(
+                    "\"\(text)\" is not valid; write \(form.syntax), where \(parameter.name) is \(parameter.expected)")
+            }
+            arguments.words.append(word)
+        }
+        self.init(atMs: atMs, fault: form.make(arguments))
     }
 }
 
@@ -127,74 +160,6 @@ extension Fault {
             return ["burst", "\(burst.lossRate)", "\(burst.duplicateRate)", "\(burst.jitterUs)", "\(ms)"]
         case .slowLink(let a, let b, let times, let ms): return ["slow", "\(a)", "\(b)", "\(times)", "\(ms)"]
         case .clone(let of, let on): return ["clone", "\(of)", "\(on)"]
-        }
-    }
-
-    /// The inverse of `words`; returns nil for invalid input.
-    init?(_ name: String, _ words: [String]) {
-        let numbers = words.compactMap { Int64($0) }
-        let areNumbers = numbers.count == words.count
-        func nodes(_ text: String) -> [Int]? {
-            let nodes = text.split(separator: ".").compactMap { Int($0) }
-            return nodes.isEmpty || nodes.count != text.split(separator: ".").count ? nil : nodes
-        }
-        func ms(_ place: Int) -> UInt64? { areNumbers ? UInt64(exactly: numbers[place]) : nil }
-        func node(_ place: Int) -> Int? { areNumbers ? Int(exactly: numbers[place]) : nil }
-        switch (name, words.count) {
-        case ("partition", 1):
-            guard let side = nodes(words[0]) else { return nil }
-            self = .partition(side)
-        case ("bridge", 2):
-            guard let over = Int(words[0]), let side = nodes(words[1]) else { return nil }
-            self = .bridge(over: over, side: side)
-        case ("heal", 0): self = .heal
-        case ("jump", 1):
-            guard let ms = ms(0), ms <= Plan.longestJumpMs else { return nil }
-            self = .jump(ms: ms)
-        case ("burst", 4):
-            guard let loss = Double(words[0]), let twice = Double(words[1]), let jitter = UInt64(words[2]),
-                let ms = UInt64(words[3]), 0...1 ~= loss, 0...1 ~= twice
-            else { return nil }
-            self = .burst(Burst(lossRate: loss, duplicateRate: twice, jitterUs: jitter), ms: ms)
-        case ("oneway", 2):
-            guard let from = node(0), let to = node(1) else { return nil }
-            self = .oneWay(from: from, to: to)
-        case ("clone", 2):
-            guard let of = node(0), let on = node(1) else { return nil }
-            self = .clone(of: of, on: on)
-        case ("crash", 2):
-            guard let node = node(0), let ms = ms(1) else { return nil }
-            self = .crash(node, downMs: ms)
-        case ("power", 2):
-            guard let side = nodes(words[0]), let ms = UInt64(words[1]) else { return nil }
-            self = .power(side, downMs: ms)
-        case ("pause", 2):
-            guard let node = node(0), let ms = ms(1) else { return nil }
-            self = .pause(node, ms: ms)
-        case ("leave", 2):
-            guard let node = node(0), let ms = ms(1) else { return nil }
-            self = .leave(node, awayMs: ms)
-        case ("join", 1):
-            guard let node = node(0) else { return nil }
-            self = .join(node)
-        case ("rotate", 1):
-            guard let node = node(0) else { return nil }
-            self = .rotate(node)
-        case ("step", 2):
-            guard let node = node(0) else { return nil }
-            self = .step(node, byMs: numbers[1])
-        case ("drift", 2):
-            guard let node = node(0), abs(numbers[1]) < 100_000 else { return nil }
-            self = .drift(node, ppm: numbers[1])
-        case ("slow", 4):
-            guard let a = node(0), let b = node(1), let times = ms(2), let ms = ms(3), times > 0 else { return nil }
-            self = .slowLink(a, b, times: times, ms: ms)
-        default:
-            let numbers = words.dropFirst().compactMap { UInt64($0) }
-            guard let node = words.first.flatMap({ Int($0) }), numbers.count + 1 == words.count,
-                let fault = DiskFault(name, numbers)
-            else { return nil }
-            self = .disk(node, fault)
         }
     }
 

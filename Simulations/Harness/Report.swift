@@ -1,8 +1,14 @@
 enum Report {
+    /// Formats a run that has passed. A scenario that compares sides shows those, and any other its statistics.
     static func success(_ outcome: Outcome) -> String {
-        "\(outcome.scenario), seed \(outcome.seed): all invariants held\noptions: "
-            + "\(outcome.options)\n\(outcome.figures.map { $0 + "\n" }.joined())\(summary(outcome.statistics, virtualMs: outcome.virtualMs))\ntrace "
-            + "\(String(outcome.hash, radix: 16))"
+        let verdict = "\(outcome.scenario), seed \(outcome.seed): all invariants held"
+        guard outcome.comparisons.isEmpty else {
+            return (outcome.comparisons.flatMap { $0.lines + [""] } + [verdict]).joined(separator: "\n")
+        }
+        let lines =
+            [verdict, "options: \(outcome.options)"] + outcome.figures
+            + [summary(outcome.statistics, virtualMs: outcome.virtualMs), "trace \(String(outcome.hash, radix: 16))"]
+        return lines.joined(separator: "\n")
     }
 
     /// Formats a failure: the invariant, the fault schedule, the end of the trace, and the command that reproduces it.
@@ -23,7 +29,7 @@ enum Report {
                     : "plan: \(plan.size)")
             lines += plan.summary
         }
-        lines += smallest.figures
+        lines += smallest.figures + smallest.comparisons.flatMap(\.lines)
         lines += ["options: \(smallest.options)", "after \(smallest.virtualMs) ms; the last events:"]
         lines += smallest.lines.suffix(Trace.kept)
         lines += smallest.warnings.suffix(10).map { "log: \($0)" }
@@ -32,16 +38,19 @@ enum Report {
         return lines.joined(separator: "\n") + "\n"
     }
 
-    /// Replays a run with a recorder and writes its HTML report.
-    static func write(_ outcome: Outcome, to path: String) {
+    /// Replays a run with a recorder and writes its HTML report. Returns false if the file cannot be written.
+    @discardableResult
+    static func write(_ outcome: Outcome, to path: String) -> Bool {
         let recorder = Recorder()
         let again = Outcome.of(
-            Scenarios.named(outcome.scenario)!, seed: outcome.seed, keep: outcome.isKept ? outcome.plan : nil,
+            outcome.instance, seed: outcome.seed, keep: outcome.isKept ? outcome.plan : nil,
             recorder: recorder)
         guard Terminal.write(Page.html(again, recorder), to: path) else {
-            return Terminal.printError("simulate: \(path) cannot be written")
+            Terminal.printError("simulate: \(path) cannot be written; give --report a file in an existing folder")
+            return false
         }
         print("wrote \(path)")
+        return true
     }
 
     /// Formats the nonzero statistics as a table.

@@ -28,6 +28,18 @@ enum WorkloadKind: String, CaseIterable, Sendable {
     /// Its check injects a fault, so it comes last.
     case progress
 
+    var about: String {
+        switch self {
+        case .tokens: "clients also create and revoke tokens"
+        case .budgets: "clients also call models under budgets"
+        case .votes: "clients also vote"
+        case .strict: "clients also work on strict tasks"
+        case .workflows: "clients also run workflows"
+        case .sagas: "clients also run workflows whose steps are undone after a failure"
+        case .progress: "a client also checks that every node keeps accepting writes"
+        }
+    }
+
     fileprivate func make(_ cluster: Cluster) -> any Workload {
         let random = SeededRandom(seed: (cluster.seed, XXH64.hash(Array(rawValue.utf8).span.bytes), 0, 0))
         return switch self {

@@ -1,8 +1,8 @@
 import Gossip
 
 /// A simulated test case: the options of a cluster, a sequence of faults and requests, and the invariant that must
-/// hold. To add one, implement this protocol and list the type in `Scenarios.all`.
-protocol Scenario: SendableMetatype {
+/// hold. To add one, implement this protocol and list the type in `Scenarios.groups`.
+protocol Scenario: Sendable {
     /// The name on the command line.
     static var name: String { get }
     /// The guarantee that the scenario tests, in one sentence.
@@ -14,6 +14,8 @@ protocol Scenario: SendableMetatype {
     mutating func prepare(seed: UInt64, keep: Plan?)
     /// The generated fault schedule, which can be shrunk; nil for a scripted scenario.
     var plan: Plan? { get }
+    /// The command that repeats a run, without its seed.
+    var command: String { get }
     /// Chooses the options of the cluster.
     func options(_ rng: inout SeededRandom) -> Options
     /// Runs the scenario. The harness checks the safety invariants, such as `DeliveryInvariants`, throughout.
@@ -24,148 +26,111 @@ extension Scenario {
     static var isLong: Bool { false }
     mutating func prepare(seed: UInt64, keep: Plan?) {}
     var plan: Plan? { nil }
+    var command: String { "swift run -c release simulate run \(Self.name)" }
 }
 
 /// The registry of all scenarios.
 enum Scenarios {
-    static let all: [any Scenario.Type] = [
-        ValuesMerge.self,
-        TwoPeers.self,
-        LonePeer.self,
-        PartitionAndHeal.self,
-        OneWayCut.self,
-        BridgePartition.self,
-        LostSeed.self,
-        CrashRestart.self,
-        LeaveWithBacklog.self,
-        RollingRestart.self,
-        GracefulLeave.self,
-        LateJoiner.self,
-        QuietNewcomer.self,
-        LossyLAN.self,
-        ClockSkew.self,
-        BrokenClock.self,
-        FutureStamps.self,
-        StoppedProcess.self,
-        SuspendedMachine.self,
-        SameIDAtTwoPeers.self,
-        ManyPeers.self,
-        Restarts.self,
-        HastyRestarts.self,
-        ManyRestarts.self,
-        ManyRestartsByDefault.self,
-        CrashLoop.self,
-        PowerLoss.self,
-        RestartOfAll.self,
-        FullDisk.self,
-        StuckDisk.self,
-        BitRot.self,
-        BitRotAlone.self,
-        SetBack.self,
-        ShareOfALeaver.self,
-        ClonedResults.self,
-        ClonedGrants.self,
-        RenewedLeases.self,
-        LapsedStrictLease.self,
-        StrandedProposal.self,
-        RenewedAndClaimed.self,
-        PassedTurn.self,
-        CreditShares.self,
-        ClonedShare.self,
-        ClonedReward.self,
-        LostSpending.self,
-        BudgetChanges.self,
-        BudgetOnBothSides.self,
-        BudgetWithoutItsCreator.self,
-        BudgetThroughRestarts.self,
-        ModelLimits.self,
-        RevokedDuringAbsence.self,
-        RevokedWhileOff.self,
-        RestartedCoordinator.self,
-        StuckCoordinator.self,
-        CutOffCoordinator.self,
-        StrictAtTheCut.self,
-        HoppingClients.self,
-        ResumeAtNewcomer.self,
-        FieldOnBothSides.self,
-        RoleOfRemoved.self,
-        TurnOnBothSides.self,
-        TaskOnBothSides.self,
-        RetiredAndChatting.self,
-        EvictedNode.self,
-        KeyAmongNeighbours.self,
-        WithheldDatagrams.self,
-        RevokedOnOneSide.self,
-        ExecutionsUnderFaults.self,
-        RandomWorkflows.self, CallsUnderFaults.self,
-        IdleSideEnding.self,
-        StepAfterConflict.self,
-        StrandedStep.self,
-        IdleSideCancellation.self,
-        LateResult.self,
-        IdleAuction.self,
-        IdleSideTimeouts.self,
-        IdleSideChildren.self,
-        IdleSideParents.self,
-        IdleSideClaims.self,
-        IdleSideEvent.self,
-        IdleSideVote.self,
-        RandomPartialMesh.self,
-        LongAbsence.self,
-        LoneMajority.self,
-        WaitingShare.self,
-        GroupBacklog.self,
-        GroupRetries.self,
-        GroupTakeover.self,
-        SoormaCopies.self,
-        MailboxOrder.self,
-        ReplacedWriter.self,
-        LateDisk.self,
-        RetiredWhileAway.self,
-        DistantReturn.self,
-        DistantCopy.self,
-        MailboxReceivers.self,
-        GroupCatchUp.self,
-        ConsumerInOldEpoch.self,
-        ConsumerInSameEpoch.self,
-        MailboxHandover.self,
-        MailBelowFloor.self,
-        BatchCatchUp.self,
-        MergedDocuments.self,
-        MergedRemoval.self,
-        RelayedDeletion.self,
-        MergedSignals.self,
-        MergedCopies.self,
-        MergedHistory.self,
-        MergedDates.self,
-        FinishedWhileOff.self,
-        FinishedAtTheLimit.self,
-        ReusedTaskID.self,
-        DeletedSchedule.self,
-        OverlappingRuns.self,
-        LostWrite.self,
-        OldBackup.self,
-        RosterChanges.self,
-        RosterOfStrangers.self,
-        JoinAtTheCut.self,
-        CopiesAtTheCut.self,
-        ManyAdmissions.self,
-        DamagedHistory.self,
-        HoleInRetiredLog.self,
-        FullCoordinator.self,
-        BackloggedPeer.self,
-        ForgottenHolder.self,
-        StaleReports.self,
-        PartialSurvey.self,
-        CursorAfterRestore.self,
-        PinnedBacklog.self,
-        DurablePinnedBacklog.self,
-        RetentionPowerCuts.self,
-        ArchiveRepair.self,
-        SpilledBacklog.self,
-        ErasedEverywhere.self,
-        RandomRun.self,
+    /// The scenarios of one subject, as `simulate list` shows them.
+    struct Group {
+        let title: String
+        let scenarios: [any Scenario.Type]
+
+        init(_ title: String, _ scenarios: [any Scenario.Type]) { (self.title, self.scenarios) = (title, scenarios) }
+    }
+
+    static let groups: [Group] = [
+        Group(
+            "Partitions: signals, manifests and chats",
+            [
+                DivergeAndAgree.self, PartitionAndHeal.self, OneWayCut.self, BridgePartition.self,
+                FieldOnBothSides.self, RoleOfRemoved.self, RetiredAndChatting.self, TurnOnBothSides.self,
+                PassedTurn.self, ValuesMerge.self, SameIDAtTwoPeers.self,
+            ]),
+        Group(
+            "Random fault schedules",
+            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self]),
+        Group(
+            "Membership and gossip",
+            [
+                TwoPeers.self, LonePeer.self, ManyPeers.self, LossyLAN.self, LostSeed.self, LateJoiner.self,
+                QuietNewcomer.self, GracefulLeave.self, LeaveWithBacklog.self, BackloggedPeer.self, RosterChanges.self,
+                RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
+            ]),
+        Group(
+            "Crashes and restarts",
+            [
+                CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
+                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, StoppedProcess.self,
+                SuspendedMachine.self,
+            ]),
+        Group(
+            "Clocks",
+            [ClockSkew.self, BrokenClock.self, FutureStamps.self]),
+        Group(
+            "Disks and backups",
+            [
+                PowerLoss.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
+                LostWrite.self, OldBackup.self, DamagedHistory.self, HoleInRetiredLog.self,
+            ]),
+        Group(
+            "Long absences and merges",
+            [
+                LongAbsence.self, LoneMajority.self, ReplacedWriter.self, LateDisk.self, RetiredWhileAway.self,
+                DistantReturn.self, DistantCopy.self, BatchCatchUp.self, MergedDocuments.self, MergedRemoval.self,
+                RelayedDeletion.self, MergedSignals.self, MergedCopies.self, MergedHistory.self, MergedDates.self,
+            ]),
+        Group(
+            "Subscriptions and cursors",
+            [
+                HoppingClients.self, ResumeAtNewcomer.self, ForgottenHolder.self, StaleReports.self, PartialSurvey.self,
+                CursorAfterRestore.self,
+            ]),
+        Group(
+            "Queue groups and mailboxes",
+            [
+                GroupBacklog.self, GroupRetries.self, GroupTakeover.self, GroupCatchUp.self, ConsumerInOldEpoch.self,
+                ConsumerInSameEpoch.self, SoormaCopies.self, MailboxOrder.self, MailboxReceivers.self,
+                MailboxHandover.self, MailBelowFloor.self,
+            ]),
+        Group(
+            "Retention and the archive",
+            [
+                PinnedBacklog.self, DurablePinnedBacklog.self, SpilledBacklog.self, RetentionPowerCuts.self,
+                ArchiveRepair.self, ErasedEverywhere.self,
+            ]),
+        Group(
+            "Tasks, leases and coordinators",
+            [
+                TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
+                RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
+                CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
+                ClonedGrants.self, ReusedTaskID.self,
+            ]),
+        Group(
+            "Workflows, schedules and votes",
+            [
+                ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
+                StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
+                IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,
+                FinishedWhileOff.self, FinishedAtTheLimit.self, DeletedSchedule.self, OverlappingRuns.self,
+            ]),
+        Group(
+            "Credits and budgets",
+            [
+                CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
+                LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
+                BudgetThroughRestarts.self, ModelLimits.self,
+            ]),
+        Group(
+            "Keys and tokens",
+            [
+                EvictedNode.self, KeyAmongNeighbours.self, WithheldDatagrams.self, RevokedOnOneSide.self,
+                RevokedDuringAbsence.self, RevokedWhileOff.self,
+            ]),
     ]
+
+    static let all: [any Scenario.Type] = groups.flatMap { $0.scenarios }
 
     static func named(_ name: String) -> (any Scenario.Type)? { all.first { $0.name == name } }
 }

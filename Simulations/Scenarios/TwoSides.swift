@@ -99,7 +99,6 @@ extension Options {
         options.roamers = 0
         options.clients = 0
         options.skewMs = rng.below(400)
-        options.usesServices = true
         return options
     }
 }
