@@ -10,6 +10,7 @@ struct ServeCommand: Command, Equatable {
     var name = ""
     var http = [HostPort(host: "127.0.0.1", port: 5000)]
     var nats: [HostPort] = []
+    var aethermind: [HostPort] = []
     var natsPassed: [String] = []
     var gossip = HostPort(host: "127.0.0.1", port: 7946)
     var advertise: HostPort?
@@ -90,6 +91,9 @@ struct ServeCommand: Command, Equatable {
             .list(
                 "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
                 subject),
+            .list(
+                "aethermind", "HOST:PORT", \.aethermind, "Listen address for Aethermind's clients, usually port 3001",
+                Read.hostPort),
             .value(
                 "gossip", "HOST:PORT", \.gossip, "Listen address for peers, UDP and TCP", default: "127.0.0.1:7946",
                 Read.hostPort),
@@ -192,6 +196,8 @@ struct ServeCommand: Command, Equatable {
         ]
     }
 
+    var clientAddresses: [HostPort] { http + nats + aethermind }
+
     var replication: Replication.Settings {
         Replication.Settings(
             retention: ReplicatedLog.Retention(bytes: logBytes, entries: logEvents, ageMs: logAgeMs),
@@ -235,7 +241,7 @@ struct ServeCommand: Command, Equatable {
         if !clientAuthorities.isEmpty, !haveKey, tlsKey.isEmpty {
             throw Self.usageError("--client-ca needs TLS; add --tls-cert and --tls-key, or --key-file")
         }
-        guard !haveKey, !isInsecure, tlsKey.isEmpty, let exposed = (http + nats).first(where: { !$0.isLoopback })
+        guard !haveKey, !isInsecure, tlsKey.isEmpty, let exposed = clientAddresses.first(where: { !$0.isLoopback })
         else { return }
         throw Self.usageError(
             "\(exposed) can be reached from other machines, so clients need TLS, and the node needs a cluster key to "
@@ -312,7 +318,7 @@ struct ServeCommand: Command, Equatable {
 
     /// The warning about `--insecure` if other machines can reach the node.
     var exposureWarning: String? {
-        let exposed = (http + nats + [gossip]).filter { !$0.isLoopback }
+        let exposed = (clientAddresses + [gossip]).filter { !$0.isLoopback }
         guard isInsecure, !exposed.isEmpty else { return nil }
         let list = exposed.map(\.description).joined(separator: " and ")
         return "--insecure: listening on \(list), beyond this machine; any client that reaches it can read and write "

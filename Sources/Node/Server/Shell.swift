@@ -150,7 +150,7 @@ final class Shell {
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
         settings.isInsecure =
-            options.isInsecure && !(options.http + options.nats).allSatisfy(\.isLoopback)
+            options.isInsecure && !options.clientAddresses.allSatisfy(\.isLoopback)
             || !options.gossip.isLoopback && found.secrets?.isOptional ?? true
         settings.anonymous = options.anonymous ?? .operator
         settings.networkAnonymous = options.networkRole
@@ -344,6 +344,11 @@ final class Shell {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
             let address = try clients.server.listen(on: Self.address(of: place), as: identity)
             urls.append("\(identity == nil ? "http" : "https")://\(address)")
+        }
+        for place in options.aethermind {
+            let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
+            let address = try clients.server.listen(on: Self.address(of: place), option: "--aethermind", as: identity)
+            clients.mounts[address.port] = Router.aethermindPrefix
         }
         for place in options.nats {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()

@@ -44,10 +44,8 @@ extension Aethermind {
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent, by its name or id", tag: tag,
             needs: [.write(.task, Workflows.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started
-        ) { (workflows: inout Workflows, request: Workflows.RunAgent, tx) -> Response<ExecutionView> in
-            var request = request
-            request.agent = try workflows.name(of: request.agent, tx)
-            return try workflows.run(request, &tx)
+        ) { (workflows: inout Workflows, request: AgentRun, tx) -> Response<ExecutionView> in
+            try workflows.run(request.run, metadata: request.context, &tx)
         },
     ]
 
@@ -68,16 +66,18 @@ extension Aethermind {
     }
 }
 
-extension Workflows {
-    /// The name of the agent with this UUID. Any other text is taken as a name.
-    func name(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Name {
-        guard UUID(id.text) != nil, !canRun(id, tx) else { return id }
-        let wanted = Name(id.text.lowercased())
-        return try agentNames(tx).first { Self.id(of: $0) == wanted } ?? id
-    }
+private struct AgentRun: JSONRecord {
+    var run = Workflows.RunAgent()
+    var context: JSONValue?
+    var streams = false
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.run), .ifSet("context", \.context, .object, "The agent receives it as the task's `metadata`."),
+        .field("stream", \.streams, .bool, "A hint: progress always goes to the WebSocket, and the result is whole."),
+    ]
 }
 
-private struct AgentPath: JSONRecord {
+struct AgentPath: JSONRecord {
     var id: Name = ""
 
     static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The agent's name or id.")]
@@ -104,7 +104,21 @@ private struct NewAgent: JSONRecord {
             "timeout", \.settings.timeoutMs, .integer(1...86_400_000),
             "The default timeout of an attempt, in milliseconds."),
         .ifSet("maxRetries", \.settings.retries, .integer(0...100), "The default number of retries."),
+        .ifSet(
+            "config", \.settings.metadata, .object,
+            "The other fields may also be set here. Any further ones are kept, and returned in `config`."),
+        .readOnly(["id", "status"]),
     ]
+
+    /// Moves the known settings out of `config`, unless the request also has them at the top level.
+    static func normalized(_ json: JSONValue) -> JSONValue {
+        guard case .object(let given) = json, case .object(let config)? = json["config"] else { return json }
+        let known = Set(fieldNames).subtracting(["config"])
+        let others = config.filter { !known.contains($0.key) }
+        return .object(
+            given.filter { $0.key != "config" } + config.filter { known.contains($0.key) && json[$0.key] == nil }
+                + (others.isEmpty ? [] : [(key: "config", value: .object(others))]))
+    }
 
     mutating func validate() { if let provider { settings.model = "\(provider)/\(settings.model)" } }
 }
@@ -124,6 +138,9 @@ private struct RunnableAgent: JSONView {
             .computed("maxRetries", { $0.settings.retries ?? 3 }, .count),
             .computed("maxTokens", \.settings.maximumTokens, .optional(.count)),
         ]
+
+        /// Includes the settings that the client has given and that Hypha does not use.
+        var merged: JSONValue { settings.metadata?.overwritten(by: json) ?? json }
     }
 
     let config: Configuration
@@ -140,6 +157,6 @@ private struct RunnableAgent: JSONView {
         .computed("id", { Workflows.id(of: $0.config.name).text }, .text(bytes: 0...Int.max, format: "uuid")),
         .computed("name", \.config.name, .anyName), .computed("model", \.config.settings.model, .anyName),
         .computed("status", { $0.isBusy ? "running" : "idle" }, .oneOf(["idle", "running"])),
-        .computed("config", \.config, .record),
+        .computed("config", \.config.merged, .object, "The settings, with the names that they have in a request."),
     ]
 }

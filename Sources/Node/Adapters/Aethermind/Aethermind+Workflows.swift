@@ -66,7 +66,7 @@ private struct LinkedWorkflow: JSONRecord {
         /// In Aethermind, `step.field` holds if that field exists and is truthy.
         var when: String? {
             guard let condition, case let path = condition.split(separator: "."), path.count > 1,
-                condition.allSatisfy({ $0.isLetter || $0.isNumber || $0 == "_" || $0 == "." })
+                condition.allSatisfy({ $0.isLetter || $0.isNumber || "_-.".contains($0) })
             else { return condition }
             return "truthy(\(path.joined(separator: "?.")))"
         }
@@ -78,12 +78,14 @@ private struct LinkedWorkflow: JSONRecord {
 
     var name: Name = "", description: String?, entryPoint: String?
     var steps: [Step] = []
+    var config: JSONValue?
 
     static let fields: [JSONField<Self>] = [
         .required("name", \.name, .name), .ifSet("description", \.description, .text(bytes: 0...65_536)),
         .required("steps", \.steps, .list(of: .record, count: 1...1_000)),
         .ifSet(
             "entryPoint", \.entryPoint, .shortText, "The first step. Steps that are unreachable from it are skipped."),
+        .ifSet("config", \.config, .object, "Each step's agent receives it as the task's `metadata`."),
     ]
 
     func validate() throws(NodeError) {
@@ -111,6 +113,7 @@ private struct LinkedWorkflow: JSONRecord {
                 ("input", step.input ?? ["initial": "{{input}}", "previousSteps": "{{previous_steps}}"]),
                 ("depends_on", .texts(predecessors[step.id]?.sorted() ?? [])),
                 ("when", reached.contains(step.id) ? .optional(step.when) : "false"),
+                ("metadata", config?.asConstantTemplate ?? .null),
             ]
             return .object(fields.filter { $0.value != .null })
         }

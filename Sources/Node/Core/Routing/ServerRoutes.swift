@@ -178,3 +178,7 @@ extension Router {
         APIReference(version: Engine.version, operations: endpoints.map(\.operation))
     }
 }
+
+extension Router {
+    package static let aethermindPrefix = Aethermind.prefix
+}

@@ -7,7 +7,9 @@ package enum SearchKey: Hashable, Sendable {
     case ids(Set<UUID>)
     /// A scope, topic, receiver or chat, as canonical text.
     case address(EventKind, [UInt8])
-    /// A trace id or correlation id, as canonical text.
+    /// The correlation id of a bus event or message, or the trace id of a SEMP event, as canonical text.
+    case correlation([UInt8])
+    /// Like `correlation`, and also the `trace_id` of a bus event.
     case trace([UInt8])
     case filter(Filter)
 
@@ -15,7 +17,9 @@ package enum SearchKey: Hashable, Sendable {
         switch self {
         case .ids(let ids): ids.contains(view.id)
         case .address(let kind, let text): view.kind == kind && json.extracting(view.address).isEqual(to: text)
-        case .trace(let text): json.extracting(view.traceOrCorrelation).isEqual(to: text)
+        case .correlation(let text): json.extracting(view.traceOrCorrelation).isEqual(to: text)
+        case .trace(let text):
+            json.extracting(view.trace).isEqual(to: text) || json.extracting(view.correlation).isEqual(to: text)
         case .filter(let filter): filter.matches(view, json)
         }
     }
@@ -157,7 +161,9 @@ extension Engine {
         switch key {
         case .ids(let ids): return ids.sorted().flatMap(index.positions(of:)).filter(index.isCanonical)
         case .address(let kind, let text): return index.candidates(kind, address: text.span.bytes)
-        case .trace(let text): return index.candidates(trace: text.span.bytes)
+        case .correlation(let text): return index.candidates(trace: text.span.bytes)
+        case .trace(let text):
+            return Set(index.candidates(trace: text.span.bytes) + index.candidates(busTrace: text.span.bytes)).sorted()
         case .filter(let filter):
             meter.charge(steps: cluster.log.heldEntries / 16)
             return index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)

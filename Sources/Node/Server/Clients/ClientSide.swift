@@ -33,6 +33,8 @@ final class ClientSide: ClientHandler, LoopObserver {
     var members: [String] = []
     /// The value of `--public-url`.
     var publicURL = ""
+    /// By port: the prefix of the routes that are served at the root there, for clients whose paths are fixed.
+    var mounts: [UInt16: String] = [:]
     /// Reads the credentials of requests.
     private(set) var credentials = Credentials()
     /// The connections that carry the chunked response of a model call.
@@ -206,6 +208,12 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     func passedWaitingRequests() { passPosts() }
 
+    /// The port is that of the `Host` header, as with virtual hosts. All routes have the same guards on every port.
+    private func mount(of head: HTTPRequestHead, _ bytes: RawSpan) -> String {
+        guard !mounts.isEmpty, let host = HostPort(bytes.text(head.host.range)) else { return "" }
+        return mounts[host.port] ?? ""
+    }
+
     @inline(never) private func route(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
     ) {
@@ -222,7 +230,7 @@ final class ClientSide: ClientHandler, LoopObserver {
                 if server.isSpare(connection) { throw Self.connectionLimit }
                 return respond(connection, 204, nil, HTTPHeaderLines.preflight, [])
             }
-            let (request, endpoint, agent) = try router.route(head, bytes)
+            let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
             server.setMetricsLabel(connection, endpoint.label)
             if server.isSpare(connection), !request.isForCore { throw Self.connectionLimit }
             switch endpoint.target {

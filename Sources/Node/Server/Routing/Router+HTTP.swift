@@ -31,19 +31,20 @@ extension Router {
     /// A request with its route, and the agent that it names.
     typealias Destination = (request: Request, endpoint: Endpoint, agent: Name?)
 
-    /// Routes a request, and checks the parts of HTTP that the core does not see.
-    func route(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
+    /// Routes a request, and checks the parts of HTTP that the core does not see. `prefix` is prepended to a
+    /// path that lacks it.
+    func route(_ head: HTTPRequestHead, _ bytes: RawSpan, under prefix: String) throws(Refusal) -> Destination {
         try head.checkOwnHeaders(bytes)
         try head.checkEncoding(bytes)
         let type = bytes.extracting(head.contentType.range)
-        if head.method == .post, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
+        if head.method == .post, prefix.isEmpty, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
             head.header("if-match", in: bytes) == nil, head.header("if-none-match", in: bytes) == nil,
             head.header("idempotency-key", in: bytes) == nil,
             Self.isType(type, Self.json), let endpoint = Request.postEvent.endpoint
         {
             return (.postEvent, endpoint, nil)
         }
-        let request = request(head, bytes)
+        let request = request(head, bytes, under: prefix)
         let endpoint: Endpoint
         do throws(Request.Unroutable) { endpoint = try request.route.get() } catch {
             throw Refusal(
@@ -77,9 +78,9 @@ extension Router {
         }
     }
 
-    private func request(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Request {
+    private func request(_ head: HTTPRequestHead, _ bytes: RawSpan, under prefix: String = "") -> Request {
         let target = bytes.text(head.path.range) + (head.query.isEmpty ? "" : "?" + bytes.text(head.query.range))
-        return request(bytes.text(head.methodName.range), target) { head.values(of: $0, in: bytes) }
+        return request(bytes.text(head.methodName.range), target.hasPrefix(prefix) ? target : prefix + target) { head.values(of: $0, in: bytes) }
     }
 
     private static let json = Array(Operation.json.utf8)

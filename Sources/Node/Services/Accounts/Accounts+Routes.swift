@@ -133,7 +133,7 @@ extension Accounts {
     ) throws(NodeError) -> Response<[StatementEntry]> {
         try tx.agents.check(query.owner.agent)
         let (name, page) = (query.owner.agent.canonical, query.page)
-        let found = try tx.search(.trace(name), before: page.cursor, most: page.lookahead) { view, json in
+        let found = try tx.search(.correlation(name), before: page.cursor, most: page.lookahead) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: Array(topic.utf8))
         }
         return try page.response(of: found, tx) {

@@ -105,7 +105,7 @@ package struct Contexts: Service {
         let (topic, key) = (JSONText.canonical(Self.topic(of: query.namespace)), query.key?.canonical)
         // Look up a key's changes in the index of correlation ids: each change event has its key as the correlation id.
         // Without a key, look up all events on the namespace's topic.
-        let lookup: SearchKey = key.map { .trace($0) } ?? .address(.bus, topic)
+        let lookup: SearchKey = key.map { .correlation($0) } ?? .address(.bus, topic)
         let found = try tx.search(lookup, before: query.page.cursor, most: query.page.lookahead) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
         }

@@ -31,7 +31,7 @@ extension Events {
         Route(
             .get, "/api/events/trace/{trace_id...}", "List the events and messages of a trace",
             about: """
-                The SEMP events of this trace, and the bus events and messages with this correlation id, the newest \
+                The events with this `trace_id`, and the bus events and messages with this correlation id, the newest \
                 first. Slashes in the trace id need not be encoded.
                 """, tag: events, needs: [], statuses: [200: "Events and messages."]
         ) { (_, query: TraceQuery, tx) in try trace(query, tx) },

@@ -98,7 +98,8 @@ struct MailboxIndex: Sendable {
             if !isCopy {
                 if counted.count > 2 * tx.events.heldCount + 4_096 { uncountRemoved(tx) }
                 counted.append(entry)
-                byType[entry.type, default: (Name(JSONText.text(type, json)), 0)].count += 1
+                if byType[entry.type] == nil { byType[entry.type] = (Name(JSONText.text(type, json)), 0) }
+                byType[entry.type]?.count += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
             guard !to.isEqual(to: Self.broadcastReceiverBytes) else { return broadcast(entry, tx) }

@@ -53,7 +53,7 @@ extension MessageFields {
             case "from": return ("sender", value)
             case "to": return ("receiver", value)
             case "_id": return ("id", try UUID.json(forDocumentID: value))
-            case "is_private" where value == true: return nil
+            case "is_private" where value == .bool(true): return nil
             case "is_private": throw .invalid(field: "is_private", "a direct message is always private; leave it out")
             default: throw Self.unknown(key)
             }

@@ -16,11 +16,14 @@ package struct Prompt: JSONRecord {
     package var system: String?, temperature: Double?, maximumTokens: Int?
     /// The defaults for steps that name this agent.
     package var timeoutMs: Int?, retries: Int?
+    /// An object with the creator's own fields.
+    package var metadata: JSONValue?
 
     package static let fields: [JSONField<Self>] = [
         .required("model", \.model, .anyName), .ifSet("system_prompt", \.system, .text),
         .ifSet("temperature", \.temperature, .number), .ifSet("max_tokens", \.maximumTokens, .count),
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("max_retries", \.retries, .count),
+        .ifSet("metadata", \.metadata, .json),
     ]
 
     package init() {}

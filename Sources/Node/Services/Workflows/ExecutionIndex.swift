@@ -43,14 +43,21 @@ struct ExecutionIndex: Sendable {
         let usage: Usage?
         /// Empty while it runs, because counting after every change would be quadratic in the number of parts.
         let outcomes: [(agent: Name, counts: Outcomes)]
+        /// See `Workflow.agents`.
+        let namedAgents: Set<Name>
         /// Whether it is a finished call whose outcome is not in its parent yet.
         let isAwaited: Bool
 
         /// Whether it must be kept, and counts toward the limits for running executions.
         var isInUse: Bool { !status.isFinal || isAwaited }
 
+        /// False only if `Execution.involves` is, which decides for a running execution.
+        func mayInvolve(_ agent: Name) -> Bool {
+            !status.isFinal || namedAgents.contains(agent) || outcomes.contains { $0.agent == agent }
+        }
+
         init(_ execution: Execution, isAwaited: Bool = false) {
-            self.isAwaited = isAwaited
+            (self.isAwaited, namedAgents) = (isAwaited, execution.workflow.agents)
             outcomes = execution.status.isFinal ? execution.outcomes : []
             let usages = execution.terms.call == nil ? [] : execution.usages
             usage = usages.first.map { usages.dropFirst().reduce($0, +) }
@@ -96,6 +103,15 @@ struct ExecutionIndex: Sendable {
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) }
     /// The versions of workflows that executions use.
     var versions: [String: Int].Keys { byVersion.keys }
+
+    /// An execution, its children and calls, and theirs.
+    func family(of root: Name) -> [Name] {
+        var (found, open) = (Set([root]), [root])
+        while let id = open.popLast() {
+            open += [children[id], calls[id]].flatMap { ($0 ?? [:]).keys }.filter { found.insert($0).inserted }
+        }
+        return Array(found)
+    }
 
     /// The oldest finished executions, until their sizes add up to `bytes`.
     func oldestEnded(_ bytes: Int) -> [Name] {
@@ -151,6 +167,7 @@ struct ExecutionIndex: Sendable {
         for (agent, change) in entry.outcomes {
             var sum = outcomes[agent] ?? Outcomes()
             (sum.completed, sum.failed) = (sum.completed + sign * change.completed, sum.failed + sign * change.failed)
+            sum.completedMs += sign * change.completedMs
             outcomes[agent] = sum == Outcomes() ? nil : sum
         }
     }

@@ -289,10 +289,10 @@ struct Expression: Equatable, Sendable {
             }
         }
 
-        private mutating func word() throws(Problem) -> String {
+        private mutating func word(of isInWord: (UInt8) -> Bool = \.isInName) throws(Problem) -> String {
             skipSpace()
             let start = at
-            while at < text.count, text[at].isInName { at += 1 }
+            while at < text.count, isInWord(text[at]) { at += 1 }
             guard at > start, !text[start].isDigit else { throw problem("expected a name") }
             return String(decoding: text[start..<at], as: UTF8.self)
         }
@@ -313,7 +313,7 @@ struct Expression: Equatable, Sendable {
                 return .literal(.string(try quoted()))
             }
             if text[at] == UInt8(ascii: "-") || text[at].isDigit { return .literal(try number()) }
-            let name = try word()
+            let name = try word(of: \.isInStepID)
             switch name {
             case "true": return .literal(.bool(true))
             case "false": return .literal(.bool(false))
@@ -367,6 +367,8 @@ extension UInt8 {
     var isDigit: Bool { (0x30...0x39).contains(self) }
     /// Whether it is an ASCII letter, a digit or `_`.
     var isInName: Bool { (0x61...0x7a).contains(self | 0x20) || isDigit || self == UInt8(ascii: "_") }
+    /// Expressions have no subtraction, so a hyphen in a step's id is unambiguous.
+    var isInStepID: Bool { isInName || self == UInt8(ascii: "-") }
 }
 
 extension JSONValue {

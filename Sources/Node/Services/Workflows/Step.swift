@@ -93,8 +93,8 @@ struct Step: Sendable {
         let given = try StepDefinition(json: value)
         id = given.id
         // The id must be a valid name in expressions.
-        guard id.utf8.allSatisfy(\.isInName), id.utf8.first?.isDigit != true else {
-            throw .invalid(field: "id", "expected letters, digits and _, as in write_report")
+        guard id.utf8.allSatisfy(\.isInStepID), id.utf8.first?.isInName == true, id.utf8.first?.isDigit != true else {
+            throw .invalid(field: "id", "expected a letter or _, then letters, digits, _ and -, as in write_report")
         }
         guard !Self.ownNames.contains(id) else {
             throw .invalid(field: "id", "\(id) is a reserved word in expressions; choose another id")

@@ -116,3 +116,18 @@ indirect enum Template: Sendable {
         }
     }
 }
+
+extension JSONValue {
+    /// The template that renders as this value, even if its strings contain `{{`.
+    package var asConstantTemplate: JSONValue {
+        switch self {
+        case .null, .bool, .number: self
+        case .string(let text) where (try? Template(self))?.constant == text: self
+        case .string(let text):
+            .string(text.utf8.split(separator: UInt8(ascii: "{"), omittingEmptySubsequences: false)
+                .map { String(decoding: $0, as: UTF8.self) }.joined(separator: "{{'{'}}"))
+        case .array(let elements): .array(elements.map(\.asConstantTemplate))
+        case .object(let fields): .object(fields.map { ($0.key, $0.value.asConstantTemplate) })
+        }
+    }
+}

@@ -32,7 +32,8 @@ extension TracedEvent {
         else { return nil }
         (self.id, self.type, self.address, self.agent, self.atMs) = (id, type, address, agent, atMs)
         parents =
-            event["parent_ids"]?.elements?.compactMap(\.string) ?? (event["correlation_id"]?.string.map { [$0] } ?? [])
+            event["parent_ids"]?.elements?.compactMap(\.string)
+            ?? ["parent_event_id", "correlation_id"].compactMap { event[$0]?.string }
         payload = event["payload"] ?? event["data"] ?? .null
     }
 }

@@ -19,6 +19,8 @@ struct Workflow: Sendable {
 
     /// The number of steps and of their `undo` that start other workflows.
     let childSteps: Int
+    /// The agents that its steps name without an expression.
+    let agents: Set<Name>
 
     var hasApprovals: Bool { steps.contains { $0.isApproval || $0.undo?.work.isApproval == true } }
 
@@ -82,6 +84,7 @@ struct Workflow: Sendable {
         }
         order = try Self.sorted(steps)
         (self.steps, self.numbers) = (steps, numbers)
+        agents = Set(steps.compactMap(\.agentName))
         childSteps = (steps.map(\.work) + steps.compactMap(\.undo?.work)).count {
             if case .workflow = $0 { true } else { false }
         }

@@ -38,7 +38,15 @@ package struct WorkflowDefinition: JSONRecord {
     }
 
     /// The steps in the form of `StepDefinition`.
-    var normalSteps: [JSONValue] { agents.map(row) ?? steps ?? [] }
+    var normalSteps: [JSONValue] { agents.map(row) ?? steps?.map(Self.respelled) ?? [] }
+
+    /// Other names for fields of a step (docs/compatibility/examples.md). Steps are stored with the usual ones.
+    private static let aliases = ["agent": "agent_id", "dependsOn": "depends_on"]
+
+    private static func respelled(_ step: JSONValue) -> JSONValue {
+        guard case .object(let fields) = step else { return step }
+        return .object(fields.map { key, value in (aliases[key].flatMap { step[$0] == nil ? $0 : nil } ?? key, value) })
+    }
 
     /// The most steps of an adaptive run.
     private static let maximumHops = 25

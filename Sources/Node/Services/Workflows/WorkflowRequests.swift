@@ -102,19 +102,23 @@ extension Workflows {
         package init() { start.waitMs = 30_000 }
     }
 
-    struct ExecutionQuery: JSONRecord {
+    package struct ExecutionQuery: JSONRecord {
+        package var agent: Name?
         var workflow: Name?, parent: Name?
         var status: Execution.Status?
         var label: String?
         var sinceMs: UInt64?, untilMs: UInt64?
-        var page = Page<HybridTimestamp>()
+        package var page = Page<HybridTimestamp>()
 
-        static let fields: [JSONField<Self>] = [
+        package init() {}
+
+        package static let fields: [JSONField<Self>] = [
             .ifSet("workflow", \.workflow, .anyName, "Only executions of this workflow."),
+            .ifSet("agent_id", \.agent, .anyName, "Only executions and calls that name this agent or that it worked on."),
             .ifSet("status", \.status, .choice, "Only executions with this status."),
             .ifSet(
                 "parent_id", \.parent, .anyName,
-                "Only the children of this execution. Without it, the list of executions omits calls."),
+                "Only the children of this execution. Without it or `agent_id`, the list of executions omits calls."),
             .ifSet("label", \.label, .text(bytes: 1...512), "Only executions with this label: `KEY` or `KEY=VALUE`."),
             .ifSet("start_at", \.sinceMs, .time, "Only executions that started at or after this time."),
             .ifSet("end_at", \.untilMs, .time, "Only executions that started at or before this time."),
@@ -124,7 +128,7 @@ extension Workflows {
         func matches(_ entry: ExecutionIndex.Entry) -> Bool {
             guard status ?? entry.status == entry.status, workflow ?? entry.workflow == entry.workflow,
                 parent == nil || parent == entry.parent?.id, entry.createdMs >= sinceMs ?? 0,
-                entry.createdMs <= untilMs ?? .max
+                entry.createdMs <= untilMs ?? .max, agent.map(entry.mayInvolve) ?? true
             else { return false }
             guard let words = label?.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false) else {
                 return true

@@ -53,9 +53,11 @@ extension Workflows {
         let names = Set(tx.keys(of: .agent)).union(index.outcomes.keys).union(steps.keys)
         return try page.response(sorting: names, tx.meter) { agent in
             let (posted, ofSteps) = (Reputation(of: agent, tx), index.outcomes[agent] ?? Outcomes())
+            let ofTasks = tx.reading(Tasks.self) { $0.completedWork(of: agent) }
+            let (timed, totalMs) = (ofTasks.count + ofSteps.completed, ofTasks.ms + UInt64(ofSteps.completedMs))
             return AgentActivity(
                 agent: agent, steps: steps[agent] ?? [], completed: posted[.completed] + UInt64(ofSteps.completed),
-                failed: posted[.failed] + UInt64(ofSteps.failed))
+                failed: posted[.failed] + UInt64(ofSteps.failed), meanMs: timed == 0 ? nil : totalMs / UInt64(timed))
         }
     }
 }
@@ -140,28 +142,43 @@ private struct AgentActivity: JSONView {
         ]
     }
 
-    let agent: Name, steps: [RunningStep], completed: UInt64, failed: UInt64
+    let agent: Name, steps: [RunningStep], completed: UInt64, failed: UInt64, meanMs: UInt64?
 
     static let schemaName: String? = "AgentActivity"
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent, .anyName),
         .computed("steps", \.steps, .record, "At most 20 of the agent's running steps."),
         .computed("completed", \.completed, .count), .computed("failed", \.failed, .count),
+        .computed(
+            "mean_duration_ms", \.meanMs, .optional(.count),
+            "The mean time of its completed attempts, in the tasks and executions that are still kept."),
     ]
 }
 
 /// The numbers of an agent's attempts that have succeeded and failed.
 struct Outcomes: Equatable, Sendable {
     var completed = 0, failed = 0
+    /// The total duration of those that have succeeded.
+    var completedMs = 0
 }
 
 extension Execution {
-    /// The outcomes of its attempts. An attempt that was cancelled is neither a success nor a failure.
+    /// Whether a step names the agent, or the agent has made an attempt.
+    func involves(_ agent: Name) -> Bool {
+        workflow.agents.contains(agent) || outcomes.contains { $0.agent == agent }
+    }
+
+    /// The outcomes of its attempts, for each agent that has made one. An attempt that was cancelled is neither a success nor a failure.
     var outcomes: [(agent: Name, counts: Outcomes)] {
         var byAgent: [Name: Outcomes] = [:]
         for part in tasks.keys {
             guard let record = task(part) else { continue }
-            if let result = tasks[part]?.result { byAgent[result.agent, default: Outcomes()].completed += 1 }
+            for attempt in record.attempts where byAgent[attempt.agent] == nil { byAgent[attempt.agent] = Outcomes() }
+            if let result = tasks[part]?.result {
+                let startedMs = record.attempts.last { $0.agent == result.agent }?.startedMs ?? result.atMs
+                byAgent[result.agent, default: Outcomes()].completed += 1
+                byAgent[result.agent, default: Outcomes()].completedMs += Int(result.atMs - min(startedMs, result.atMs))
+            }
             for attempt in record.attempts.dropLast(record.decision?.state == .cancelled ? 1 : 0)
             where attempt.error != nil {
                 byAgent[attempt.agent, default: Outcomes()].failed += 1

@@ -25,14 +25,23 @@ extension Workflows {
 
     package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> Response<[CallCost]> {
         let (last, slice) = (query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
-        let ids = index.all.newest(Self.searchedExecutions, before: nil) {
-            $0.created <= last?.created ?? $0.created && query.matches($0, tx) && tx.may(.read, .task, $0.workflow)
+        let family = query.execution.map(index.family)
+        tx.meter.charge(steps: 4 * (family?.count ?? 0))
+        func isWanted(_: Name, _ entry: ExecutionIndex.Entry) -> Bool {
+            entry.created <= last?.created ?? entry.created && query.matches(entry, tx)
+                && tx.may(.read, .task, entry.workflow)
         }
+        let ids =
+            if let family {
+                index.all.newest(Self.searchedExecutions, among: family, before: nil, where: isWanted)
+            } else {
+                index.all.newest(Self.searchedExecutions, before: nil, where: isWanted)
+            }
         var (found, stop) = ([(position: CostQuery.Position, call: CallCost)](), CostQuery.Position?.none)
         for (number, id) in ids.enumerated() where found.count < query.page.lookahead && stop == nil {
             guard let created = index.all[id]?.created, created != last?.created || last?.part != nil else { continue }
             tx.meter.charge(steps: 20)
-            for call in calls(of: id, tx) where query.agent ?? call.agent == call.agent {
+            for call in calls(of: id, tx) where query.matches(call) {
                 if let last, last.created == created, (call.part, call.number) <= (last.part ?? "", last.number) {
                     continue
                 }
@@ -109,13 +118,15 @@ package struct CostQuery: JSONRecord {
         }
     }
 
-    package var agent: Name?, workflow: Name?
+    package var agent: Name?, workflow: Name?, execution: Name?, model: Name?
     package var fromMs: UInt64?, toMs: UInt64?
     package var page = Page<Position>()
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("agent_id", \.agent, .anyName, "Only calls of this agent."),
         .ifSet("workflow", \.workflow, .anyName, "Only calls of this workflow."),
+        .ifSet("execution_id", \.execution, .anyName, "Only calls of this execution and of its descendants."),
+        .ifSet("model", \.model, .anyName, "Only calls of this model."),
         .ifSet("start_at", \.fromMs, .time, "Only executions that started at this time or later."),
         .ifSet("end_at", \.toMs, .time, "Only executions that started at this time or earlier."), .inline(\.page),
     ]
@@ -123,6 +134,10 @@ package struct CostQuery: JSONRecord {
     package init() {}
 
     package init(limit: Int) { page.limit = limit }
+
+    func matches(_ call: CallCost) -> Bool {
+        agent ?? call.agent == call.agent && model ?? call.usage.model == call.usage.model
+    }
 
     func matches(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
         let atMs = tx.wallMs(of: entry.created)

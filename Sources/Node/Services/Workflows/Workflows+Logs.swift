@@ -49,6 +49,7 @@ private struct NewLine: JSONRecord {
 package struct LogQuery: JSONRecord {
     package var level: LogLine.Level?
     package var agent: Name?, execution: Name?, task: Name?
+    package var fromMs: UInt64?, toMs: UInt64?
     package var page = Page<HybridTimestamp>()
 
     package static let fields: [JSONField<Self>] = [
@@ -56,6 +57,8 @@ package struct LogQuery: JSONRecord {
         .ifSet("agent_id", \.agent, .anyName, "Only lines of this agent."),
         .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."),
         .ifSet("task_id", \.task, .anyName, "Only lines of this task. It is faster with `execution_id`."),
+        .ifSet("start_at", \.fromMs, .time, "Only lines that were logged at this time or later."),
+        .ifSet("end_at", \.toMs, .time, "Only lines that were logged at this time or earlier."),
         .inline(\.page),
     ]
 
@@ -67,7 +70,11 @@ package struct LogQuery: JSONRecord {
         let (prefix, level) = (Array(Workflows.logTopic.utf8), level.map { Array($0.rawValue.utf8) })
         let isOfTask = task.map(LogLine.matcher(forTask:))
         let lines = try Filter(scope: nil, topic: Workflows.logTopic + ">")
-        return try tx.search(execution.map { .trace($0) } ?? .filter(lines), before: page.cursor, most: most) {
+        func stamp(_ ms: UInt64?) throws(NodeError) -> HybridTimestamp? {
+            try tx.stamp(before: ms.map { ISOTime.text(milliseconds: $0) })
+        }
+        let (start, end) = try (stamp(fromMs), [page.cursor, stamp(toMs.map { $0 + 1 })].compactMap { $0 }.min())
+        var found = try tx.search(execution.map { .correlation($0) } ?? .filter(lines), before: end, most: most) {
             view, json in
             let address = json.extracting(view.address)
             return view.kind == .bus && address.byteCount > prefix.count
@@ -76,6 +83,10 @@ package struct LogQuery: JSONRecord {
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
                 && isOfTask?(json) ?? true
         }
+        guard let start else { return found }
+        found.events.removeAll { $0.stamp < start }
+        found.next = found.next.flatMap { $0 > start ? $0 : nil }
+        return found
     }
 }
 

@@ -18,6 +18,13 @@ extension Workflows {
         return Name(UUID(computed: XXH64.hash(bytes.span.bytes), XXH64.hash(bytes.span.bytes, seed: 1)).text)
     }
 
+    /// The name of the agent with this UUID. Any other text is taken as a name.
+    package func name(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Name {
+        guard UUID(id.text) != nil, !canRun(id, tx) else { return id }
+        let wanted = Name(id.text.lowercased())
+        return try agentNames(tx).first { Self.id(of: $0) == wanted } ?? id
+    }
+
     package func canRun(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
         tx.agents.exists(agent) || tx.documents.exists(DocumentKind.prompt.name(agent))
             || tx.reading(Tasks.self) { $0.workers.isConnected(agent) }
@@ -27,16 +34,18 @@ extension Workflows {
         tx.reading(Tasks.self) { $0.claimedCount(by: agent) > 0 }
     }
 
-    /// Starts an execution with one step for an agent.
-    package mutating func run(_ request: RunAgent, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView>
-    {
-        guard canRun(request.agent, tx) else {
+    /// Starts an execution with one step for an agent, whose task has the `metadata`.
+    package mutating func run(
+        _ request: RunAgent, metadata: JSONValue? = nil, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<ExecutionView> {
+        let agent = try name(of: request.agent, tx)
+        guard canRun(agent, tx) else {
             throw .notFound(
-                "there is no agent \(request.agent.shown); start it, or register it with PUT /api/agents/{agent_id}")
+                "there is no agent \(agent.shown); start it, or register it with PUT /api/agents/{agent_id}")
         }
-
-        let step = JSONValue.object([("id", "answer"), ("agent_id", .name(request.agent)), ("input", "{{input}}")])
-
+        let step = JSONValue.members([
+            "id": "answer", "agent_id": .name(agent), "input": "{{input}}", "metadata": metadata?.asConstantTemplate,
+        ])
         return try start(Self.unnamed, bringing: WorkflowDefinition(steps: [step]), request.start, &tx)
     }
 }

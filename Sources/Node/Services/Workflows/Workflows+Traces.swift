@@ -6,7 +6,7 @@ import Kit
 import Spending
 import Tasks
 
-/// A trace is a tree of the parts of an execution, or of the SEMP events with one `trace_id` and the bus events with
+/// A trace is a tree of the parts of an execution, or of the events with one `trace_id` and the bus events with
 /// that `correlation_id`.
 extension Workflows {
     static let traceRoutes: [Route<Self>] = [
@@ -22,8 +22,8 @@ extension Workflows {
         Route(
             .get, "/api/traces/{trace_id...}", "Get a trace as a tree",
             about: """
-                The trace of an execution has its steps and model calls. Any other has the SEMP events with this `trace_id`, \
-                under their first parent, and the bus events with this `correlation_id`, under the event with that id. \
+                The trace of an execution has its steps and model calls. Any other has the events with this `trace_id` or \
+                `correlation_id`, each under its first parent, its `parent_event_id`, or the event with its `correlation_id`. \
                 `format=otlp` returns the same as OpenTelemetry's `TracesData`, which a collector accepts at `/v1/traces`.
                 """, tag: traceTag, needs: [],
             statuses: [200: "The trace, with at most 1,000 events.", 404: "None of its events is stored."]

@@ -421,15 +421,18 @@ package struct Workflows: Service {
         return .ok(try view(of: id, for: tx.caller, tx))
     }
 
-    mutating func list(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+    package mutating func list(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [ExecutionView]
     > {
         let children = query.parent.map { id in [index.children[id], index.calls[id]].flatMap { ($0 ?? [:]).keys } }
         return try query.page.response(of: index.all, among: children, tx.meter) { _, entry in
-            (entry.parent?.call == nil || query.parent != nil) && query.matches(entry)
+            (entry.parent?.call == nil || query.parent != nil || query.agent != nil) && query.matches(entry)
                 && tx.may(.read, .task, entry.workflow)
         } element: { id in
-            (try? execution(id, for: tx.caller, tx)).map { view(of: $0, tx, isShort: true) }
+            guard let found = try? execution(id, for: tx.caller, tx), query.agent.map(found.involves) ?? true else {
+                return nil
+            }
+            return view(of: found, tx, isShort: true)
         }
     }
 

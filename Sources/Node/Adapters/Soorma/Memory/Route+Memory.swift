@@ -20,7 +20,7 @@ private struct Scoped<Input: JSONRecord>: SoormaBody {
 }
 
 extension Route<SoormaMemory> {
-    private static let tag = Tag("Soorma: memory", label: "soorma_memory", readsAgent: false, dialect: .soorma)
+    static let memoryTag = Tag("Soorma: memory", label: "soorma_memory", readsAgent: false, dialect: .soorma)
 
     /// A route below `/v1/memory`. It checks the grants for the tenant and the user before the handler runs.
     static func memory<Input: JSONRecord, Output>(
@@ -31,7 +31,7 @@ extension Route<SoormaMemory> {
         let writes = traits?.isWrite ?? (method != .get)
         let verbs = scope == .merged ? [true, false] : [writes]
         return Route(
-            method, "/v1/memory/\(path)", summary, about: about, tag: tag,
+            method, "/v1/memory/\(path)", summary, about: about, tag: memoryTag,
             needs: verbs.map { $0 ? .write(.memory) : .read(.memory) }, traits: traits, statuses: statuses
         ) { (memory, request: Scoped<Input>, tx) in
             var request = request

@@ -85,6 +85,7 @@ extension SoormaMemory {
             var changes = MemoryChanges(MemoryDocument(DocumentKind.planContext.name(key), tx.documents))
             try new.goal.write(into: &changes)
             try changes.set("responseEvent", to: new.responseEvent)
+            try changes.set("userId", to: nil, initially: tenancy.user)
             try new.progress.write(into: &changes)
             let stamp = try memory.write(.planContext, key, changes, &tx)
             return .ok(try PlanContext(new.goal.plan, of: tenancy, tx), stamp: stamp)

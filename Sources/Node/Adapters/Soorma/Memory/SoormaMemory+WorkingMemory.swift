@@ -59,7 +59,7 @@ private struct WorkingDeletion: JSONView {
 }
 
 /// Working memory is shared by the agents of a plan. The document `working/<tenant>/<plan>` has a field `key/<key>` for
-/// each key.
+/// each key, and the `userId` of its first writer.
 extension SoormaMemory {
     static let workingRoutes: [Route<Self>] = [
         .memory(
@@ -99,6 +99,7 @@ extension SoormaMemory {
         var stamp: HybridTimestamp?
         if !tx.documents.exists(document) {
             var changes = MemoryChanges(nil)
+            try changes.set("userId", to: tenancy.user)
             try changes.set(path.field, value)
             stamp = try write(.working, Tenancy.key(tenancy.tenant, path.plan.id), changes, &tx)
         } else if old != value {
@@ -129,7 +130,7 @@ extension DocumentMap {
     fileprivate func keyCount(_ document: String) -> Int {
         let name = Array(document.utf8)
         var count = 0
-        readFields(of: name.span.bytes, inOrder: false) { _, _, _ in count += 1 }
+        readFields(of: name.span.bytes, inOrder: false) { field, _, _ in if field.starts(with: "key/") { count += 1 } }
         return count
     }
 }

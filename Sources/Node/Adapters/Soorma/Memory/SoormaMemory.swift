@@ -11,7 +11,7 @@ import SoormaEvents
 package struct SoormaMemory: Service {
     package static let routes =
         taskContextRoutes + planContextRoutes + planRoutes + workingRoutes + knowledgeRoutes + interactionRoutes
-        + procedureRoutes
+        + procedureRoutes + [erasureRoute]
 
     package static let commands: [Command<Self>] = [
         Command("embedded", reply: .silent, needs: []) {
@@ -23,9 +23,9 @@ package struct SoormaMemory: Service {
 
     /// Task contexts are omitted, because concurrent writes to them are merged and are not conflicts.
     package static let declarations = Declarations(reportedFields: [
-        .plan: .all, .session: .all, .working: .all, .knowledge: .all, .procedure: .all,
+        .plan: .all, .session: .all, .working: .except(["userId"]), .knowledge: .all, .procedure: .all,
         // The status is a copy of a part of the state, whose conflicts are already reported.
-        .planContext: .except(["status"]),
+        .planContext: .except(["status", "userId"]),
     ])
 
     var index = MemoryIndex()

@@ -141,6 +141,12 @@ struct Listing<Item: Listed>: JSONView {
             byteCount += bytes.count + 1
         }
     }
+
+    func appending(_ others: [JSONValue]) -> Self {
+        var longer = self
+        longer.items += others.map { Encoded(bytes: $0.encoded()) }
+        return longer
+    }
 }
 
 /// The response to a write. SDKs read all of its fields.

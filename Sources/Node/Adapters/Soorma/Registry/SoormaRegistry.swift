@@ -129,9 +129,13 @@ package struct SoormaRegistry: Service {
             try tx.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
         }
         let scope = try TenantScope(tx)
-        return Listing(query.name.map { eventTypes.variants(of: $0, in: scope) } ?? eventTypes.all(in: scope)) {
-            query.topic == nil || query.topic == $0.name ? $0.definition(tx) : nil
+        let registered = Listing<EventType>(
+            query.name.map { eventTypes.variants(of: $0, in: scope) } ?? eventTypes.all(in: scope)
+        ) { query.topic == nil || query.topic == $0.name ? $0.definition(tx) : nil }
+        let builtIn = BuiltInEvent.all(in: scope).filter {
+            query.name ?? $0.name == $0.name && query.topic ?? $0.topic == $0.topic
         }
+        return registered.appending(builtIn.map(\.eventType))
     }
 
     mutating func findSchemas(
@@ -140,11 +144,13 @@ package struct SoormaRegistry: Service {
         refresh(tx)
         try tx.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
         let owner = query.owner?.encoded()
-        return Listing(schemas.all(in: try TenantScope(tx))) { variant in
+        let scope = try TenantScope(tx)
+        return Listing(schemas.all(in: scope)) { variant in
             let isWanted =
                 owner == nil || tx.documents.value(of: Self.owners[variant.name].name, in: variant.document) == owner
             return isWanted ? variant.definition(tx) : nil
         }
+        .appending(owner == nil ? BuiltInEvent.all(in: scope).map(\.schemaVersion) : [])
     }
 
     /// One version of a schema; the highest by default.
@@ -152,8 +158,12 @@ package struct SoormaRegistry: Service {
         _ name: Name, version: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Encoded<SchemaVersion> {
         refresh(tx)
-        let variant = schemas.variants(of: name, in: try TenantScope(tx)).first { version == nil || version == $0.name }
-        guard let schema = variant?.definition(tx) else {
+        let scope = try TenantScope(tx)
+        let variant = schemas.variants(of: name, in: scope).first { version == nil || version == $0.name }
+        let builtIn = BuiltInEvent.all(in: scope).first {
+            $0.schemaName == name && version ?? BuiltInEvent.version == BuiltInEvent.version
+        }
+        guard let schema = builtIn?.schemaVersion.encoded() ?? variant?.definition(tx) else {
             let which = version.map { " in version \($0.shown)" } ?? ""
             throw .notFound("no schema \(name.shown)\(which) is registered; see GET /v1/schemas")
         }
@@ -167,6 +177,8 @@ package struct SoormaRegistry: Service {
         refresh(tx)
         var (type, sent) = try EventType.read(body)
         let name = try Self.key(type.name, TenantScope(tx))
+        guard !BuiltInEvent.all(in: try TenantScope(tx)).contains(where: { ($0.name, $0.topic) == (type.name, type.topic) })
+        else { throw .conflict("the nodes define \(type.name.shown) on this topic; use it as it is, or choose another name") }
         // SDKs require a description.
         if sent["description"]?.string == nil {
             sent = .object(sent.fields(except: ["description"]) + [("description", "")])
@@ -224,6 +236,9 @@ package struct SoormaRegistry: Service {
         let field = Stored(.schema, schemas.prefix + draft.version.text, .object)
         let scope = try TenantScope(tx)
         let name = try Self.key(draft.name, scope)
+        guard !BuiltInEvent.all(in: scope).contains(where: { $0.schemaName == draft.name }) else {
+            throw .conflict("the nodes define the schema \(draft.name.shown); use it as it is, or choose another name")
+        }
         let old = try field.value(of: name, tx)
         if old == nil { try checkCapacity(for: name, in: schemas, "schemas", "versions") }
         let (new, now) = (sent.fields(except: SchemaVersion.times), JSONValue.time(tx.nowMs))

@@ -85,7 +85,7 @@ struct ArchiveSegment: Sendable {
         switch key {
         case .ids(let ids): ids.map(hash)
         case .address(let kind, let text): [XXH64.hash(text.span.bytes, seed: UInt64(kind.rawValue))]
-        case .trace(let text): [XXH64.hash(text.span.bytes, seed: .max)]
+        case .correlation(let text), .trace(let text): [XXH64.hash(text.span.bytes, seed: .max)]
         case .filter: nil
         }
     }
@@ -134,11 +134,12 @@ struct ArchiveSegment: Sendable {
         for (at, event) in events.enumerated() {
             let json = event.json
             let (kind, address) = (event.view.kind, json.span.bytes.extracting(event.view.address))
-            let trace = json.span.bytes.extracting(event.view.traceOrCorrelation)
             func add(_ hash: UInt64) { if inBlock.insert(hash).inserted { keys.append((hash, UInt16(blocks.count))) } }
             keys.append((Self.hash(event.view.id), UInt16(blocks.count)))
             add(XXH64.hash(address, seed: UInt64(kind.rawValue)))
-            if trace.byteCount > 0 { add(XXH64.hash(trace, seed: .max)) }
+            for id in [event.view.trace, event.view.correlation] where !id.isEmpty {
+                add(XXH64.hash(json.span.bytes.extracting(id), seed: .max))
+            }
             let tally = TopicTally(bytes: 0, times: event.time...event.time, wallMs: event.wallMs...event.wallMs)
             let place = cache.value(kind, address) {
                 if let known = places[.address(kind, address.array)] { return known }

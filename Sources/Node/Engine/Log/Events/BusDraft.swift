@@ -33,6 +33,13 @@ package enum BusField: Int, FieldName {
 /// The ranges of a bus event's fields in its JSON.
 package typealias BusFields = NamedFields<BusField>
 
+extension BusFields {
+    /// The index in `extras` of the `trace_id`, if it is a string. It is one of the client's own fields, of any type.
+    func traceIndex(_ json: RawSpan) -> Int? {
+        extras.firstIndex { $0.value.kind == .string && JSONText.matches($0.key, "trace_id", json) }
+    }
+}
+
 /// Selects the bus events that must match a schema.
 package struct PayloadRule: Hashable, Sendable {
     let topic: [UInt8]
@@ -127,7 +134,14 @@ package struct BusDraft: EventDraft {
                 out.append(constant: ",\"data\":")
                 out.append(compact: value, bytes)
             }
-            if !fields.extras.isEmpty { out.append(extras: fields.extras, bytes) }
+            guard !fields.extras.isEmpty else { return }
+            var extras = fields.extras
+            if let at = fields.traceIndex(bytes) {
+                out.append(constant: ",\"trace_id\":\"")
+                view.trace = out.append(canonical: extras.remove(at: at).value, bytes)
+                out.append(UInt8(ascii: "\""))
+            }
+            out.append(extras: extras, bytes)
         }
         return view
     }

@@ -86,6 +86,7 @@ package struct EventIndex: Sendable {
     private var larger: ChainIndex?
     private var order = StampOrder()
     private var addresses = Addresses()
+    private var busTraces = TraceIndex()
     /// Whether any event has ever had a duplicate.
     private(set) var hasCopies = false
     /// Maps the position of a duplicate to that of its canonical copy, if the copy arrived later. An archive may still hold
@@ -159,6 +160,9 @@ package struct EventIndex: Sendable {
         if !event.kind.isForMembers { addresses.note(hash, event.kind, address) }
         // Only SEMP events are indexed by stamp.
         if event.kind == .semp { order.append(records.end, slot: Int(entry.slot), time: entry.time) }
+        if event.kind == .bus, !event.trace.isEmpty {
+            busTraces.append(records.end, hash: Self.hash(json.extracting(event.trace)))
+        }
         if isFirstCopy { eventCount += 1 }
         let flags: Flags = event.kind == .bus && TopicPattern.isSystem(address) ? .system : []
         add(
@@ -259,6 +263,7 @@ package struct EventIndex: Sendable {
             if self[position].isCounted { eventCount -= 1 }
             if let record = kept.removeValue(forKey: position) { touched.formUnion(Self.chains(of: record)) }
         }
+        busTraces.remove(positions.filter { $0 < heldStart })
         let gone = Set(positions)
         for key in touched {
             keptChains[key]?.removeAll(where: gone.contains)
@@ -283,6 +288,7 @@ package struct EventIndex: Sendable {
         if heldStart < held {
             for position in max(heldStart, records.start)..<held
             where records[position].isCounted && (kept.isEmpty || kept[position] == nil) { eventCount -= 1 }
+            if !busTraces.isEmpty { busTraces.remove((heldStart..<held).filter { kept[$0] == nil }) }
             heldStart = held
             order.drop(before: held)
             if addresses.isSweepDue {
@@ -437,6 +443,9 @@ package struct EventIndex: Sendable {
     package func candidates(trace: RawSpan, most: Int = .max) -> [Int] {
         events(in: .trace, Self.hash(trace), most: most)
     }
+
+    /// The positions of the canonical bus events whose `trace_id` has the same hash as `trace`.
+    func candidates(busTrace trace: RawSpan) -> [Int] { busTraces[Self.hash(trace)].filter { self[$0].isCanonical } }
 
     private func events(in chain: ChainIndex.Chain, _ hash: UInt32, most: Int) -> [Int] {
         var found: [Int] = []

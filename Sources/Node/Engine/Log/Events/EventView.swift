@@ -10,7 +10,7 @@ package struct EventView: Equatable {
     @Narrow package var typeText: Range<Int>
     /// The canonical JSON text of the scope, the topic, the receiver of a direct message, or the chat id.
     @Narrow package var address: Range<Int>
-    /// The canonical JSON text of a SEMP event's trace id.
+    /// The canonical JSON text of the trace id, which a SEMP event has and a bus event may have.
     @Narrow package var trace: Range<Int>
     /// The canonical JSON text of the agent id, a bus event's source, or a message's sender.
     @Narrow package var agent: Range<Int>
@@ -102,7 +102,8 @@ package struct EventView: Equatable {
         else { return nil }
         let correlation = fields[.correlationID]
         self.init(
-            id: id, kind: .bus, typeText: type.inner, address: topic.inner, agent: source.inner,
+            id: id, kind: .bus, typeText: type.inner, address: topic.inner,
+            trace: fields.traceIndex(json).map { fields.extras[$0].value.inner } ?? 0..<0, agent: source.inner,
             correlation: correlation?.kind == .string ? correlation?.inner ?? 0..<0 : 0..<0,
             content: idValue.range.upperBound..<fields.timestampKey)
     }

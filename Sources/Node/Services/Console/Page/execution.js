@@ -20,7 +20,7 @@ const isOver = ({ status }) => !["running", "paused"].includes(status);
 const name = (execution) => line(execution.description && execution.parent_id ? execution.description : execution.workflow, 80);
 
 /** The step that has failed the execution, with which its error begins. Other steps may have failed without ending it. */
-const failedStep = ({ steps, error }) => steps.find(({ id, status }) => status === "failed" && id === error?.message.match(/^\w+/)?.[0]);
+const failedStep = ({ steps, error }) => steps.find(({ id, status }) => status === "failed" && id === error?.message.match(/^[\w-]+/)?.[0]);
 
 export const executionTable = (executions) =>
   table(executions, ({ id }) => id, {

@@ -1,0 +1,69 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Soorma
+
+/// The deletion of all that the memory service has of one user. It takes several turns if the tenant has much data.
+private struct UserErasure: JSONRecord {
+    private var tenant: Name = "", serviceTenant: Name = "", user: Name = ""
+    /// The kinds that are still to be listed, the last first. A plan decides who owns its context and working memory, so
+    /// it goes after them.
+    private var kinds: [DocumentKind] = [
+        .session, .plan, .planContext, .working, .taskContext, .procedure, .knowledge, .episodes,
+    ]
+    private var unchecked: [(kind: DocumentKind, key: Name)] = []
+    private var lastWrite: HybridTimestamp?
+
+    static let fields: [JSONField<Self>] = [
+        .required("platform_tenant_id", \.tenant, .name, "The tenant, as in `X-Tenant-ID`."),
+        .required("service_tenant_id", \.serviceTenant, .name, "Any value: data is stored by tenant and user only."),
+        .required("service_user_id", \.user, .name, "The user, as in `X-User-ID`."),
+    ]
+
+    /// Deletes until the turn's budget is used, and then continues in the next turn.
+    func run(_ tx: inout Transaction) throws -> Response<NoContent> {
+        try tx.check([Tenancy(tenant: tenant).need(writes: true, wholeTenant: true)])
+        var rest = self
+        let slice = tx.meter.slice()
+        while !tx.meter.isOver(slice) {
+            if let (kind, key) = rest.unchecked.popLast() {
+                tx.meter.charge(steps: 20)
+                if isUsers(kind, key, tx.documents) { rest.lastWrite = try tx.put(kind.name(key), [.remove]) }
+            } else if let kind = rest.kinds.popLast() {
+                let wanted = Tenancy.key(tenant)
+                rest.unchecked = tx.keys(of: kind).filter { Tenancy.tenantKey(of: $0) == wanted }.map { (kind, $0) }
+            } else {
+                return .noContent(stamp: rest.lastWrite)
+            }
+        }
+        return .wait(ms: 60_000, retryAt: tx.now, else: try Self.timeout()) { [rest] (_: inout SoormaMemory, tx) in
+            try rest.run(&tx)
+        }
+    }
+
+    private static func timeout() throws(NodeError) -> Response<NoContent> {
+        throw .unavailable("only a part of the user's data was deleted within a minute; repeat the request")
+    }
+
+    private func isUsers(_ kind: DocumentKind, _ key: Name, _ documents: borrowing DocumentMap) -> Bool {
+        guard documents.exists(kind.name(key)) else { return false }
+        if kind == .episodes { return Tenancy.parts(key).dropFirst().first == user }
+        let ofPlans: [DocumentKind] = [.plan, .planContext, .working]
+        for source in ofPlans.contains(kind) ? ofPlans : [kind] {
+            if let owner = documents.value(of: "userId", in: source.name(key)) { return owner == user.encoded() }
+        }
+        return false
+    }
+}
+
+extension SoormaMemory {
+    static let erasureRoute = Route<Self>(
+        .delete, "/v1/memory/admin/user/{platform_tenant_id}/{service_tenant_id}/{service_user_id}",
+        "Delete a user's data",
+        about: """
+            Deletes the user's interactions, knowledge, procedures, sessions and task contexts, and the plans that the user \
+            created, with their contexts and working memory. It needs write access to the whole tenant's memory.
+            """, tag: Route<Self>.memoryTag, needs: [.write(.memory)], traits: .end
+    ) { (_, erasure: UserErasure, tx) in try erasure.run(&tx) }
+}
