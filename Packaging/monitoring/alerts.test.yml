@@ -52,6 +52,11 @@ tests:
       - {series: 'hypha_group_dead_letters_total{job="hypha", instance="a"}', values: '0+1x30'}
       - {series: 'hypha_executions_failed_total{job="hypha", instance="a"}', values: '0+1x30'}
       - {series: 'hypha_steps_waiting_since_seconds{job="hypha", instance="a"}', values: '60x30'}
+      - {series: 'hypha_agents_gone{job="hypha", instance="a"}', values: '2x30'}
+      - {series: 'hypha_agents_gone{job="hypha", instance="b"}', values: '1x30'}
+      - {series: 'hypha_agent_gone_since_seconds{job="hypha", instance="a", agent="ada"}', values: '60x30'}
+      - {series: 'hypha_agent_gone_since_seconds{job="hypha", instance="b", agent="ada"}', values: '60x30'}
+      - {series: 'hypha_agent_gone_since_seconds{job="hypha", instance="a", agent="behind-a-partition"}', values: '60x30'}
       - {series: 'hypha_state_mismatches_total{job="hypha", instance="a"}', values: '0x20 1x10'}
       - {series: 'hypha_log_forks_total{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_bad_frames_total{job="hypha", instance="a"}', values: '0x30'}
@@ -73,4 +78,5 @@ tests:
           - {labels: '{alertname="HyphaDeadLetters"}', value: 1}
           - {labels: '{alertname="HyphaExecutionsFail"}', value: 1}
           - {labels: '{alertname="HyphaExecutionsStuck"}', value: 1}
+          - {labels: '{alertname="HyphaAgentGone"}', value: 1}
           - {labels: '{alertname="HyphaReportThis"}', value: 1}

@@ -95,6 +95,13 @@ groups:
         annotations:
           summary: "A step has had no agent for 15 minutes, or an execution has not changed for a day"
           description: "In `GET /api/executions/ID`, `waiting` gives the reason."
+      - alert: HyphaAgentGone
+        # Every node reports it. One that is cut off cannot see the agent, so all of them must agree.
+        expr: count by (job, agent) (hypha_agent_gone_since_seconds) == on (job) group_left count by (job) (hypha_agents_gone)
+        labels: {severity: ticket}
+        annotations:
+          summary: "The agent {{ $labels.agent }} has had no connection and sent no heartbeat for five minutes"
+          description: "Start it again, or retire it with `hypha agents AGENT --retire`."
       - alert: HyphaReportThis
         expr: increase(hypha_state_mismatches_total[1h]) + increase(hypha_log_forks_total[1h]) + increase(hypha_bad_frames_total[1h]) > 0
         labels: {severity: ticket}

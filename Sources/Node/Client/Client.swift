@@ -36,11 +36,12 @@ public struct Client: Sendable {
     /// Creates a client without connecting.
     ///
     /// - Parameters:
-    ///   - nodes: One or more nodes of the same cluster, in the order in which to try them.
+    ///   - nodes: One or more nodes of the same cluster, in the order in which to try them; by default those of
+    ///     `HYPHA_NODES`.
     ///   - token: A bearer token, which is sent to all of `nodes`.
     ///   - tenant: The tenant on whose behalf an operator acts.
     public init(
-        nodes: [NodeURL] = [.local], agent: String? = nil, token: String? = nil, tenant: String? = nil,
+        nodes: [NodeURL] = NodeURL.configured, agent: String? = nil, token: String? = nil, tenant: String? = nil,
         trust: TLSTrust = .system(andFile: nil), connectTimeout: Duration = .seconds(3)
     ) {
         precondition(!nodes.isEmpty, "a client needs at least one node")

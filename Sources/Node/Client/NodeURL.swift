@@ -1,3 +1,4 @@
+import Glibc
 import Transport
 
 /// The address of a node's HTTP API, such as `http://127.0.0.1:5000`.
@@ -8,6 +9,14 @@ public struct NodeURL: Hashable, Sendable, LosslessStringConvertible {
 
     /// The default address of a node on this machine, `http://127.0.0.1:5000`.
     public static let local = NodeURL(target: HostPort(host: "127.0.0.1", port: 5000))
+
+    /// The nodes that the environment variable `HYPHA_NODES` lists, separated by commas, or else ``local``. An entry that
+    /// is no URL is taken as a host name with port 5000.
+    public static var configured: [NodeURL] {
+        let entries = getenv("HYPHA_NODES").map { String(cString: $0) }?.split { $0 == "," || $0 == " " } ?? []
+        let nodes = entries.map { NodeURL(String($0)) ?? NodeURL(target: HostPort(host: String($0), port: 5000)) }
+        return nodes.isEmpty ? [local] : nodes
+    }
 
     package init(target: HostPort, isSecure: Bool = false) { (self.target, self.isSecure) = (target, isSecure) }
 

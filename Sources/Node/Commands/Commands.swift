@@ -20,7 +20,7 @@ package enum Commands {
     ]
     package static let agents: [any Command.Type] = [
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
-        WorkflowCommand.self, ExecutionCommand.self,
+        WorkflowCommand.self, ExecutionCommand.self, LogsCommand.self, CostsCommand.self,
     ]
     package static let daemons: [any Command.Type] = [
         RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self, ForwardCommand.self,

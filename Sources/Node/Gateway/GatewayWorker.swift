@@ -51,10 +51,16 @@ final class GatewayWorker: Sendable {
         let worker = Worker(client: cluster, concurrency: Self.concurrency) { [self] in
             try await perform($0, as: name, models)
         }
-        try await worker.run(connectingWith: local) {
-            try await local.request(.put, "/api/agents/\(name)", body: manifest)
-        } onMessage: { [self] message in
-            message["type"] == "embed" ? await embed(message, local) : nil
+        while true {
+            do {
+                try await worker.run(connectingWith: local) {
+                    try await local.request(.put, "/api/agents/\(name)", body: manifest)
+                } onMessage: { [self] message in
+                    message["type"] == "embed" ? await embed(message, local) : nil
+                }
+            } catch is RetiredError {
+                printError("the gateway's agent \(name) was retired, and registers again; stop the gateway to remove it")
+            }
         }
     }
 

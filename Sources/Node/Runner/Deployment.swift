@@ -94,7 +94,9 @@ final class Deployment: Sendable {
     private func keepServing(_ body: () async throws -> Void) async {
         await keepRunning {
             try context.reserve(program.name, for: program.path)
-            do { try await body() } catch {
+            do { try await body() } catch is RetiredError {
+                context.noteRetirement(of: program.name, in: program.path)
+            } catch {
                 if !draining.isFulfilled { await report(problem: describe(error)) }
                 throw error
             }
@@ -102,7 +104,7 @@ final class Deployment: Sendable {
     }
 
     func report(problem: String) async {
-        guard predecessors.withLock({ $0.isEmpty }) else { return }
+        guard predecessors.withLock({ $0.isEmpty }), !context.isRetired(program.name) else { return }
         try? await context.register(
             program.name, capabilities: program.capabilities, description: program.description, problem: problem)
     }

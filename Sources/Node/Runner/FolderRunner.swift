@@ -35,6 +35,7 @@ package struct FolderRunner {
         }
         repeat {
             let changes = try folder.changes()
+            for change in changes { context.forgetRetirements(in: "\(folder.path)/\(change.file)") }
             // The gateway comes first, so that agents start with its address.
             let (gateway, others) = (
                 changes.filter { $0.file == AgentFolder.gatewayFile },

@@ -13,7 +13,8 @@ import Transport
 /// |---|---|---|
 /// | `{"files": […]}` | process | It has imported these files. |
 /// | `{"agents": […]}` | process | The file defines these agents. |
-/// | `{"tokens": {AGENT: TOKEN}}` | runner | It may start to take tasks. |
+/// | `{"tokens": {AGENT: TOKEN}, "retired": […]}` | runner | It may start to take tasks, except for the retired agents. |
+/// | `{"retired": AGENT}` | process | A client has retired this agent. |
 /// | `{"began": ID, "agent": …, "token": …}`, `{"ended": ID, "agent": …}` | process | It holds a task, or no longer does. |
 /// | `{"stuck": ID}` | process | A cancelled function or its subprocesses may still run, so the process should be replaced. |
 /// | `{}` | process | It is alive. Once it takes tasks, it sends this every second. |
@@ -115,7 +116,7 @@ final class PythonFile: Sendable {
                 tokens.append((agent, .string(token)))
             }
         }
-        process.send(["tokens": .object(tokens)])
+        process.send(["tokens": .object(tokens), "retired": .texts(agents.filter(context.isRetired))])
         deployment.hasLoaded.store(true, ordering: .relaxed)
         deployment.drainPredecessors()
         if !agents.contains(program.name) { await removeProblem() }
@@ -132,6 +133,9 @@ final class PythonFile: Sendable {
 
     private func handle(_ message: JSONValue, _ agents: Promise<[String]>) {
         if let names = message["agents"]?.elements { agents.fulfill(names.compactMap(\.string)) }
+        if let agent = message["retired"]?.string {
+            deployment.context.noteRetirement(of: agent, in: deployment.program.path)
+        }
         if let task = message["stuck"]?.string {
             replace(because: "\(task) was cancelled, and may have left work running")
         }

@@ -41,6 +41,8 @@ final class RunnerContext: Sendable {
     private let passedVariables: [String: String]
     /// The file that defines each agent.
     private let owners = Mutex<[String: String]>([:])
+    /// The file of each agent that a client has retired. The agent is not started again until that file changes.
+    private let retired = Mutex<[String: String]>([:])
 
     init(_ options: RunnerOptions) throws(Problem) {
         guard let directory = Self.resolve(options.folder) else {
@@ -115,6 +117,15 @@ final class RunnerContext: Sendable {
     }
 
     func releaseNames(of file: String) { owners.withLock { $0 = $0.filter { $0.value != file } } }
+
+    func noteRetirement(of agent: String, in file: String) {
+        retired.withLock { $0[agent] = file }
+        Self.log(agent, "was retired; it starts again when \(file) changes")
+    }
+
+    func isRetired(_ agent: String) -> Bool { retired.withLock { $0[agent] != nil } }
+
+    func forgetRetirements(in file: String) { retired.withLock { $0 = $0.filter { $0.value != file } } }
 
     /// Registers an agent. A problem shows in its manifest.
     func register(_ agent: String, capabilities: [String] = [], description: String = "", problem: String? = nil)

@@ -50,6 +50,9 @@ class _Runner(Observer):
     def stuck(self, attempt: Attempt) -> None:
         self.send(stuck=attempt.id)
 
+    def retired(self, agent: str) -> None:
+        self.send(retired=agent)
+
 
 def _imported_files() -> list[str]:
     """The source files of all loaded modules, except those of the standard library and installed packages."""
@@ -117,18 +120,24 @@ def main() -> None:
     runner.send(agents=[definition.name for definition in definitions])
     if not (line := runner.input.readline()):
         os._exit(0)
-    worker._tokens, worker._observer = json.loads(line)["tokens"], runner
+    admission = json.loads(line)
+    worker._tokens, worker._observer = admission["tokens"], runner
+    worker._definitions = tuple(it for it in definitions if it.name not in admission["retired"])
 
     def drain_at_end_of_input() -> None:
         runner.input.read()
         worker.stop()
 
-    threading.Thread(target=drain_at_end_of_input, daemon=True).start()
+    listener = threading.Thread(target=drain_at_end_of_input, daemon=True)
+    listener.start()
     threading.Thread(target=_keep_reporting, args=(runner,), daemon=True).start()
     sys.addaudithook(_note_subprocess)
     configure_logging("%(message)s")
     try:
         serve(worker, drains_on_signal=False)
+        # If all agents are retired, the runner would take an exit for a crash.
+        if not worker._draining.is_set():
+            listener.join()
     finally:
         # Threads of the application must not keep a replaced version alive.
         exit_timer = threading.Timer(2, os._exit, [0])

@@ -40,6 +40,9 @@ class Observer:
     def stuck(self, attempt: Attempt) -> None:
         pass
 
+    def retired(self, agent: str) -> None:
+        logger.warning("%s was retired, and takes no more tasks", agent)
+
 
 class Worker:
     """Runs agents and workflows. Use it inside an asyncio application; for a script, `run` is simpler.
@@ -85,7 +88,10 @@ class Worker:
         await asyncio.wrap_future(submit(self._ready.wait()))
 
     async def serve(self) -> None:
-        """Works until it is stopped or cancelled. It waits for an unreachable cluster, but raises if that refuses it."""
+        """Works until it is stopped or cancelled, or all its agents are retired.
+
+        It waits for an unreachable cluster, but raises if that refuses it.
+        """
         _attribution.install()
         serving = asyncio.wrap_future(submit(self._serve(asyncio.get_running_loop())))
         try:
@@ -115,16 +121,17 @@ class Worker:
                 if not any(agent.running for agent in agents):
                     return
 
-        announcer = asyncio.ensure_future(announce())
-        jobs = [asyncio.ensure_future(job) for job in (drain(), *(agent.receive() for agent in agents))]
+        announcer, receivers = asyncio.ensure_future(announce()), [asyncio.ensure_future(it.receive()) for it in agents]
+        jobs: list[asyncio.Future[Any]] = [asyncio.ensure_future(drain()), asyncio.gather(*receivers)]
         try:
             done, _ = await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
             for job in done:
                 job.result()
         finally:
-            for job in (announcer, *jobs):
+            for job in (announcer, jobs[0], *receivers):
                 job.cancel()
             await asyncio.gather(*(agent.close() for agent in agents))
+            await asyncio.gather(*jobs, return_exceptions=True)
 
 
 @dataclass
@@ -173,6 +180,7 @@ class _AgentWorker:
         return [{"type": "unsubscribe"}, {"type": "work", "max": self._capacity}]
 
     async def receive(self) -> None:
+        """Returns when a client has retired the agent."""
         refused_since: float | None = None
         while True:
             try:
@@ -192,6 +200,9 @@ class _AgentWorker:
                 self.connected.set()
             elif message["type"] == "task":
                 self._assign(message["data"])
+            elif message["type"] == "retired":
+                self._observer.retired(self._definition.name)
+                return await self.close()
             elif message["type"] == "cancel" and run:
                 run.successor = None
                 run.withdrawn.set()

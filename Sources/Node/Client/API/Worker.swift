@@ -37,7 +37,7 @@ public actor Worker {
     /// Cancellation also cancels the running handlers and waits until their outcomes are reported. Unfinished tasks
     /// go to other workers, without counting as failed attempts.
     ///
-    /// - Throws: `CancellationError`, or an ``APIError`` if the cluster rejects the agent.
+    /// - Throws: `CancellationError`, an ``APIError`` if the cluster rejects the agent, or a ``RetiredError``.
     public func run(capabilities: [String] = []) async throws {
         try await run(register: { [client] in try await client.register(capabilities: capabilities) })
     }
@@ -67,6 +67,7 @@ public actor Worker {
                 switch message["type"]?.string {
                 case "task": if let assignment = message["data"] { start(assignment) }
                 case "cancel": withdraw(message["task"]?.string ?? "")
+                case "retired": throw RetiredError(agent: client.agentID)
                 default: Task { if let reply = await onMessage(message) { await session.send(reply) } }
                 }
             }
@@ -178,4 +179,13 @@ public actor Worker {
             client.onError(error)
         }
     }
+}
+
+/// Ends ``Worker/run(capabilities:)`` when a client retires the worker's agent.
+public struct RetiredError: Error, CustomStringConvertible {
+    /// The agent's id.
+    public let agent: String
+
+    /// A sentence for a log.
+    public var description: String { "the agent \(agent) was retired" }
 }

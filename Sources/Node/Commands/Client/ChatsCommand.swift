@@ -7,12 +7,20 @@ struct ChatsCommand: AsyncCommand {
     var chat = ""
     var words: String?
     var limit = 100
+    var creates = false, joins = false, leaves = false, showsMembers = false
+    var topic: String?
+    var others: [String] = []
 
     static let page = HelpPage(
-        name: "chats", summary: "List chats, show a chat's messages, or post a message.",
-        modes: ["[CHAT] [--agent] [--limit]", "CHAT --agent --say"],
+        name: "chats", summary: "List chats, read or post messages, or create, join or leave a chat.",
+        modes: [
+            "[CHAT] [--agent] [--limit]", "CHAT --agent --say", "CHAT --members [--agent]",
+            "CHAT --agent --create [--topic] [--with]", "CHAT --agent --join", "CHAT --agent --leave",
+        ],
         examples: [
             ("chats --agent ada", "list ada's chats"), ("chats plans --limit 20", "show the last twenty messages"),
+            ("chats plans --agent ada --create --with bob", "create a chat that ada owns"),
+            ("chats plans --agent cy --join", "join it as cy"),
             ("chats plans --agent ada --say 'on friday?'", "post a message as ada"),
         ])
     static var operands: [Operand<Self>] { [Operand("CHAT", \.chat, "The chat with this id", isOptional: true)] }
@@ -21,6 +29,12 @@ struct ChatsCommand: AsyncCommand {
             .value("agent", "NAME", \.options.agent, "The agent to act as", Read.text),
             .value("say", "TEXT", \.words, "Send this message to the chat", variable: false, Read.text),
             limitFlag(\.limit),
+            .toggle("members", \.showsMembers, "Show the members and their roles", variable: false),
+            .toggle("create", \.creates, "Create a group chat that any agent may join", variable: false),
+            .value("topic", "TEXT", \.topic, "The topic of the new chat", variable: false, Read.text),
+            .list("with", "NAME,…", \.others, "Further members of the new chat", variable: false, Read.text),
+            .toggle("join", \.joins, "Join the chat", variable: false),
+            .toggle("leave", \.leaves, "Leave the chat", variable: false),
         ] + ClientOptions.flags(\.options)
     }
 
@@ -31,6 +45,7 @@ struct ChatsCommand: AsyncCommand {
                 path, "chat", limit: limit,
                 ["CHAT": "id", "TOPIC": "topic", "MEMBERS": "participants", "LAST MESSAGE": "last_activity_at"])
         }
+        if creates || joins || leaves || showsMembers { return try await changeMembers() }
         let messages: Client.Path = "/api/chats/\(chat)/messages"
         if let words, let agent = options.agent {
             return try await options.post(messages, ["from": .string(agent), "content": .string(words)])
@@ -38,5 +53,30 @@ struct ChatsCommand: AsyncCommand {
         try await options.list(
             messages, "message", limit: limit, isOldestFirst: true,
             ["TIME": "timestamp", "FROM": "from", "MESSAGE": "content"])
+    }
+
+    /// Makes the change, if any, and shows the members.
+    private func changeMembers() async throws {
+        let (client, agent, path) = (options.client, options.agent ?? "", "/api/chats/\(chat)" as Client.Path)
+        if creates {
+            let body = JSONValue.members([
+                "id": .string(chat), "chat_type": "group", "topic": topic.map { .string($0) },
+                "participants": .texts([agent] + others.filter { $0 != agent }),
+            ])
+            try await client.request(.post, "/api/chats", body: body, retry: .idempotent)
+        } else if joins {
+            try await client.request(.put, "\(path)/members/\(agent)", body: [:])
+        } else if leaves {
+            // The agent may no longer read the chat.
+            try await client.request(.delete, "\(path)/members/\(agent)")
+            return printOutput(options.json ? "" : printable("\(agent) has left \(chat)") + "\n")
+        }
+        let found = try await client.request(.get, path)
+        guard !options.json else { return printOutput(line(found)) }
+        var table = Table(["MEMBER", "ROLE"])
+        for member in (found["participants"]?.elements ?? []).map(\.plain).sorted() {
+            table.add([member, cell(found["access_rights"]?[member])])
+        }
+        printOutput(table.text)
     }
 }

@@ -6,19 +6,17 @@ import Transport
 
 /// The settings that all client commands share.
 struct ClientOptions {
-    var node = NodeURL.local
+    var nodes = [NodeURL.local]
     var json = false
     /// The agent that sends the requests (`Hypha-Agent`).
     var agent: String?
 
-    /// A client that does not retry, so that commands report errors immediately.
-    var client: Client { .forUser([node], agent: agent, retryTimeout: .zero) }
+    /// A client that tries each node once, so that commands report errors immediately.
+    var client: Client { .forUser(nodes, agent: agent, retryTimeout: .zero) }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, ClientOptions>) -> [Flag<Settings>] {
         [
-            .value(
-                "node", "URL", path.appending(path: \.node), "The URL of any node in the cluster",
-                default: "\(NodeURL.local)", NodeURL.read),
+            nodesFlag(path.appending(path: \.nodes), "Nodes of the cluster, tried in this order"),
             .toggle("json", path.appending(path: \.json), "Print JSON, one value per line"),
         ]
     }
@@ -69,7 +67,6 @@ struct ClockOption {
 /// Formats a value as one line of JSON.
 package func line(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) + "\n" }
 
-/// The flag `--node` of commands that use several nodes.
 func nodesFlag<Settings>(_ path: WritableKeyPath<Settings, [NodeURL]>, _ summary: String) -> Flag<Settings> {
     .list("node", "URL,…", path, summary, default: "\(NodeURL.local)", NodeURL.read)
 }

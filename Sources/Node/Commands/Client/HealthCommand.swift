@@ -11,7 +11,7 @@ struct HealthCommand: AsyncCommand {
         name: "health", summary: "Check whether a node is ready.",
         detail: """
             The exit code is 0 if the node is ready for clients. It is 1 if the node is unreachable or not ready, for
-            example because it is still catching up with its peers.
+            example because it is still catching up with its peers. With several nodes, all are checked and all must be ready.
             """,
         examples: [("health", "readiness probe"), ("health --alive", "liveness probe")])
     static var flags: [Flag<Self>] {
@@ -22,14 +22,25 @@ struct HealthCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        let response = try await options.client.send(.init(.get, "/health"), to: options.node)
+        var isHealthy = true
+        for node in options.nodes {
+            do { isHealthy = try await check(node) && isHealthy } catch {
+                printError(describe(error))
+                isHealthy = false
+            }
+        }
+        guard isHealthy else { throw ExitCode.failure }
+    }
+
+    private func check(_ node: NodeURL) async throws -> Bool {
+        let response = try await options.client.send(.init(.get, "/health"), to: node)
         guard let health = try? JSONValue(response.body), let name = health["name"]?.plain else {
-            throw ConnectionError(.invalidResponse, options.node, "GET /health returned HTTP \(response.status)")
+            throw ConnectionError(.invalidResponse, node, "GET /health returned HTTP \(response.status)")
         }
         let isReady = response.status == 200
         let status = isReady ? "ready" : health["status"]?.plain ?? "not ready"
         let peers = health["peers_alive"]?.plain ?? "?"
         printOutput(options.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers) peers\n")
-        guard isReady || checksLivenessOnly else { throw ExitCode.failure }
+        return isReady || checksLivenessOnly
     }
 }

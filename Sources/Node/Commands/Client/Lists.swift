@@ -5,10 +5,9 @@ import Transport
 
 extension ClientOptions {
     /// Fetches one resource and prints it with one field per line, or as JSON.
-    func show(_ path: Client.Path) async throws {
-        let item = try await client.request(.get, path)
-        printOutput(json ? line(item) : fieldsText(of: item))
-    }
+    func show(_ path: Client.Path) async throws { show(try await client.request(.get, path)) }
+
+    func show(_ item: JSONValue) { printOutput(json ? line(item) : fieldsText(of: item)) }
 
     /// Prints a list as a table, or as one JSON value per line.
     ///

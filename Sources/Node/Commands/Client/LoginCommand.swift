@@ -102,7 +102,7 @@ struct EnvironmentCommand: Command {
 
     func run() throws {
         guard let login = Login.current else { throw Problem("not logged in; run hypha login URL first") }
-        var variables = [("HYPHA_NODE", "\(login.node)"), ("HYPHA_TOKEN", login.token)]
+        var variables = [("HYPHA_NODES", "\(login.node)"), ("HYPHA_TOKEN", login.token)]
         if login.node.isSecure {
             // Make OpenSSL, curl, Python's requests and Node.js trust the cluster's certificate authority.
             variables += [

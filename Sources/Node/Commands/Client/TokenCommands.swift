@@ -22,7 +22,7 @@ struct OperatorOptions {
     }
 
     func client() throws -> Client {
-        .forUser([options.node], token: try source.token(), tenant: tenant.isEmpty ? nil : tenant, retryTimeout: .zero)
+        .forUser(options.nodes, token: try source.token(), tenant: tenant.isEmpty ? nil : tenant, retryTimeout: .zero)
     }
 
     /// Prints a list as a table, or as lines of JSON.

@@ -78,6 +78,7 @@ struct ExecutionCommand: AsyncCommand {
     var options = ClientOptions()
     var id = ""
     var workflow: String?
+    var worker: String?
     var status: String?
     var action = ""
     var step = ""
@@ -87,7 +88,7 @@ struct ExecutionCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "execution", summary: "List workflow executions, newest first, or show, control or approve one.",
-        modes: ["[--workflow] [--status] [--limit]", "EXECUTION [--do]", "EXECUTION --approve [--reject] [--agent]"],
+        modes: ["[--workflow] [--by] [--status] [--limit]", "EXECUTION [--do]", "EXECUTION --approve [--reject] [--agent]"],
         examples: [
             ("execution --status running", "list running executions"),
             ("execution 6f3a…", "show its steps on a timeline"),
@@ -97,6 +98,7 @@ struct ExecutionCommand: AsyncCommand {
     static var flags: [Flag<Self>] {
         [
             .value("workflow", "NAME", \.workflow, "Only executions of this workflow", variable: false, Read.text),
+            .value("by", "AGENT", \.worker, "Only executions with a step of this agent", variable: false, Read.text),
             .value("status", "STATUS", \.status, "Only executions with this status", variable: false, Read.text),
             .value(
                 "do", "cancel|pause|resume", \.action, "Cancel, pause or resume the execution", variable: false,
@@ -110,7 +112,7 @@ struct ExecutionCommand: AsyncCommand {
 
     func execute() async throws {
         guard !id.isEmpty else {
-            let path = Client.Path("/api/executions").query(["workflow": workflow, "status": status])
+            let path = Client.Path("/api/executions").query(["workflow": workflow, "agent_id": worker, "status": status])
             return try await options.list(
                 path, "execution", limit: limit,
                 [

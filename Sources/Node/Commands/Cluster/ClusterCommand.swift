@@ -35,7 +35,7 @@ package struct ClusterCommand: Command {
 
     package static var flags: [Flag<Self>] {
         [
-            .count("nodes", \.nodes, "The number of nodes", 1...32),
+            .count("nodes", \.nodes, "The number of nodes", 1...32, variable: false),
             .value(
                 "http-port", "PORT", \.httpPort, "The first node's HTTP port; the others follow", default: "5000",
                 Read.integer(1...65_535)),

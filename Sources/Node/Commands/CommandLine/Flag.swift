@@ -17,8 +17,10 @@ package struct FlagRow: Equatable {
     /// A `HYPHA_…` variable or a line of a file may give the value, too.
     package let hasVariable: Bool
 
-    /// `HYPHA_MAX_SKEW` for `--max-skew`.
-    package var variable: String { "HYPHA_" + name.uppercased().split(separator: "-").joined(separator: "_") }
+    /// `HYPHA_MAX_SKEW` for `--max-skew`. The variable of `--node` is the one that the SDKs read.
+    package var variable: String {
+        name == "node" ? "HYPHA_NODES" : "HYPHA_" + name.uppercased().split(separator: "-").joined(separator: "_")
+    }
 
     /// The summary with its annotations: `Where clients connect; repeatable (default: 127.0.0.1:5000)`.
     var meaning: String {

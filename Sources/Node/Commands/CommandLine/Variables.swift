@@ -2,10 +2,10 @@ import CLISupport
 
 /// The `HYPHA_…` environment variables.
 package enum Variables {
-    /// The variables without a flag: credentials, and those that `hypha run` and the client libraries give to agents.
+    /// The variables without a flag: credentials, and those of agents and of the client libraries.
     private static let withoutFlag = [
         "HYPHA_KEY", "HYPHA_TOKEN", "HYPHA_BRIDGE_TOKEN", "HYPHA_FORWARD_TOKEN", "HYPHA_TASK",
-        "HYPHA_MODEL",
+        "HYPHA_MODEL", "HYPHA_BIN",
     ]
 
     /// Refuses a variable that looks like a misspelt setting.

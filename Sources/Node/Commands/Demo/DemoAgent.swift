@@ -37,9 +37,11 @@ struct DemoAgent {
         try await withThrowingTaskGroup(of: Void.self) { group in
             group.addTask { for try await order in orders { try await ignoringRejection { try await serve(order) } } }
             group.addTask {
-                try await Worker(client: client) { task in
+                let worker = Worker(client: client) { task in
                     task.json["step"]?.string == nil ? try await work() : try await perform(step: task)
-                }.run(register: register)
+                }
+                // The demo needs all its agents, so a retired one registers again.
+                while true { do { try await worker.run(register: register) } catch is RetiredError {} }
             }
             group.addTask {
                 while true {
