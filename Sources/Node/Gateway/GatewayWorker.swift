@@ -59,7 +59,8 @@ final class GatewayWorker: Sendable {
                     message["type"] == "embed" ? await embed(message, local) : nil
                 }
             } catch is RetiredError {
-                printError("the gateway's agent \(name) was retired, and registers again; stop the gateway to remove it")
+                printError(
+                    "the gateway's agent \(name) was retired, and registers again; stop the gateway to remove it")
             }
         }
     }

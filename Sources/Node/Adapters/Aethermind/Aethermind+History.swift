@@ -67,7 +67,8 @@ extension Aethermind {
         let lines = found.dropFirst(window.offset).prefix(window.limit).compactMap {
             tx.meter.isOver(slice) ? nil : LoggedLine($0, tx)
         }
-        return .ok(LogPage(lines: lines, page: OffsetPage(lines.map { spelling.convert($0) }, window, total: found.count)))
+        return .ok(
+            LogPage(lines: lines, page: OffsetPage(lines.map { spelling.convert($0) }, window, total: found.count)))
     }
 }
 

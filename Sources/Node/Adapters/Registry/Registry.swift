@@ -137,7 +137,8 @@ private struct RegistrationDraft: JSONRecord {
         .field("capabilities", \.capabilities, .optional(AgentCapability.list)),
         .field("status", \.status, .optional(Registration.workStatus)),
         .field("metadata", \.metadata, .optional(.freeFields)), .field("description", \.description, .optional(.text)),
-        .field("claimed_tasks", \.claimedTasks, .count).echoed, .readOnly(Registration.fieldNames + ["waiting_messages"]),
+        .field("claimed_tasks", \.claimedTasks, .count).echoed,
+        .readOnly(Registration.fieldNames + ["waiting_messages"]),
     ]
 }
 

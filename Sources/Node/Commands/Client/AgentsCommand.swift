@@ -80,7 +80,9 @@ struct ManifestChange {
     init(_ text: String) throws(BadValue) {
         let sides = text.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false).map { String($0) }
         let path = sides[0].split(separator: ".", maxSplits: 1).map { String($0) }
-        guard sides.count == 2, let field = path.first else { throw BadValue(expected: "FIELD=VALUE, as in status=away") }
+        guard sides.count == 2, let field = path.first else {
+            throw BadValue(expected: "FIELD=VALUE, as in status=away")
+        }
         (self.field, key) = (field, path.dropFirst().first)
         let json = try? JSONValue(Array(sides[1].utf8))
         value =

@@ -88,7 +88,9 @@ struct ExecutionCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "execution", summary: "List workflow executions, newest first, or show, control or approve one.",
-        modes: ["[--workflow] [--by] [--status] [--limit]", "EXECUTION [--do]", "EXECUTION --approve [--reject] [--agent]"],
+        modes: [
+            "[--workflow] [--by] [--status] [--limit]", "EXECUTION [--do]", "EXECUTION --approve [--reject] [--agent]",
+        ],
         examples: [
             ("execution --status running", "list running executions"),
             ("execution 6f3a…", "show its steps on a timeline"),
@@ -112,7 +114,9 @@ struct ExecutionCommand: AsyncCommand {
 
     func execute() async throws {
         guard !id.isEmpty else {
-            let path = Client.Path("/api/executions").query(["workflow": workflow, "agent_id": worker, "status": status])
+            let path = Client.Path("/api/executions").query([
+                "workflow": workflow, "agent_id": worker, "status": status,
+            ])
             return try await options.list(
                 path, "execution", limit: limit,
                 [

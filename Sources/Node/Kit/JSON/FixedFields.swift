@@ -19,7 +19,8 @@ package struct FixedFields: Sendable {
         do { current = try resource() } catch { throw NodeError(error) }
         guard let changed = given.first(where: { !$0.value.means(current[$0.name] ?? .null) }) else { return }
         throw .conflict(
-            "\(changed.name) differs from the current value, which this request cannot change; leave it out, or \(advice)")
+            "\(changed.name) differs from the current value, which this request cannot change; leave it out, or \(advice)"
+        )
     }
 }
 
@@ -27,7 +28,9 @@ extension JSONField {
     package static func fixed(_ names: [String], _ path: Path<FixedFields>) -> Self {
         Self(
             parts: names.map { name in
-                Part(name: name, role: .echo, read: { value, _, record in record[keyPath: path].given.append((name, value)) })
+                Part(
+                    name: name, role: .echo,
+                    read: { value, _, record in record[keyPath: path].given.append((name, value)) })
             })
     }
 }

@@ -108,7 +108,8 @@ package struct JSONField<Record: Sendable>: Sendable {
         Self(
             parts: Inner.parts.map { inner in
                 var part = Part(
-                    name: inner.name, aliases: inner.aliases, role: inner.role, about: inner.about, isRequired: inner.isRequired,
+                    name: inner.name, aliases: inner.aliases, role: inner.role, about: inner.about,
+                    isRequired: inner.isRequired,
                     isAlwaysWritten: inner.isAlwaysWritten, acceptsNull: inner.acceptsNull, expected: inner.expected,
                     schema: inner.schema, fromText: inner.fromText)
                 if let write = inner.write { part.write = { write(value($0), &$1, &$2) } }

@@ -117,7 +117,8 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
             let (value, expected) = (fields.remove(at: at).value, path[name] ?? "")
             let isSameUUID = UUID(expected) != nil && UUID(expected) == value.string.flatMap { UUID($0) }
             guard value == .null || value.string?.isSame(as: expected) == true || isSameUUID else {
-                throw .invalid(field: spelling, "differs from \(expected.shown) in the path; correct it, or leave it out")
+                throw .invalid(
+                    field: spelling, "differs from \(expected.shown) in the path; correct it, or leave it out")
             }
         }
     }

@@ -17,7 +17,9 @@ extension NodeEvent {
         at time: @escaping @Sendable (Self) -> UInt64, _ renamed: KeyValuePairs<String, @Sendable (Self) -> String>
     ) -> [JSONField<Self>] {
         let about = "For consumers that were written for the agent network specification."
-        return [.computed("eventType", { _ in type }, .oneOf([type]), about), .computed("timestamp", time, .time, about)]
+        return [
+            .computed("eventType", { _ in type }, .oneOf([type]), about), .computed("timestamp", time, .time, about),
+        ]
             + renamed.map { .computed($0.key, $0.value, .text, about) }
     }
 }

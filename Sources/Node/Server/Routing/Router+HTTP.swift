@@ -80,7 +80,9 @@ extension Router {
 
     private func request(_ head: HTTPRequestHead, _ bytes: RawSpan, under prefix: String = "") -> Request {
         let target = bytes.text(head.path.range) + (head.query.isEmpty ? "" : "?" + bytes.text(head.query.range))
-        return request(bytes.text(head.methodName.range), target.hasPrefix(prefix) ? target : prefix + target) { head.values(of: $0, in: bytes) }
+        return request(bytes.text(head.methodName.range), target.hasPrefix(prefix) ? target : prefix + target) {
+            head.values(of: $0, in: bytes)
+        }
     }
 
     private static let json = Array(Operation.json.utf8)

@@ -45,7 +45,10 @@ extension Access {
             about: "The secret stays the same. A token that has expired within the last week becomes valid again.",
             tag: tag,
             needs: manage,
-            statuses: [200: "The token.", 404: unknown, 409: "The token is revoked, `expires_at` has passed, or another field differs."]
+            statuses: [
+                200: "The token.", 404: unknown,
+                409: "The token is revoked, `expires_at` has passed, or another field differs.",
+            ]
         ) { (_, renewal: Renewal, tx) -> Response<Token> in
             let token = try knownToken(renewal.path.id, tx)
             try renewal.fixed.check(against: token.json, advice: "create another token")

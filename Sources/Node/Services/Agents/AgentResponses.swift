@@ -31,7 +31,9 @@ struct Manifest: JSONView {
     static let schemaName: String? = "Manifest"
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent.id, .anyName),
-        .computed("status", \.profile.status.text, .text, "`busy` in place of `active` or `idle` while it has claimed a task."),
+        .computed(
+            "status", \.profile.status.text, .text, "`busy` in place of `active` or `idle` while it has claimed a task."
+        ),
         .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
         .computed("description", { $0.agent.text(.description) }, .optional(.text)),
         .computed("price", { $0.agent.number(.price) }, .optional(.count)),

@@ -80,7 +80,8 @@ extension Agents {
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
         let offline = index.term(.status, "offline")
-        let online = Set(tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
+        let online = Set(
+            tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
         var gone: [(seenMs: UInt64, number: UInt32)] = []
         index.find([]) { number in
             if let seenMs = index.seenMs(number), tx.nowMs > seenMs + Self.offlineAfterMs, !online.contains(number),
@@ -90,7 +91,8 @@ extension Agents {
             }
             return true
         }
-        out.gauge("agents_gone", "Agents that have had no connection and sent no heartbeat for five minutes.", gone.count)
+        out.gauge(
+            "agents_gone", "Agents that have had no connection and sent no heartbeat for five minutes.", gone.count)
         out.family("agent_gone_since_seconds", .gauge, "The Unix time at which a gone agent was last seen.")
         for (seenMs, number) in gone.sorted(by: >).prefix(MetricsWriter.maximumAgents)
         where tx.may(.read, .agent, index.id(number)) {

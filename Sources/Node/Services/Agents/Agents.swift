@@ -60,7 +60,8 @@ package struct Agents: Service {
                 guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
                 // A worker registers its agent whenever it connects, so it must learn that this is no lost connection.
                 if tx.clients.presence.mine[session]?.groups[Workers.group] != nil {
-                    tx.clients.send(tx.clients.frame { out, _ in out.append(constant: #"{"type":"retired"}"#) }, to: session)
+                    tx.clients.send(
+                        tx.clients.frame { out, _ in out.append(constant: #"{"type":"retired"}"#) }, to: session)
                 }
                 tx.clients.end(session, code: 1_000, "the agent retired")
             }

@@ -49,12 +49,15 @@ package struct Attention: Service {
         var changes: [DocumentMap.Change] = []
         for entry in draft.dialogues {
             let known = old.removeValue(forKey: entry.id)
-            let dialogue = entry.settings.applied(to: AttentionQueue.Dialogue(entry.id, lastMs: known?.lastMs ?? tx.nowMs))
+            let dialogue = entry.settings.applied(
+                to: AttentionQueue.Dialogue(entry.id, lastMs: known?.lastMs ?? tx.nowMs))
             if dialogue != known { changes.append(dialogue.change) }
         }
         changes += old.keys.sorted().map { AttentionQueue.table[$0].unset }
         let hasNewFocus = draft.focus != queue.focus?.id
-        if hasNewFocus { changes.append(draft.focus.map(AttentionQueue.focusField.set) ?? AttentionQueue.focusField.unset) }
+        if hasNewFocus {
+            changes.append(draft.focus.map(AttentionQueue.focusField.set) ?? AttentionQueue.focusField.unset)
+        }
         guard !changes.isEmpty else { return .ok(try show(agent, &tx)) }
         let name = DocumentKind.attention.name(agent)
         try tx.checkSize(of: name, after: changes, atMost: maximumBytes, "an attention queue")

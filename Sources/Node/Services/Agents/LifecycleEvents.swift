@@ -2,7 +2,9 @@ import JSON
 import Kit
 
 extension Agents {
-    package static let events: [any NodeEvent.Type] = [AgentIntroduced.self, AgentRetired.self, AgentStatusUpdated.self]
+    package static let events: [any NodeEvent.Type] = [
+        AgentIntroduced.self, AgentRetired.self, AgentStatusUpdated.self,
+    ]
 }
 
 struct AgentIntroduced: NodeEvent {

@@ -246,7 +246,9 @@ extension Chats {
     /// Whether a request would change nothing, because the client sends back a chat that it has read, or because either
     /// agent opens their private chat again.
     private func describes(_ number: Int, _ new: NewChat, _ tx: borrowing Transaction) -> Bool {
-        let (chat, roles) = (index[number], Dictionary(uniqueKeysWithValues: view(of: number, tx).roles.map { ($0, $1) }))
+        let (chat, roles) = (
+            index[number], Dictionary(uniqueKeysWithValues: view(of: number, tx).roles.map { ($0, $1) })
+        )
         guard chat.type == .group else {
             return new.topic ?? chat.topic == chat.topic && new.processor ?? chat.processor == chat.processor
                 && new.join != .open && (new.roles.isEmpty || new.roles == roles)

@@ -13,7 +13,9 @@ struct MemberPath: JSONRecord {
 struct NewMember: JSONRecord {
     var path = MemberPath(), role: ChatRole?
 
-    static let fields: [JSONField<Self>] = [.inline(\.path), .field("role", \.role, .optional(.record)), .readOnly(MemberView.fieldNames)]
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path), .field("role", \.role, .optional(.record)), .readOnly(MemberView.fieldNames),
+    ]
 }
 
 struct MemberView: JSONView {

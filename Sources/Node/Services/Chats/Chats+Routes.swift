@@ -10,7 +10,9 @@ struct ChatPath: JSONRecord {
 
 extension JSONField {
     /// The path parameter `id` of the routes below `/api/chats`.
-    static func chat(_ path: Path<Name>) -> Self { required("id", path, .anyName, "The chat's id.").alias("chat_id", "_id") }
+    static func chat(_ path: Path<Name>) -> Self {
+        required("id", path, .anyName, "The chat's id.").alias("chat_id", "_id")
+    }
 }
 
 extension Chats {

@@ -164,7 +164,8 @@ package struct Contexts: Service {
         }
         let untilMs = write.ttlMs.map { nowMs + $0 } ?? write.untilMs ?? (action == .update ? old?.untilMs : nil)
         if let untilMs, !(nowMs + 1...nowMs + UInt64(Self.maximumTTL)).contains(untilMs), untilMs != old?.untilMs {
-            throw .invalid(field: "expires_at", "expected a time within the next ten years; leave it out, or set ttl_ms")
+            throw .invalid(
+                field: "expires_at", "expected a time within the next ten years; leave it out, or set ttl_ms")
         }
         let entry = Entry(value: new, agent: agent, atMs: nowMs, untilMs: untilMs)
         let stored = entry.encoded()

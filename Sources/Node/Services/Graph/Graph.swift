@@ -94,7 +94,9 @@ package struct Graph: Service {
             }
             guard stored.count == known.count, tx.documents.value(of: typeField, in: name) == new.type.canonical,
                 JSONValue.object(new.data.map { ($0.text, $1) }).means(.object(stored)),
-                new.edges.allSatisfy({ tx.documents.value(of: edgeField(to: $0.target, $0.type.canonical), in: name) != nil })
+                new.edges.allSatisfy({
+                    tx.documents.value(of: edgeField(to: $0.target, $0.type.canonical), in: name) != nil
+                })
             else {
                 throw .conflict("node \(id.text) already exists with different content; use a new id, or PATCH it")
             }
@@ -106,7 +108,8 @@ package struct Graph: Service {
         guard new.data.count + edges.count <= maximumFields else {
             throw .invalid(
                 field: "edges",
-                "a new node may have \(maximumFields) fields and edges together; add the others at /api/graph/nodes/{id}/edges")
+                "a new node may have \(maximumFields) fields and edges together; add the others at /api/graph/nodes/{id}/edges"
+            )
         }
         let fields = new.data.map { set($0, to: $1) } + edges.map { .set(field: $0.field, value: $0.value) }
         // Do not clear the document first. If a graph node with this id was deleted earlier, the document may hold

@@ -85,7 +85,8 @@ struct MailboxIndex: Sendable {
         let copies = tx.events.copies(of: position)
         tx.events.read(at: position, for: .node) { json in
             guard let fields = try? MessageFields(json), let sender = fields[.sender], let receiver = fields[.receiver],
-                let type = fields[.messageType], let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
+                let type = fields[.messageType],
+                let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
             else { return }
             let (from, to) = (json.extracting(sender.inner), json.extracting(receiver.inner))
             guard position >= end else { return replace(entry, to) }

@@ -79,7 +79,8 @@ extension Mailboxes {
     static func conversation(
         _ correlation: Name, _ page: Page<HybridTimestamp>, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Messages> {
-        let found = try tx.search(.correlation(correlation.canonical), before: page.cursor, most: page.lookahead) { view, _ in
+        let found = try tx.search(.correlation(correlation.canonical), before: page.cursor, most: page.lookahead) {
+            view, _ in
             view.kind == .message
         }
         return try page.response(copying: found, tx, isReversed: true)

@@ -69,7 +69,8 @@ extension Mailboxes {
         },
         Route(
             .get, "/api/bus/stats", "Get message statistics",
-            about: "Counts the messages that have reached this node. `by_type` and `by_agent` have the 1,000 largest counts.",
+            about:
+                "Counts the messages that have reached this node. `by_type` and `by_agent` have the 1,000 largest counts.",
             tag: tag,
             needs: [.read(.cluster, "status")]
         ) { (mailboxes, _: NoInput, tx) in .ok(mailboxes.statistics(tx)) },

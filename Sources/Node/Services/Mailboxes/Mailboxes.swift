@@ -238,7 +238,8 @@ package struct Mailboxes: Service {
 
     package func measure(into out: inout MetricsWriter) {
         out.family(
-            "message_delivery_seconds", .histogram, "Time from the acceptance of a direct message until its delivery here.")
+            "message_delivery_seconds", .histogram,
+            "Time from the acceptance of a direct message until its delivery here.")
         out.sample(["way": "pushed"], latencies.pushed)
         out.sample(["way": "taken"], latencies.taken)
         out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)

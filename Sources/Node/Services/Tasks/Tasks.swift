@@ -357,10 +357,12 @@ package struct Tasks: Service {
 
     private mutating func countAttempt(endedBy event: TaskEvent, of state: TaskState, _ tx: borrowing Transaction) {
         guard event.kind == .completed || event.kind == .failed, let agent = event.agent,
-            let startedMs = state.result?.startedMs ?? state.record.attempts.last(where: { $0.agent == agent })?.startedMs
+            let startedMs = state.result?.startedMs
+                ?? state.record.attempts.last(where: { $0.agent == agent })?.startedMs
         else { return }
         attemptMetrics.count(
-            agent, isCompleted: event.kind == .completed, durationMs: tx.nowMs - min(tx.nowMs, startedMs), nowMs: tx.nowMs)
+            agent, isCompleted: event.kind == .completed, durationMs: tx.nowMs - min(tx.nowMs, startedMs),
+            nowMs: tx.nowMs)
     }
 
     /// Writes a field of a task. With `isLimited`, the value comes from a client, and the task's source may refuse it.

@@ -104,7 +104,8 @@ package struct Votes: Service {
         if let known = try VoteState(terms.id, tx.documents) {
             let first = known.terms.motion
             try Self.check(.read, first.chat, tx)
-            let hasSameEnd = new.deadlineMs.map { $0 == known.terms.deadlineMs } ?? (closesInMs == known.terms.closesInMs)
+            let hasSameEnd =
+                new.deadlineMs.map { $0 == known.terms.deadlineMs } ?? (closesInMs == known.terms.closesInMs)
             guard first == motion, known.terms.by == by, hasSameEnd else {
                 throw .conflict(
                     "vote \(terms.id.shown) already exists with different content; use a new id for a different vote")

@@ -124,8 +124,9 @@ extension JSONValue {
         case .null, .bool, .number: self
         case .string(let text) where (try? Template(self))?.constant == text: self
         case .string(let text):
-            .string(text.utf8.split(separator: UInt8(ascii: "{"), omittingEmptySubsequences: false)
-                .map { String(decoding: $0, as: UTF8.self) }.joined(separator: "{{'{'}}"))
+            .string(
+                text.utf8.split(separator: UInt8(ascii: "{"), omittingEmptySubsequences: false)
+                    .map { String(decoding: $0, as: UTF8.self) }.joined(separator: "{{'{'}}"))
         case .array(let elements): .array(elements.map(\.asConstantTemplate))
         case .object(let fields): .object(fields.map { ($0.key, $0.value.asConstantTemplate) })
         }

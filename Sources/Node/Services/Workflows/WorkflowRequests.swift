@@ -114,7 +114,8 @@ extension Workflows {
 
         package static let fields: [JSONField<Self>] = [
             .ifSet("workflow", \.workflow, .anyName, "Only executions of this workflow."),
-            .ifSet("agent_id", \.agent, .anyName, "Only executions and calls that name this agent or that it worked on."),
+            .ifSet(
+                "agent_id", \.agent, .anyName, "Only executions and calls that name this agent or that it worked on."),
             .ifSet("status", \.status, .choice, "Only executions with this status."),
             .ifSet(
                 "parent_id", \.parent, .anyName,

@@ -167,7 +167,9 @@ extension Workflows {
                 .limitReached, "the limit of \(Self.maximumWorkflows) schedules is reached; delete some")
         }
         // Writing restarts the schedule's clock, which would skip a run that is due.
-        if let old = try Self.findSchedule(name, tx), old.stopped == nil, old.author == author, old.json == schedule.json {
+        if let old = try Self.findSchedule(name, tx), old.stopped == nil, old.author == author,
+            old.json == schedule.json
+        {
             let stamp = tx.documents.fields(of: document, prefix: Self.plan.name).first?.stamp
             return .with(Reply(status: 200, stamp: stamp), NamedSchedule(name: name, schedule: old))
         }

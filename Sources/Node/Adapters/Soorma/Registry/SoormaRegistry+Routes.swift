@@ -53,24 +53,31 @@ extension SoormaRegistry {
                 An event type has one definition per topic. Registering again replaces it. The body may be the \
                 definition itself.
                 """, tag: tag, needs: [.write(.cluster, "registry")],
-            statuses: [409: "The nodes define it.", 507: "The limit on event types, or on topics per event type, is reached."],
+            statuses: [
+                409: "The nodes define it.", 507: "The limit on event types, or on topics per event type, is reached.",
+            ],
             rawBody: Either<Wrapped<EventType>, EventType>.self
         ) { (registry, _: NoInput, body, tx) in try registry.registerEvent(body, &tx) },
         Route(
             .get, "/v1/events", "Find event types",
-            about: "The definitions that meet all conditions, ordered by name and then newest first. The nodes' own follow.",
+            about:
+                "The definitions that meet all conditions, ordered by name and then newest first. The nodes' own follow.",
             tag: tag, needs: [.read(.cluster, "registry")], traits: .list
         ) { .ok(try $0.findEvents($1, $2)) },
         Route(
             .post, "/v1/schemas", "Register a version of a schema",
             about: "This replaces the same version. The body may be the schema's definition itself.", tag: tag,
             needs: [.write(.cluster, "registry")],
-            statuses: [409: "The nodes or another agent define it.", 507: "The limit on schemas, or on versions per schema, is reached."],
+            statuses: [
+                409: "The nodes or another agent define it.",
+                507: "The limit on schemas, or on versions per schema, is reached.",
+            ],
             rawBody: Either<Wrapped<SchemaVersion>, SchemaVersion>.self
         ) { (registry, _: NoInput, body, tx) in try registry.registerSchema(body, &tx) },
         Route(
             .get, "/v1/schemas", "List schemas",
-            about: "All versions of all schemas, ordered by name and then highest version first. The nodes' own follow.",
+            about:
+                "All versions of all schemas, ordered by name and then highest version first. The nodes' own follow.",
             tag: tag, needs: [.read(.cluster, "registry")], traits: .list
         ) { .ok(try $0.findSchemas($1, $2)) },
         Route(

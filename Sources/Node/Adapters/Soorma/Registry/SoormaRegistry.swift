@@ -177,8 +177,14 @@ package struct SoormaRegistry: Service {
         refresh(tx)
         var (type, sent) = try EventType.read(body)
         let name = try Self.key(type.name, TenantScope(tx))
-        guard !BuiltInEvent.all(in: try TenantScope(tx)).contains(where: { ($0.name, $0.topic) == (type.name, type.topic) })
-        else { throw .conflict("the nodes define \(type.name.shown) on this topic; use it as it is, or choose another name") }
+        guard
+            !BuiltInEvent.all(in: try TenantScope(tx)).contains(where: {
+                ($0.name, $0.topic) == (type.name, type.topic)
+            })
+        else {
+            throw .conflict(
+                "the nodes define \(type.name.shown) on this topic; use it as it is, or choose another name")
+        }
         // SDKs require a description.
         if sent["description"]?.string == nil {
             sent = .object(sent.fields(except: ["description"]) + [("description", "")])
