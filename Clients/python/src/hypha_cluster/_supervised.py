@@ -122,7 +122,7 @@ def main() -> None:
         os._exit(0)
     admission = json.loads(line)
     worker._tokens, worker._observer = admission["tokens"], runner
-    worker._definitions = tuple(it for it in definitions if it.name not in admission["retired"])
+    worker._definitions = tuple(it for it in definitions if it.name not in admission.get("retired", ()))
 
     def drain_at_end_of_input() -> None:
         runner.input.read()
