@@ -13,9 +13,9 @@ from hypha_cluster.testing import serving
 from playwright.sync_api import Page, expect
 
 from support.cluster import poll
-from support.console import PHONE, refund_desk, tab, visit
+from support.console import DESKTOP, PHONE, refund_desk, tab, violations, visit
 from support.events import event
-from support.world import call
+from support.world import HOUR, call
 
 ASKING = [{"id": "ok", "approve": {"question": "Publish the report?"}}, {"id": "then", "wait": {"for_ms": 1}, "depends_on": "ok"}]
 
@@ -398,3 +398,136 @@ def test_a_reward_at_one_node_moves_the_signal_on_the_page_of_another(page, thre
     expect(page.get_by_role("row", name="passkeys")).to_contain_text(re.compile(r"0\.(60|59)"))
     page.get_by_role("link", name="passkeys").click()
     expect(page.get_by_role("list", name="Events")).to_contain_text("eve sent a reward: passkeys 0.5")
+
+
+def expect_views(page: Page, *rows: str):
+    """Waits for these rows in the card "Who sees whom". Each is a node's name, and then its view of each member."""
+    found = region(page, "Who sees whom").locator("tbody").get_by_role("row")
+    expect(found).to_have_count(len(rows))
+    for at, row in enumerate(rows):
+        expect(found.nth(at)).to_have_accessible_name(row)
+
+
+def test_the_overview_shows_a_partition_its_heal_and_an_unreachable_node(page, world):
+    a, b, c = world.launch("a b c")
+    visit(page, f"{a.url}/#/")
+    expect(page.get_by_role("heading", level=2)).to_contain_text(["Who sees whom", "Strongest signals", "Needs attention"])
+    whole = [f"{name} alive alive alive" for name in "abc"]
+    expect_views(page, *whole)
+    world.cut([a, b], [c])
+    expect_views(page, "a alive alive dead", "b alive alive dead", "c dead dead alive")
+    world.heal()
+    expect_views(page, *whole)
+    c.kill()
+    expect_views(page, "a alive alive dead", "b alive alive dead", "c This browser cannot reach it.")
+    a.kill()
+    b.kill()
+    for name in "Who sees whom", "Strongest signals":
+        expect(region(page, name)).to_contain_text("This is the last known state.")
+
+
+def test_a_partition_stays_on_the_overview_after_the_sides_have_forgotten_each_other(page, world):
+    a, b, c = world.launch("a b c", durable=False)
+    world.cut([a, b], [c])
+    world.elapse(HOUR)
+    poll(lambda: [call(node, "GET", "/api/cluster/views")["members"] for node in (a, b, c)] == [2, 2, 1], 60, "the sides forget each other")
+    visit(page, f"{a.url}/#/")
+    expect(page.get_by_role("status")).to_have_text("c does not respond.")
+    # c now refuses the pages of a, because it no longer knows a's address.
+    expect_views(page, "a alive alive unknown", "b alive alive unknown", "c This browser cannot reach it.")
+    world.heal()
+    expect_views(page, *(f"{name} alive alive alive" for name in "abc"))
+
+
+@pytest.mark.parametrize("viewport, scheme", [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone"])
+def test_the_overview_shows_a_one_way_cut_among_thirty_nodes(browser, one, viewport, scheme):
+    """The test supplies the views, because real nodes soon refute a one-sided report of a death."""
+    names = [f"n{number}" for number in range(1, 31)]
+    sees = {name: dict.fromkeys(names, "alive") for name in names}
+    sees["n2"]["n30"] = "dead"
+    nodes = [{"name": name, "replica": name, "url": None, "state": "alive", "read": 0, "sees": sees[name]} for name in names]
+    with tab(browser, viewport=viewport, color_scheme=scheme) as page:
+        page.route("**/api/cluster/views", lambda route: route.fulfill(json={"name": "n1", "cluster": "c", "members": 30, "nodes": nodes}))
+        visit(page, f"{one.url}/#/")
+        card = region(page, "Who sees whom")
+        expect(card.get_by_role("cell", name="alive")).to_have_count(899)
+        expect(card.get_by_role("cell", name="dead")).to_have_attribute("title", "n2 sees n30 as dead")
+        expect(card.get_by_role("cell", name="dead")).to_be_in_viewport()
+        assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"]
+        assert not violations(page)
+
+
+def test_the_overview_ranks_the_strongest_signals_of_all_nodes(page, make_cluster):
+    cluster = make_cluster(2).start()
+    visit(page, f"{cluster.url(0)}/#/")
+    card = region(page, "Strongest signals")
+    expect(card).to_contain_text("hypha emit --type reward")
+
+    def send(kind: str, pattern: str, value: float):
+        cluster[1].emit(event(kind, "ui", {"pattern": pattern, "value": value}))
+
+    def expect_ranking(patterns: str):
+        expect(card.get_by_role("listitem").get_by_role("link")).to_have_text([f"ui {pattern}" for pattern in patterns])
+
+    for pattern, value in zip("abcdef", [0.5, 0.1, 0.8, 0.4, 0.7, 0.6]):
+        send("reward", pattern, value)
+    expect_ranking("cefad")
+    expect(card.get_by_role("listitem").first).to_contain_text(re.compile(r"0\.9\d"))
+    bars = [bar.bounding_box()["width"] for bar in card.locator(".meter i").all()]
+    assert bars[0] / bars[-1] == pytest.approx(2, rel=0.05)
+    # A signal that was far too weak for the card takes the free place.
+    send("penalty", "c", 1)
+    expect_ranking("efadb")
+    send("reward", "b", 0.8)
+    expect_ranking("befad")
+    click(card, "ui b", "link")
+    expect(page.get_by_role("heading", level=1)).to_have_text("b")
+
+
+def test_the_first_cards_of_the_overview_have_a_loading_and_an_error_state(page, one):
+    held = []
+    page.route(re.compile("/api/(signals|cluster/views)"), lambda route: held.append(route))
+    page.goto(one.url)
+    cards = [region(page, name) for name in ("Who sees whom", "Strongest signals")]
+    for card in cards:
+        expect(card).to_contain_text("Loading…")
+
+    def fail() -> bool:
+        while held:
+            held.pop().fulfill(status=500, json={"message": "the disk is on fire"})
+        return all(card.get_by_role("alert").filter(has_text="the disk is on fire").count() for card in cards)
+
+    poll(fail, 30, "both cards show the error")
+
+
+def test_a_manifest_is_shown_as_fields(page, make_cluster):
+    node = make_cluster(1).start()[0]
+    markup = "<img src=x onerror=hit=1>"
+    call(node, "PUT", "/api/agents/ada", {
+        "status": "busy", "price": 3, "current_activities": ["menu-7", "reading"], "room_participation": ["lobby"],
+        "capabilities": ["translate", {"name": "summarize", "description": "Shortens a text."}],
+        "public_profile": {"home": {"city": "Oslo"}, "motto": markup, "retired": False, "tags": []},
+        "metadata": {"deep": {"a": {"b": {"c": 1}}}, "long": "W" * 5_000, "many": list(range(500))}})
+    call(node, "POST", "/api/chats", {"id": "menus", "chat_type": "group"}, agent="ada")
+    call(node, "POST", "/api/tasks", {"id": "menu-7", "description": "Translate the menu", "skills_required": ["translate"]}, agent="ada")
+    work(node, "ada", result="done")
+    visit(page, f"{node.url}/#/agents/ada")
+    card = region(page, "Manifest")
+
+    def value(name: str):
+        return card.get_by_role("term").filter(has_text=re.compile(f"^{name}$")).locator("+ dd")
+
+    for name, text in {"Status": "busy", "Price": "3 credits for a task", "Resources": "none", "summarize": "Shortens a text.", "city": "Oslo",
+                       "motto": markup, "retired": "false", "tags": "none", "b": '{"c":1}', "long": "W" * 1_000 + "…"}.items():
+        expect(value(name)).to_have_text(text)
+    for name, items in {"Activities": ["menu-7", "reading"], "Rooms": ["lobby", "menus"], "Capabilities": ["translate"]}.items():
+        expect(value(name).get_by_role("listitem")).to_have_text(items)
+    expect(value("many")).to_contain_text("and 405 more")
+    expect(card.get_by_role("link")).to_have_text(["menu-7", "menus"])
+    assert [link.get_attribute("href") for link in card.get_by_role("link").all()] == ["#/tasks/menu-7", "#/chats/menus"]
+    with page.expect_download() as download:
+        click(card, "Download")
+    assert json.loads(download.value.path().read_text()) == call(node, "GET", "/api/agents/ada")
+    page.set_viewport_size(PHONE)
+    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+    assert not violations(page)

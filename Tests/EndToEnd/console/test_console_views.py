@@ -6,16 +6,14 @@ import uuid
 from urllib.parse import quote, urlsplit
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from support.cluster import poll
 from support.commands import hypha, succeeded
-from support.console import DESKTOP, PHONE, demo, tab, visit
+from support.console import DESKTOP, PHONE, demo, tab, violations, visit
 from support.world import call
 
 SECTIONS = ["", "executions", "approvals", "tasks", "agents", "chats", "events", "signals", "groups", "context", "costs", "cluster"]
-WCAG_AA = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"], "resultTypes": ["violations"]}
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +29,7 @@ def test_the_demo_fills_every_view_and_each_is_accessible(browser, sample, viewp
     sample.first("/api/approvals")
     sample.first("/api/chats/kitchen/messages")
     with tab(browser, viewport=viewport, color_scheme=scheme) as page:
-        hosts, violations = set(), []
+        hosts, found = set(), []
         page.on("request", lambda request: hosts.add(urlsplit(request.url).hostname))
         for name, url in sample.views().items():
             visit(page, url)
@@ -39,8 +37,8 @@ def test_the_demo_fills_every_view_and_each_is_accessible(browser, sample, viewp
             expect(page.get_by_role("alert"), name).to_have_count(0)
             assert not re.search(r"\b(undefined|NaN|\[object)", page.get_by_role("main").inner_text()), name
             assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"], name
-            violations += [(name, one["id"], one["nodes"][0]["html"][:200]) for one in Axe().run(page, options=WCAG_AA).response["violations"]]
-        assert not violations and hosts == {"127.0.0.1"}, violations
+            found += [(name, *violation) for violation in violations(page)]
+        assert not found and hosts == {"127.0.0.1"}, found
 
 
 def test_the_keys_of_hypha_cluster_show_on_the_page(page, sample):

@@ -15,12 +15,14 @@ from urllib.parse import quote
 
 import pytest
 import requests
+from axe_playwright_python.sync_playwright import Axe
 from hypha_cluster.testing import model_server
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from support.cluster import ROOT, clean_environment, free_ports, hypha_binary, poll
 
 DESKTOP, PHONE = {"width": 1440, "height": 900}, {"width": 390, "height": 844}
+WCAG_AA = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"], "resultTypes": ["violations"]}
 expect.set_options(timeout=30_000)
 
 
@@ -63,6 +65,11 @@ def visit(page: Page, url: str):
     page.goto(url)
     expect(page.locator("h1" if is_same_view else "h1:not([data-old])")).to_be_visible()
     expect(page.locator("[aria-busy]")).to_have_count(0)
+
+
+def violations(page: Page) -> list[tuple[str, str]]:
+    """The WCAG 2.1 AA rules that the page breaks according to axe-core, each with the first element that breaks it."""
+    return [(one["id"], one["nodes"][0]["html"][:200]) for one in Axe().run(page, options=WCAG_AA).response["violations"]]
 
 
 @dataclass
