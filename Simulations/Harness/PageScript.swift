@@ -203,8 +203,11 @@ enum PageScript {
         const told = note => `${seconds(note.at).padStart(10)}  ` +
           `${note.peer === null ? "" : run.peers[note.peer] + " "}` +
           note.text;
+        const cutNotes = run.notes.filter(note => note.kind === "cut")
+          .map(({ at, deaf }) => ({ at, peer: null, text: deaf.length ? "the network is cut" : "the network heals" }));
         put("timeline",
-          escape((run.plan.length ? run.plan : marks.filter(m => m.sign || m.broken).map(told)).join("\n")));
+          escape((run.plan.length ? run.plan : [...marks.filter(m => m.sign || m.broken), ...cutNotes]
+            .sort((a, b) => a.at - b.at).map(told)).join("\n")));
         put("log", escape(run.log.join("\n")));
         if (!run.log.length) document.getElementById("logcard").remove();
         const swatch = (style, text) => `<span><i style="${style}"></i>${text}</span>`;

@@ -48,8 +48,8 @@ enum PageStyle {
         table { border-collapse: collapse; font-size: 12.5px; }
         td { padding: 1px 10px 1px 0; } td:first-child { text-align: right; font-variant-numeric: tabular-nums; }
         #comparisons { display: flex; flex-wrap: wrap; gap: 0 16px; }
-        #comparisons .card { flex: 1 1 auto; }
-        #comparisons th, #comparisons td { text-align: left; padding: 2px 14px 2px 0; vertical-align: top; }
+        #comparisons .card { flex: 1 1 380px; min-width: min-content; }
+        #comparisons th, #comparisons td { text-align: left; padding: 2px 14px 2px 0; white-space: nowrap; }
         #comparisons td:first-child { color: var(--soft); }
         #comparisons .differs td + td { color: var(--curve2); font-weight: 600; }
         #comparisons p { margin: 8px 0 0; font-size: 12.5px; color: var(--soft); max-width: 70ch; }

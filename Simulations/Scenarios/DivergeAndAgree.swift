@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -74,7 +75,8 @@ struct DivergeAndAgree: Scenario {
         try compare(
             cluster, "After the heal", sides.map { _ in Array(script) },
             notes: [
-                "Rewards add up. Changes to different fields and members merge.",
+                "Rewards add up, each multiplied by \(Signal.defaultAlpha).",
+                "Changes to different fields and members merge.",
                 "Of the writes to ada's status, the last one wins, and the nodes report the conflict.",
             ])
     }

@@ -51,19 +51,39 @@ struct DeterminismTests {
     func misunderstood() throws {
         let binary = try #require(simulate, "`simulate` is built beside the tests: swift build --product simulate")
         for arguments in [
-            ["dance"], ["run", "no-such-scenario"], ["sweep", "--seeds", "many"], ["list", "run", "x"].suffix(2),
+            ["dance"], ["run", "no-such-scenario"], ["sweep", "--seeds", "many"], ["list", "x"],
+            ["partition", "--nodes", "4", "--split", "2/3"],
         ] {
-            let (status, text) = try output(of: binary, Array(arguments))
+            let (status, text) = try output(of: binary, arguments)
             #expect(status == 2)
-            #expect(text.contains("see simulate --help"))
+            #expect(text.contains("The commands are") || text.contains("Usage: simulate \(arguments[0])"), "\(text)")
         }
+    }
+
+    @Test("Each command has help, and that of `run` has a plan that is valid", arguments: Command.all.map(\.name))
+    func help(name: String) throws {
+        let binary = try #require(simulate, "`simulate` is built beside the tests: swift build --product simulate")
+        let (status, text) = try output(of: binary, [name, "--help"])
+        #expect(status == 0 && text.contains("Usage: simulate \(name)"), "\(text)")
+        guard name == "run" else { return }
+        #expect(FaultForm.all.allSatisfy { text.contains($0.syntax) })
+        #expect(try Plan(text: Plan.example).text == Plan.example)
+    }
+
+    @Test("The sides of `simulate partition` differ only during the partition", arguments: [[1, 1], [1, 1, 1, 1]])
+    func partition(split: [Int]) {
+        let outcome = Outcome.of(DivergeAndAgree(split: split), seed: 1)
+        #expect(outcome.violation == nil)
+        let differing = outcome.comparisons.map { $0.rows.filter { Set($0.values).count > 1 }.map(\.label) }
+        #expect(differing.count == 3 && differing[0].isEmpty && differing[2].isEmpty, "\(differing)")
+        for subject in ["signal", "manifest", "chat"] { #expect(differing[1].contains { $0.hasPrefix(subject) }) }
     }
 
     @Test("A violation is reported with the seed, the invariant, the last events and the command to reproduce it")
     func report() {
         let honest = Outcome.of(TwoPeers.self, seed: 5, detail: .lastLines)
         let broken = Outcome(
-            scenario: honest.scenario, seed: honest.seed, options: honest.options,
+            instance: honest.instance, seed: honest.seed, options: honest.options,
             violation: Violation("no event is lost", "one was"), statistics: honest.statistics, hash: honest.hash,
             virtualMs: honest.virtualMs, lines: honest.lines, warnings: ["n0: a warning"])
         let report = Report.failure(Explanation(original: broken, smallest: broken, replays: 0))

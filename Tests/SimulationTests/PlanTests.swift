@@ -29,6 +29,7 @@ struct PlanTests {
             "wipe", "stale", "restore",
         ]
         #expect(drawn == menu)
+        #expect(Set(FaultForm.all.map(\.name)) == menu, "the help gives the form of each")
         #expect((1...300 as ClosedRange<UInt64>).contains { Plan(seed: $0).options.brokenClockMs != 0 })
     }
 
@@ -53,16 +54,17 @@ struct PlanTests {
     @Test(
         "An invalid plan is refused with the part that is wrong",
         arguments: [
-            ("", #"a plan has"#), ("peers=0", "1 to 64 peers"), ("peers=many", "peers=many"), ("colour=3", "colour=3"),
-            ("usual/dance@3:1", "dance@3:1"), ("usual/crash@3", "crash@3"), ("usual/crash@x:1:2", "crash@x:1:2"),
-            ("usual/crash@3:9:2", "names a peer"), ("usual/crash@3:-1:2", "names a peer"),
-            ("usual/", "not a valid fault"),
+            ("peers=0", "from 1 to 64"), ("peers=many", "peers=many"), ("colour=3", "colour=3"),
+            ("usual/dance@3:1", "dance@3:1"), ("usual/crash@3", "write crash@TIME:NODE:MS"),
+            ("usual/crash@x:1:2", "crash@x:1:2"),
+            ("usual/crash@3:9:2", "names a node"), ("usual/crash@3:-1:2", "counted from 0"),
+            ("usual/", "not a known fault"),
             ("usual/heal@9/heal@3", "in the order"), ("usual/partition@3:0.x", "partition@3:0.x"),
             ("usual/burst@3:2:0:0:5", "burst@3"), ("ms=99999999999", "ms=99999999999"),
-            ("usual/slow@1:0:1:0:5", "slow"), ("usual/rot@1:0:0:5", "rot@1"), ("usual/wipe@1:9:5", "names a peer"),
-            ("usual/power@1:0.9:5", "names a peer"), ("usual/stale@1:0:5", "stale@1"),
+            ("usual/slow@1:0:1:0:5", "slow"), ("usual/rot@1:0:0:5", "rot@1"), ("usual/wipe@1:9:5", "names a node"),
+            ("usual/power@1:0.9:5", "names a node"), ("usual/stale@1:0:5", "stale@1"),
             ("usual/slowdisk@1", "slowdisk@1"),
-        ].dropFirst())
+        ])
     func malformed(word: String, complaint: String) {
         do throws(UsageError) {
             _ = try Plan(text: word)

@@ -1,20 +1,21 @@
-"""Takes pictures of the console: python -m benchmarks.screenshots FOLDER [SECONDS]
+"""Takes pictures of the console and of the simulator's report: python -m benchmarks.screenshots FOLDER [SECONDS]
 
 It runs the demo for SECONDS (180 by default) and the refund desk of the tutorial, and heals one partition. FOLDER gets every
-view at 1440 and 390 pixels, light and dark. The README's pictures in docs/pictures are replaced.
+view at 1440 and 390 pixels, light and dark. The pictures in docs/pictures are replaced.
 """
 
 import base64
 import contextlib
+import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
-from support.cluster import ROOT, poll
+from support.cluster import ROOT, hypha_binary, poll
 from support.console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, tab, visit
 
-README = {"overview": "console", "execution": "console-execution"}
+PICTURES = {("overview", "light"): "console-light", ("overview", "dark"): "console-dark", ("execution", "light"): "console-execution-light"}
 
 
 @contextlib.contextmanager
@@ -40,9 +41,25 @@ def heal_a_conflict(sample: Sample):
     poll(lambda: any(event["type"] == "cluster.healed" for event in sample.get("/api/events/topic/hypha.cluster")), 60, "it has healed")
 
 
+def save(page, name: str):
+    picture = page.context.new_cdp_session(page).send("Page.captureScreenshot", {"format": "webp", "quality": 90})
+    (ROOT / "docs" / "pictures" / f"{name}.webp").write_bytes(base64.b64decode(picture["data"]))
+
+
+def simulator_report(folder: Path):
+    report = folder.resolve() / "run.html"
+    subprocess.run([Path(hypha_binary()).with_name("simulate"), "partition", "--nodes", "5", "--split", "2/3", "--report", report], check=True)
+    with launch() as browser:
+        for scheme in ("light", "dark"):
+            with tab(browser, viewport=DESKTOP, color_scheme=scheme) as page:
+                page.goto(report.as_uri())
+                save(page, f"simulator-{scheme}")
+
+
 def main():
     folder = Path(sys.argv[1])
     folder.mkdir(exist_ok=True)
+    simulator_report(folder)
     with application() as (_, views), launch() as browser:
         time.sleep(float(sys.argv[2]) if len(sys.argv) > 2 else 180)
         for scheme in ("light", "dark"):
@@ -52,9 +69,8 @@ def main():
                         visit(page, url)
                         page.wait_for_timeout(300)
                         page.screenshot(path=folder / f"{name}-{viewport['width']}-{scheme}.png", full_page=True)
-                        if viewport == DESKTOP and name in README:
-                            picture = page.context.new_cdp_session(page).send("Page.captureScreenshot", {"format": "webp", "quality": 90})
-                            (ROOT / "docs" / "pictures" / f"{README[name]}-{scheme}.webp").write_bytes(base64.b64decode(picture["data"]))
+                        if viewport == DESKTOP and (name, scheme) in PICTURES:
+                            save(page, PICTURES[name, scheme])
 
 
 if __name__ == "__main__":

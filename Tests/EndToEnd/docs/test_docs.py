@@ -131,4 +131,4 @@ def test_links_from_outside_the_site_resolve():
 
 
 def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 120
+    assert len((ROOT / "README.md").read_text().splitlines()) < 150

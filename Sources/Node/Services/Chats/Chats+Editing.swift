@@ -174,7 +174,7 @@ extension Chats {
         guard Set(agents).isSuperset(of: new.roles.keys) else {
             throw .invalid(field: "access_rights", "names an agent that is not among the participants")
         }
-        guard new.type == .group || new.roles.isEmpty else {
+        guard new.type == .group || new.roles.allSatisfy({ $0.key == creator || $0.value == .member }) else {
             throw .invalid(field: "access_rights", "the roles in a private chat are fixed")
         }
         let join = new.join ?? (new.type == .group ? .open : .invite)
