@@ -77,6 +77,7 @@ def pair(tmp_path_factory):
         assert first.get("/no/such/thing").status_code == 404
         assert first.post("/api/events", {"type": "?"}).status_code == 400
         assert first.post("/api/graph/nodes", {"type": "idea"}).status_code == 201
+        assert first.post("/api/bus/messages", {"sender": "a", "receiver": "a", "message_type": "note", "content": 1}).status_code == 201
         with connect(first.ws_url, proxy=None) as client:
             client.send("{}")
             client.recv(10)
@@ -92,6 +93,8 @@ def pair(tmp_path_factory):
 
 # test_tls.py reads this one.
 ONLY_WITH_TLS = {"hypha_tls_certificate_expiry_seconds"}
+# This one has no sample in the first five minutes. test_agent_metrics.py reads it with a shifted clock.
+SAMPLED_LATER = {"hypha_agent_gone_since_seconds"}
 
 
 def test_the_documentation_lists_exactly_the_exported_families(pair):
@@ -108,7 +111,7 @@ def test_the_documentation_lists_exactly_the_exported_families(pair):
     for name, family in families.items():
         kind, labels = rows[name]
         assert family.type == kind, f"{name} is a {family.type}; correct its row in {PAGE}"
-        assert family.samples, f"{name} has no sample after traffic of all sorts; make some in this file's `pair`"
+        assert family.samples or name in SAMPLED_LATER, f"{name} has no sample after traffic of all sorts; make some in this file's `pair`"
         for sample in family.samples:
             shown = [label for label in sample.labels if label != "le"]
             assert sorted(shown) == sorted(labels), f"{name} has the labels {shown}; correct its row in {PAGE}"

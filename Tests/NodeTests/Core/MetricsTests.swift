@@ -82,6 +82,11 @@ struct MetricsTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         world.deliver()
+        // Those by agent appear only for an agent that has mail, or is gone.
+        #expect(world.send(0, .put("/api/agents/ada"), "{}").status == 201)
+        #expect(world.send(0, .post("/compat/registry/agents/ada/heartbeat")).status == 200)
+        #expect(world.send(0, #"{"sender":"ada","receiver":"ada","message_type":"note","content":1}"#).status == 201)
+        world.run(milliseconds: 301_000)
         let measured = everything(world.nodes[0].engine.cluster.mesh.linkIDs)
         let linked = shown(world.send(0, .get("/metrics").attaching(measured)).text)
         store.feed(.request(RequestID(900), .get("/metrics").attaching(everything([])), by: .local))

@@ -110,23 +110,27 @@ struct InvocationTests {
         let others = ["JOIN", "KEY", "TOKEN", "BRIDGE_TOKEN", "AGENT", "NODES", "TASK", "MODEL"]
         let accepted = Dictionary(uniqueKeysWithValues: (links + others).map { ("HYPHA_" + $0, "x") })
         #expect(refusal("members", accepted) == nil)
+        for line in ["serve", "cluster"] {
+            #expect(refusal(line, ["HYPHA_NODES": "a:1,b:2", "HYPHA_BIN": "/bin/hypha"]) == nil)
+        }
         #expect(refusal("serve --help", ["HYPHA_JION": "a:1"]) == nil)
     }
 
-    @Test("Clients take the node from --node or HYPHA_NODE, as URL or host:port")
+    @Test("Clients take the nodes from --node or HYPHA_NODES, as URL or host:port")
     func node() throws {
         let rows: [(String, [String: String], String?)] = [
             ("members", [:], "http://127.0.0.1:5000"),
             ("members --node http://10.0.0.5:5001/", [:], "http://10.0.0.5:5001"),
-            ("members --node [::1]:5001", ["HYPHA_NODE": "b:1"], "http://[::1]:5001"),
+            ("members --node [::1]:5001", ["HYPHA_NODES": "b:1"], "http://[::1]:5001"),
             ("members --node http://hypha.lan", [:], "http://hypha.lan:80"),
-            ("members", ["HYPHA_NODE": "b:1"], "http://b:1"), ("members --node https://a:1", [:], "https://a:1"),
+            ("members", ["HYPHA_NODES": "b:1, c:2"], "http://b:1 http://c:2"),
+            ("members --node https://a:1", [:], "https://a:1"),
             ("members --node ftp://a:1", [:], nil), ("members --node a", [:], nil), ("members --node a:0", [:], nil),
             ("members --node http://a:1/path", [:], nil),
         ]
         for (line, environment, expected) in rows {
             let members = try? read(MembersCommand.self, line, environment)
-            #expect(members?.options.node.description == expected, "\(line)")
+            #expect(members?.options.nodes.map(\.description).joined(separator: " ") == expected, "\(line)")
         }
     }
 

@@ -12,7 +12,7 @@ private func route(_ method: String, _ target: String, headers: String) throws(R
     guard case .request = parser.read(text.span.bytes) else {
         throw Refusal(.invalidRequest, "the request cannot be read")
     }
-    return try Router.standard.route(parser.head, text.span.bytes)
+    return try Router.standard.route(parser.head, text.span.bytes, under: "")
 }
 
 /// Why a request is refused.
