@@ -10,7 +10,7 @@ struct ServeCommand: Command, Equatable {
     var name = ""
     var http = [HostPort(host: "127.0.0.1", port: 5000)]
     var nats: [HostPort] = []
-    var aethermind: [HostPort] = []
+    var channels: [HostPort] = []
     var natsPassed: [String] = []
     var gossip = HostPort(host: "127.0.0.1", port: 7946)
     var advertise: HostPort?
@@ -92,7 +92,7 @@ struct ServeCommand: Command, Equatable {
                 "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
                 subject),
             .list(
-                "aethermind", "HOST:PORT", \.aethermind, "Listen address for Aethermind's clients, usually port 3001",
+                "channels", "HOST:PORT", \.channels, "Listen address for Aethermind's dashboard, usually port 3001",
                 Read.hostPort),
             .value(
                 "gossip", "HOST:PORT", \.gossip, "Listen address for peers, UDP and TCP", default: "127.0.0.1:7946",
@@ -196,7 +196,7 @@ struct ServeCommand: Command, Equatable {
         ]
     }
 
-    var clientAddresses: [HostPort] { http + nats + aethermind }
+    var clientAddresses: [HostPort] { http + nats + channels }
 
     var replication: Replication.Settings {
         Replication.Settings(

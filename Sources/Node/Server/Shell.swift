@@ -345,9 +345,9 @@ final class Shell {
             let address = try clients.server.listen(on: Self.address(of: place), as: identity)
             urls.append("\(identity == nil ? "http" : "https")://\(address)")
         }
-        for place in options.aethermind {
+        for place in options.channels {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
-            let address = try clients.server.listen(on: Self.address(of: place), option: "--aethermind", as: identity)
+            let address = try clients.server.listen(on: Self.address(of: place), option: "--channels", as: identity)
             clients.mounts[address.port] = Router.aethermindPrefix
         }
         for place in options.nats {
