@@ -22,11 +22,11 @@ def test_unmodified_clients_need_one_token(edge, tmp_path):
     variables = log_in(edge, tmp_path)
     bearer = f"Authorization: Bearer {variables['HYPHA_TOKEN']}"
     assert '"subject":"ada"' in run(["curl", "-sf", f"{edge.url}/api/access/me", "-H", bearer], variables)
-    script = ("import os, urllib.request as u; print(u.urlopen(u.Request(os.environ['HYPHA_NODE'] + '/api/access/me', "
+    script = ("import os, urllib.request as u; print(u.urlopen(u.Request(os.environ['HYPHA_NODES'] + '/api/access/me', "
               "headers={'Authorization': 'Bearer ' + os.environ['HYPHA_TOKEN']})).read().decode())")
     assert '"subject":"ada"' in run(["python3", "-c", script], variables)
     if shutil.which("node"):
-        script = ("fetch(process.env.HYPHA_NODE + '/api/access/me', {headers: {Authorization: 'Bearer ' + "
+        script = ("fetch(process.env.HYPHA_NODES + '/api/access/me', {headers: {Authorization: 'Bearer ' + "
                   "process.env.HYPHA_TOKEN}}).then(r => r.text()).then(t => console.log(t))")
         assert '"subject":"ada"' in run(["node", "-e", script], variables)
     # A client that does not trust the cluster's authority fails certificate verification.

@@ -93,6 +93,17 @@ def test_priority_types_conversations_and_stats(three):
     assert ids(take(three[2], agent, "?max=1", **clock))[0] == sent[3]["id"]
 
 
+def test_any_name_of_up_to_64_bytes_is_a_message_type(three):
+    agent, kinds = f"agent-{uuid.uuid4()}", ["sighting", "ü" * 32, 'a "quoted" type']
+    sent = [post(three[0], receiver=agent, message_type=kind) for kind in kinds]
+    clock = {"Hypha-Clock": sent[-1]["clock"]}
+    by_type = three[1].get("/api/bus/stats", headers=clock).json()["by_type"]
+    assert [by_type[kind] for kind in kinds] == [1, 1, 1]
+    assert take(three[2], agent, "?type=unused", **clock) == []
+    for kind, posted in zip(kinds[::-1], sent[::-1]):
+        assert [(taken["id"], taken["message_type"]) for taken in take(three[2], agent, f"?type={kind}")] == [(posted["id"], kind)]
+
+
 def test_broadcasts_reach_open_mailboxes(three):
     early, late = f"agent-{uuid.uuid4()}", f"agent-{uuid.uuid4()}"
     opened = three[1].request("POST", f"/api/bus/mailbox/{early}/take")
@@ -112,7 +123,7 @@ def test_ids_are_idempotent_and_invalid_input_is_explained(three):
     assert (first.status_code, again.status_code) == (201, 200) and again.json() == first.json()
     assert three[0].post("/api/bus/messages", body | {"content": 2}).status_code == 409
     assert len(take(three[2], body["receiver"], **{"Hypha-Clock": first.headers["Hypha-Clock"]})) == 1
-    for change, field in (({"receiver": ""}, "receiver"), ({"message_type": "x"}, "message_type"),
+    for change, field in (({"receiver": ""}, "receiver"), ({"message_type": "x" * 65}, "message_type"),
                           ({"priority": 12}, "priority"), ({"sender": None}, "sender"), ({"id": "x"}, "id"),
                           ({"extra": True}, "extra"), ({"seq": 1}, "seq")):
         reply = three[0].post("/api/bus/messages", message() | change)

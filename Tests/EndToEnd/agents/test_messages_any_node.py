@@ -137,7 +137,7 @@ def test_a_full_mailbox_with_a_drop_policy_drops_and_counts_the_oldest_messages(
 
 @pytest.mark.parametrize("wrong, word", [
     ({"sender": "broadcast"}, "sender"), ({"receiver": ""}, "receiver"), ({"priority": 11}, "priority"),
-    ({"priority": 1.5}, "priority"), ({"message_type": "gossip"}, "message_type"), ({"metadata": []}, "metadata"),
+    ({"priority": 1.5}, "priority"), ({"message_type": ""}, "message_type"), ({"metadata": []}, "metadata"),
 ])
 def test_an_invalid_message_is_refused(one, wrong, word):
     reply = one.post("/api/bus/messages", message("ada", "bob") | wrong)

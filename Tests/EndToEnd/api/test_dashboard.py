@@ -12,6 +12,7 @@ from websockets.sync.client import connect
 
 from support.cluster import Cluster, poll
 from support.workers import Agent
+from support.world import call
 
 BASE = "/compat/aethermind"
 
@@ -269,3 +270,40 @@ def test_a_dashboard_sees_an_attempt_start_and_time_out(cluster):
             pass
     assert cluster[0].post("/compat/aethermind/api/agents/slow/execute", {"input": 1, "timeout_ms": 300}).json()["status"] == "timeout"
     slow.close()
+
+
+def test_the_history_of_an_agent_and_of_an_execution(one):
+    dashboard, runs = Dashboard(one), {}
+    for name in ("ada", "bob"):
+        agent = call(one, "POST", f"{BASE}/api/agents", {"name": name, "model": "m"})["id"]
+        execution = call(one, "POST", f"{BASE}/api/agents/{agent}/execute?wait_ms=0", {"input": 1})["executionId"]
+        [task] = call(one, "POST", "/api/tasks/claim", {"agent_id": name, "wait_ms": 20_000})
+        call(one, "POST", f"/api/tasks/{task['id']}/log", {"agent_id": name, "message": f"{name} works"})
+        usage = {"model": f"{name}-model", "prompt_tokens": 1, "completion_tokens": 1}
+        call(one, "POST", f"/api/tasks/{task['id']}/complete", {"agent_id": name, "token": task["token"], "result": 1, "usage": usage})
+        assert dashboard.get(f"/api/executions/{execution}?wait_ms=20000")["status"] == "completed"
+        runs[name] = agent, execution
+    agent, execution = runs["ada"]
+    day = dashboard.get(f"/api/logs?agentId={agent}")["logs"][0]["timestamp"][:10]
+    for path, messages in ((f"/api/agents/{agent}/logs", ["ada works"]), (f"/api/executions/{execution}/logs", ["ada works"]),
+                           (f"/api/logs?agentId=ada&startDate={day}&endDate={day}", ["ada works"]),
+                           ("/api/logs?startDate=2999-01-01&endDate=", []), ("/api/logs?endDate=2001-01-01", [])):
+        assert [line["message"] for line in dashboard.get(path)["logs"]] == messages, path
+    assert dashboard.get(f"/api/executions/{execution}/trace") == dashboard.get(f"/api/traces/{execution}")
+    assert [entry["executionId"] for entry in dashboard.get(f"/api/executions/agent/{agent}")] == [execution]
+    for query in (f"?executionId={execution}", "?model=ada-model"):
+        assert [cost["executionId"] for cost in dashboard.costs(query)] == [execution]
+    for path in ("/api/agents/nobody/logs", "/api/executions/nothing/trace"):
+        assert one.get(BASE + path).status_code == 404
+
+
+def test_config_and_context_reach_the_agent_unchanged(one):
+    own = {"tone_of_voice": "{{input}} is no template", "maxDepth": [1]}
+    made = call(one, "POST", f"{BASE}/api/agents", {"name": "bard", "model": "m", "config": {"temperature": 0.25, "maxRetries": 7} | own})
+    assert ({"temperature": 0.25, "maxRetries": 7} | own).items() <= made["config"].items()
+    assert Dashboard(one).agents()["bard"] == made
+    call(one, "POST", f"{BASE}/api/workflows", {"name": "ballad", "steps": [{"id": "step-1", "agent": "bard"}], "config": own})
+    for path, fields in (("agents/bard", {"context": own, "stream": True}), ("workflows/ballad", {})):
+        call(one, "POST", f"{BASE}/api/{path}/execute?wait_ms=0", {"input": 1} | fields)
+        [task] = call(one, "POST", "/api/tasks/claim", {"agent_id": "bard", "wait_ms": 20_000})
+        assert task["metadata"] == own, path

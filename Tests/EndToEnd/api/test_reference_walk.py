@@ -188,7 +188,10 @@ def dashboards(walk):
     for path in ("health", "executions", "traces", "costs/summary"):
         walk("GET", f"{compat}/{path}")
     walk("GET", compat + "/executions/{id}", run)
-    walk("GET", compat + "/traces/{trace_id}", run)
+    assert walk("GET", compat + "/traces/{trace_id}", run) == walk("GET", compat + "/executions/{id}/trace", run)
+    assert walk("GET", compat + "/executions/{id}/logs", run)["total"] == 2
+    assert walk("GET", compat + "/agents/{id}/logs", poet["id"])["total"] == 1
+    assert run in {found["executionId"] for found in walk("GET", compat + "/executions/agent/{agent_id}", poet["id"])}
     walk("POST", f"{compat}/workflows", body={"name": name, "steps": [{"id": "a", "agent": name}], "entryPoint": "a"})
     assert {"name": name, "definition": walk("GET", compat + "/workflows/{name}", name)} in walk("GET", f"{compat}/workflows")
     walk("POST", compat + "/workflows/{name}/estimate", name, body={"input": 1})
@@ -356,7 +359,8 @@ def agents(walk, ada, bob):
         walk("PUT", "/api/agents/{agent_id}/attention/{dialogue_id}", ada, dialogue, body={"importance": 7}, by=ada)
     for state in (None, {"state": {"draft": "…"}}):
         walk("POST", "/api/agents/{agent_id}/attention/next", ada, body=state, by=ada)
-    walk("GET", "/api/agents/{agent_id}/attention", ada)
+    attention = walk("GET", "/api/agents/{agent_id}/attention", ada)
+    walk("PUT", "/api/agents/{agent_id}/attention", ada, body=attention, by=ada)
     walk("DELETE", "/api/agents/{agent_id}/attention/{dialogue_id}", ada, "two", by=ada)
 
 
@@ -565,6 +569,7 @@ def soorma_memory(walk):
     assert walk("DELETE", f"{root}/working/{{plan_id}}", plan)["countDeleted"] == 0
     walk("DELETE", f"{root}/plan-context/{{plan_id}}", plan)
     walk("DELETE", f"{root}/plans/{{plan_id}}", plan)
+    walk("DELETE", root + "/admin/user/{platform_tenant_id}/{service_tenant_id}/{service_user_id}", "tenant", "service", "user")
 
 
 def recall(walk, ada):

@@ -21,7 +21,7 @@ from support.events import event
 from support.rawsocket import CLOSE, WebSocketWire
 
 COMMANDS = ["serve", "cluster", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
-            "workflow", "execution", "run", "llm", "mcp", "bridge", "groups",
+            "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups",
             "context", "messages", "health", "demo", "token create", "token list",
             "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",
             "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show",
@@ -154,7 +154,7 @@ def test_flags_override_variables_which_override_the_config_file(tmp_path):
     file = tmp_path / "node.conf"
     file.write_text(f"name = from-file\nhttp = 127.0.0.1:1\ngossip = 127.0.0.1:{gossip} # for peers\nprofile = fast\n")
     with Terminal("serve", "--config", str(file), HYPHA_HTTP=f"127.0.0.1:{http}", HYPHA_NAME="from-variable"):
-        shown = poll(lambda: json.loads(succeeded(hypha("members", "--json", HYPHA_NODE=f"http://127.0.0.1:{http}"))
+        shown = poll(lambda: json.loads(succeeded(hypha("members", "--json", HYPHA_NODES=f"http://127.0.0.1:{http}"))
                                         .splitlines()[0]), 20, "the node responds")
     assert f"127.0.0.1:{gossip}" in json.dumps(shown) and "from-variable" in json.dumps(shown)
 

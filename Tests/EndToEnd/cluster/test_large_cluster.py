@@ -1,6 +1,6 @@
 """A cluster that is too large for a full mesh is split in half, and heals without any effect on clients.
 
-HYPHA_NODES sets the number of nodes, and HYPHA_MESH_LIMIT the largest size of a full mesh. With `-s`, pytest prints the
+CLUSTER_SIZE sets the number of nodes, and HYPHA_MESH_LIMIT the largest size of a full mesh. With `-s`, pytest prints the
 resource use of each node.
 """
 
@@ -17,7 +17,7 @@ from support.cluster import Cluster, Node, free_ports, poll
 from support.memory import resident_bytes
 from support.readers import EventStream
 
-NODES = int(os.environ.get("HYPHA_NODES", "12"))
+NODES = int(os.environ.get("CLUSTER_SIZE", "12"))
 MESH_LIMIT = int(os.environ.get("HYPHA_MESH_LIMIT", "5"))
 PATIENCE = 20 + NODES * 2
 

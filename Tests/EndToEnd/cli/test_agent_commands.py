@@ -1,0 +1,103 @@
+"""The commands for manifests, chats, log lines and costs. The first node in their HYPHA_NODES is always down."""
+
+import json
+import shlex
+
+import pytest
+
+from support.cluster import LOOPBACK, free_ports
+from support.commands import hypha, succeeded
+from support.executions import Run
+from support.world import call, exists
+
+
+class Terminal:
+    """Runs command lines with HYPHA_NODES set."""
+
+    def __init__(self, node):
+        self.dead = f"{LOOPBACK}:{free_ports(1)}"
+        self.nodes = f"{self.dead},{node.url}"
+
+    def run(self, line: str):
+        return hypha(*shlex.split(line), HYPHA_NODES=self.nodes)
+
+    def rows(self, line: str) -> list[list[str]]:
+        return [row.split() for row in succeeded(self.run(line)).splitlines()]
+
+    def values(self, line: str) -> list[dict]:
+        return [json.loads(row) for row in succeeded(self.run(f"{line} --json")).splitlines()]
+
+    def error(self, line: str) -> str:
+        done = self.run(line)
+        assert done.returncode != 0, done.stdout
+        return done.stderr
+
+
+@pytest.fixture
+def terminal(one):
+    return Terminal(one)
+
+
+def test_the_flag_overrides_the_variable_and_the_old_variable_is_refused(one, terminal):
+    assert one.name in succeeded(terminal.run("members"))
+    assert terminal.dead in terminal.error(f"members --node {terminal.dead}")
+    succeeded(hypha("members", "--node", terminal.nodes, HYPHA_BIN="hypha"))
+    old = hypha("members", HYPHA_NODE=one.url)
+    assert old.returncode != 0 and "did you mean HYPHA_NODES" in old.stderr, old.stderr
+
+
+def test_health_checks_every_node(three, terminal):
+    assert [row[0] for row in terminal.rows("health --node " + ",".join(node.url for node in three))] == ["n1", "n2", "n3"]
+    done = terminal.run("health")
+    assert done.returncode == 1 and terminal.dead in done.stderr and done.stdout.startswith("n1 is ")
+
+
+def test_an_agent_is_registered_changed_and_retired(one, terminal):
+    assert "--register" in terminal.error("agents eve --set status=away")
+    terminal.rows("agents eve --register --set capabilities=search,sql --set description=7 --set metadata.team=red --set metadata.gone=")
+    terminal.rows("agents eve --register --set status=away --set metadata.rank=2 --set public_profile.motto=a=b,c")
+    expected = {"capabilities": ["search", "sql"], "description": "7", "status": "away", "metadata": {"team": "red", "rank": 2},
+                "public_profile": {"motto": "a=b,c"}}
+    manifest = call(one, "GET", "/api/agents/eve")
+    assert {field: manifest[field] for field in expected} == expected
+    assert terminal.values("agents eve --set metadata.team=")[0]["metadata"] == {"rank": 2}
+    assert "colour" in terminal.error("agents eve --set colour=red")
+    assert "FIELD=VALUE" in terminal.error("agents eve --set status")
+    assert "--retire" in terminal.error("agents eve --retire --set status=online")
+    terminal.rows("agents eve --retire")
+    assert not exists(one, "/api/agents/eve")
+
+
+def test_a_chat_is_created_joined_and_left(one, terminal):
+    for agent in ("ada", "bob", "cy"):
+        terminal.rows(f"agents {agent} --register")
+    assert terminal.rows("chats plans --agent ada --create --topic Friday --with bob")[1:] == [["ada", "owner"], ["bob", "member"]]
+    terminal.rows("chats plans --agent cy --join")
+    terminal.rows("chats plans --agent cy --say hello")
+    terminal.rows("chats plans --agent bob --leave")
+    assert terminal.rows("chats plans --members")[1:] == [["ada", "owner"], ["cy", "member"]]
+    assert call(one, "GET", "/api/chats/plans")["topic"] == "Friday"
+    assert "--agent" in terminal.error("chats plans --join")
+    assert "plans" in terminal.error("chats plans --agent cy --create")
+
+
+def test_logs_costs_and_executions_are_filtered(one, terminal):
+    call(one, "PUT", "/api/prices/large", {"input": 1_000, "output": 1_000})
+    first, second = (Run(one, [{"id": "a", "agent_id": "@ada"}]) for _ in range(2))
+    for run, model, level in ((first, "large", "info"), (second, "small", "error")):
+        [task] = run.claim("ada")
+        call(one, "POST", f"/api/tasks/{task['id']}/log", {"agent_id": run.id + "ada", "level": level, "message": f"asks\n{model}"})
+        run.report("ada", task, result=1, usage={"model": model, "prompt_tokens": 400, "completion_tokens": 100})
+        run.ended()
+    ada = first.id + "ada"
+    assert [row[-1] for row in terminal.rows("logs")] == ["MESSAGE", "asks", "large", "asks", "small"]
+    for flags, model in ((f"--agent {ada}", "large"), (f"--execution {first.id}", "large"), ("--level error", "small"), ("--limit 1", "small")):
+        assert [line["message"] for line in terminal.values(f"logs {flags}")] == [f"asks\n{model}"], flags
+
+    sums = terminal.rows("costs")
+    assert ["large", "1", "500", "0.5000"] in sums and " ".join(sums[-1]).startswith("total: 0.5000 USD for 1000 tokens; 500 of them")
+    assert [ada, "1", "500", "0.5000"] in terminal.rows("costs --by agent")
+    for flags, models in (("--calls", ["small", "large"]), (f"--agent {ada}", ["large"]), (f"--execution {second.id}", ["small"]),
+                          ("--model large", ["large"]), ("--workflow unknown", [])):
+        assert [cost["model"] for cost in terminal.values(f"costs {flags}")] == models, flags
+    assert [execution["id"] for execution in terminal.values(f"execution --by {ada}")] == [first.id]
