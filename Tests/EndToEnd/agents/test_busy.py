@@ -35,7 +35,7 @@ def expect(nodes, agent: str, status: str, claimed_tasks: int):
     """Waits until the manifest, the registry and the filter by status agree at every node."""
     def shown(node):
         views = [call(node, "GET", f"{root}/agents/{agent}") for root in ("/api", "/compat/registry")]
-        listed = [word for word in ("online", "busy", "away") if call(node, "GET", f"/api/agents?capability={agent}&status={word}")]
+        listed = [word for word in ("active", "busy", "away") if call(node, "GET", f"/api/agents?capability={agent}&status={word}")]
         return views[0]["status"], views[1]["status"] == "busy", [view.get("claimed_tasks") for view in views], listed
 
     for node in nodes:
@@ -52,7 +52,7 @@ def test_an_agent_is_busy_until_its_last_task_or_step_ends(three, agent):
     complete(three[1], agent, task)
     expect(three, agent, "busy", 1)
     complete(three[0], agent, step)
-    expect(three, agent, "online", 0)
+    expect(three, agent, "active", 0)
     assert agent not in [event["data"]["agent_id"] for event in items(three[0], "/api/events/topic/AgentStatusUpdates")]
 
 
@@ -62,7 +62,7 @@ def test_an_agent_whose_worker_dies_does_not_stay_busy(three, agent):
     poll(lambda: worker.receive(20)["type"] == "task", 20, "the worker has the task")
     expect(three, agent, "busy", 1)
     worker.socket.close_socket()
-    expect(three, agent, "online", 0)
+    expect(three, agent, "active", 0)
 
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
@@ -72,9 +72,9 @@ def test_sending_back_a_busy_manifest_does_not_store_the_status(three, agent, me
     expect(three, agent, "busy", 1)
     manifest = call(three[2], "GET", f"/api/agents/{agent}")
     complete(three[0], agent, task)
-    expect(three, agent, "online", 0)
+    expect(three, agent, "active", 0)
     call(three[2], method, f"/api/agents/{agent}?ack=mem:3", manifest | {"description": "digs"})
-    expect(three, agent, "online", 0)
+    expect(three, agent, "active", 0)
     assert call(three[0], "GET", f"/api/agents/{agent}")["description"] == "digs"
 
 

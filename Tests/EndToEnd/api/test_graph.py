@@ -119,13 +119,22 @@ def test_edges_are_removed_by_type_or_all_at_once(three):
 
 @pytest.mark.parametrize("body, word", [
     (b"{", "JSON"), (b"[]", "object"), (b'{"type":null}', "type"), (b'{"data":3}', "data"),
-    (b'{"edges":[]}', "edges"), (b'{"name":"x"}', "name"),
+    (b'{"name":"x"}', "name"),
 ])
 def test_a_bad_patch_is_refused(one, body, word):
     node = make(one, n=1)
     reply = one.request("PATCH", f"/api/graph/nodes/{node['id']}", data=body, headers={"Content-Type": "application/json"})
     assert reply.status_code == 400 and word in reply.json()["message"], reply.text
     assert one.get(f"/api/graph/nodes/{node['id']}").json() == node
+
+
+def test_a_patch_may_repeat_the_edges_but_cannot_change_them(one):
+    node = make(one)
+    path = f"/api/graph/nodes/{node['id']}"
+    assert one.request("PATCH", path, json={"edges": []}).json() == node
+    reply = one.request("PATCH", path, json={"edges": [{"to": node["id"], "type": "reads"}]})
+    assert reply.status_code == 409 and "edges" in reply.json()["message"], reply.text
+    assert one.get(path).json() == node
 
 
 def test_a_patch_requires_a_json_content_type(one):

@@ -63,7 +63,7 @@ def test_an_agent_is_registered_changed_and_retired(one, terminal):
     assert terminal.values("agents eve --set metadata.team=")[0]["metadata"] == {"rank": 2}
     assert "colour" in terminal.error("agents eve --set colour=red")
     assert "FIELD=VALUE" in terminal.error("agents eve --set status")
-    assert "--retire" in terminal.error("agents eve --retire --set status=online")
+    assert "--retire" in terminal.error("agents eve --retire --set status=active")
     terminal.rows("agents eve --retire")
     assert not exists(one, "/api/agents/eve")
 

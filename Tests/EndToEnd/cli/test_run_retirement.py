@@ -84,7 +84,7 @@ def test_one_agent_of_a_python_file_stays_retired_after_a_crash(node, folder):
 
 
 def test_a_python_worker_returns_when_its_last_agent_is_retired(node):
-    program = PAIR + "from hypha_cluster import serve\nserve(ada, bob)"
+    program = PAIR + "from hypha_cluster import run\nrun(ada, bob)"
     worker = subprocess.Popen([sys.executable, "-c", program], env=clean_environment(HYPHA_NODES=node.url), stderr=subprocess.PIPE, text=True)
     try:
         retire(node, "ada")

@@ -15,7 +15,7 @@ def test_the_events_of_the_nodes_match_their_registered_schemas(one):
     call(one, "POST", "/api/chats", {"id": "plans", "participants": ["ada"]}, agent="ada")
     call(one, "PUT", "/api/chats/plans/members/bob", {}, agent="bob")
     call(one, "POST", "/api/chats/plans/messages", {"from": "bob", "message_type": "text", "content": "hello"})
-    call(one, "DELETE", "/api/chats/plans/members/bob", agent="bob")
+    call(one, "DELETE", "/api/chats/plans", agent="ada")
     call(one, "DELETE", "/api/agents/bob")
 
     types, schemas = call(one, "GET", "/v1/events"), call(one, "GET", "/v1/schemas")

@@ -1,5 +1,8 @@
 """`DELETE /v1/memory/admin/user/…` deletes everything that the memory service has of one user, and nothing else."""
 
+import contextlib
+import http.client
+import json
 import uuid
 
 from support.access import fetch
@@ -62,15 +65,18 @@ def test_one_user_is_deleted_at_every_node_and_can_return(three):
     eventually(lambda: ada.kinds(three[0]), KINDS, "the user has new documents")
 
 
-def test_a_user_with_thousands_of_documents_is_deleted_in_one_request(make_cluster):
-    cluster = make_cluster(2).start()
+def test_a_user_with_thousands_of_documents_is_deleted_in_one_request(one):
     ada, bob = User("acme", "ada"), User("acme", "bob")
-    bob.remember(cluster[0])
-    for number in range(2_000):
-        ada.write(cluster[0], "sessions", {"sessionId": f"{ada.id}-{number}"})
-    assert cluster[0].request("DELETE", ada.deletion, timeout=70).status_code == 204
-    assert ada.kinds(cluster[0]) == set()
-    eventually(lambda: (ada.kinds(cluster[1]), bob.kinds(cluster[1])), (set(), KINDS), "the other node has deleted them too")
+    bob.remember(one)
+    # `requests` would take most of the test's time.
+    with contextlib.closing(http.client.HTTPConnection(one.host, one.http, timeout=20)) as connection:
+        for number in range(2_000):
+            body = json.dumps({"sessionId": f"{ada.id}-{number}"}).encode()
+            connection.request("POST", "/v1/memory/sessions", body, ada.headers | {"Content-Type": "application/json"})
+            reply = connection.getresponse()
+            assert ada.id.encode() in reply.read() and reply.status < 300
+    assert one.request("DELETE", ada.deletion, timeout=70).status_code == 204
+    assert (ada.kinds(one), bob.kinds(one)) == (set(), KINDS)
 
 
 def test_deleting_a_user_needs_write_access_to_the_whole_tenant(guarded):
