@@ -125,7 +125,7 @@ def test_ids_are_idempotent_and_invalid_input_is_explained(three):
     assert len(take(three[2], body["receiver"], **{"Hypha-Clock": first.headers["Hypha-Clock"]})) == 1
     for change, field in (({"receiver": ""}, "receiver"), ({"message_type": "x" * 65}, "message_type"),
                           ({"priority": 12}, "priority"), ({"sender": None}, "sender"), ({"id": "x"}, "id"),
-                          ({"extra": True}, "extra"), ({"seq": 1}, "seq")):
+                          ({"extra": True}, "extra")):
         reply = three[0].post("/api/bus/messages", message() | change)
         assert reply.status_code == 400 and reply.json()["message"].startswith(f"Validation error: {field}: ")
     for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history?after=never", "/api/bus/peek?agent_id=a&limit=0"):

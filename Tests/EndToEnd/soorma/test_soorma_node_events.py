@@ -6,6 +6,7 @@ from support.access import fetch
 from support.history import items
 from support.tenants import Tenant
 from support.world import call
+from support.ws import Client
 
 
 def test_the_events_of_the_nodes_match_their_registered_schemas(one):
@@ -14,7 +15,11 @@ def test_the_events_of_the_nodes_match_their_registered_schemas(one):
     call(one, "PATCH", "/api/agents/ada", {"status": "away"})
     call(one, "POST", "/api/chats", {"id": "plans", "participants": ["ada"]}, agent="ada")
     call(one, "PUT", "/api/chats/plans/members/bob", {}, agent="bob")
-    call(one, "POST", "/api/chats/plans/messages", {"from": "bob", "message_type": "text", "content": "hello"})
+    # MessageSent goes to subscribers, and is not stored on its topic.
+    with Client(one) as subscriber:
+        subscriber.subscribe(topic="Messages")
+        call(one, "POST", "/api/chats/plans/messages", {"from": "bob", "message_type": "text", "content": "hello"})
+        sent = subscriber.next("event")["data"]
     call(one, "DELETE", "/api/chats/plans", agent="ada")
     call(one, "DELETE", "/api/agents/bob")
 
@@ -25,7 +30,7 @@ def test_the_events_of_the_nodes_match_their_registered_schemas(one):
         assert call(one, "GET", f"/v1/events?event_name={name}&topic={kind['topic']}") == {"events": [kind], "count": 1}
         assert kind["payloadSchemaName"] == schema["schemaName"] == f"hypha.{name}"
         assert call(one, "GET", f"/v1/schemas/hypha.{name}") == call(one, "GET", f"/v1/schemas/hypha.{name}/versions/1.0.0") == schema
-        published = [event["data"] for event in items(one, f"/api/events/topic/{kind['topic']}") if event["type"] == name]
+        published = [event["data"] for event in [sent, *items(one, f"/api/events/topic/{kind['topic']}")] if event["type"] == name]
         assert published and schema["jsonSchema"]["required"], name
         for data in published:
             jsonschema_rs.validate(schema["jsonSchema"], data)
