@@ -4,9 +4,9 @@ import jsonschema_rs
 
 from support.access import fetch
 from support.history import items
+from support.readers import open_reader
 from support.tenants import Tenant
 from support.world import call
-from support.ws import Client
 
 
 def test_the_events_of_the_nodes_match_their_registered_schemas(one):
@@ -15,11 +15,10 @@ def test_the_events_of_the_nodes_match_their_registered_schemas(one):
     call(one, "PATCH", "/api/agents/ada", {"status": "away"})
     call(one, "POST", "/api/chats", {"id": "plans", "participants": ["ada"]}, agent="ada")
     call(one, "PUT", "/api/chats/plans/members/bob", {}, agent="bob")
-    # MessageSent goes to subscribers, and is not stored on its topic.
-    with Client(one) as subscriber:
-        subscriber.subscribe(topic="Messages")
+    # MessageSent goes only to the members of the chat, and is not stored on its topic.
+    with open_reader("socket", one, {"topic": "Messages"}, agent="ada") as member:
         call(one, "POST", "/api/chats/plans/messages", {"from": "bob", "message_type": "text", "content": "hello"})
-        sent = subscriber.next("event")["data"]
+        sent = member.event()
     call(one, "DELETE", "/api/chats/plans", agent="ada")
     call(one, "DELETE", "/api/agents/bob")
 
