@@ -267,7 +267,7 @@ def registration_size(t):
 @probe("event types", slow=True)
 def event_types(t):
     t.fill(10_000, lambda number: POST("/v1/events", {"eventName": name(number, 200), "topic": "action-requests"}), 507)
-    assert t.get("/v1/events")["count"] == 10_000
+    assert t.get("/v1/events")["count"] == 10_007, "the seven events of the nodes do not count against the limit"
 
 
 @probe("schemas; versions of one", "the name of a version", slow=True)
