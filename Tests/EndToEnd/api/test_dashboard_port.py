@@ -1,4 +1,4 @@
-"""`hypha serve --aethermind` serves Aethermind's routes at the root of a port, because its dashboard has a fixed address."""
+"""`hypha serve --channels` serves Aethermind's routes at the root of a port, because its dashboard has a fixed address."""
 
 import json
 
@@ -16,7 +16,7 @@ DASHBOARD = "http://localhost:3000"
 
 def test_the_port_has_the_dashboards_routes_and_websocket(make_cluster):
     address = f"{LOOPBACK}:{free_ports(1)}"
-    node = make_cluster(1, extra=("--aethermind", address, "--origin", DASHBOARD)).start()[0]
+    node = make_cluster(1, extra=("--channels", address, "--origin", DASHBOARD)).start()[0]
     made = node.session.post(f"http://{address}/api/agents", json={"name": "poet", "model": "m"}, headers={"Origin": DASHBOARD}, timeout=20)
     assert made.status_code == 201 and made.headers["Access-Control-Allow-Origin"] == DASHBOARD, made.text
     for path in ("/api/agents", "/compat/aethermind/api/agents"):
@@ -37,7 +37,7 @@ def test_the_port_requires_the_same_token_as_the_others(make_cluster, tmp_path):
     address, key = f"{LOOPBACK}:{free_ports(1)}", tmp_path / "key"
     key.write_text(succeeded(hypha("key", "new")))
     token = bearer(succeeded(hypha("key", "show", "--token", "--key-file", str(key))).strip())
-    node = make_cluster(1, extra=("--aethermind", address, "--key-file", str(key), "--anonymous", "none"))[0].start()
+    node = make_cluster(1, extra=("--channels", address, "--key-file", str(key), "--anonymous", "none"))[0].start()
     poll(node.alive, 20, "the node is ready")
     statuses = [node.session.get(f"http://{address}/api/agents", headers=headers, timeout=20).status_code for headers in ({}, token)]
     assert statuses == [401, 200]
