@@ -104,7 +104,8 @@ struct HarnessTests {
     @Test(
         "An invalid command line is refused with the reason",
         arguments: [
-            (["run"], "which scenario? `simulate list` names them"), (["run", "x"], #"there is no scenario "x""#),
+            (["run"], "the name of a scenario is missing; `simulate list` shows them"),
+            (["run", "x"], #"there is no scenario "x". `simulate list` shows all of them"#),
         ])
     func arguments(words: [String], complaint: String) {
         var arguments = Arguments(words)

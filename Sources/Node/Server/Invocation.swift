@@ -67,7 +67,7 @@ enum Invocation {
                 "'\(word)' is not a command; " + (hint ?? "the commands are \(names.joined(separator: ", "))"))
         }
         if rest.prefix(while: { $0 != "--" }).contains(where: isHelp) { return .print(type.help) }
-        try Variables.check(process.environment, commands: commands)
+        try Variables.check(process.environment, for: type, commands: commands)
         let command = try type.read(rest, process)
         if let cluster = command as? ClusterCommand { try ServeCommand.check(cluster) }
         return .run(command)

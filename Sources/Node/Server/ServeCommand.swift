@@ -92,7 +92,7 @@ struct ServeCommand: Command, Equatable {
                 "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
                 subject),
             .list(
-                "channels", "HOST:PORT", \.channels, "Listen address for Aethermind's dashboard, usually port 3001",
+                "channels", "HOST:PORT", \.channels, "Listen address for Aethermind's dashboard",
                 Read.hostPort),
             .value(
                 "gossip", "HOST:PORT", \.gossip, "Listen address for peers, UDP and TCP", default: "127.0.0.1:7946",

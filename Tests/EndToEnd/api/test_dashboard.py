@@ -307,3 +307,20 @@ def test_config_and_context_reach_the_agent_unchanged(one):
         call(one, "POST", f"{BASE}/api/{path}/execute?wait_ms=0", {"input": 1} | fields)
         [task] = call(one, "POST", "/api/tasks/claim", {"agent_id": "bard", "wait_ms": 20_000})
         assert task["metadata"] == own, path
+
+
+def test_agents_and_workflows_can_be_sent_back(one):
+    agent = call(one, "POST", f"{BASE}/api/agents", {"name": "scribe", "model": "first"})
+    agent = call(one, "POST", f"{BASE}/api/agents", agent | {"model": "second"})
+    assert (agent["model"], agent["config"]["model"]) == ("second", "second")
+    agent = call(one, "POST", f"{BASE}/api/agents", agent | {"config": agent["config"] | {"model": "third"}})
+    assert (agent["model"], agent["config"]["model"]) == ("third", "third")
+    steps = [{"id": "a", "agent": "scribe"}, {"id": "b", "agent": "scribe", "dependsOn": ["a"], "condition": "a.success"}]
+    call(one, "POST", f"{BASE}/api/workflows", {"name": "linked", "steps": steps, "config": {"maxDepth": 1}})
+    steps = [{"id": "a", "agent_id": "scribe", "input": {"keptAsIs": 1}, "timeout_ms": 500, "retry": {"attempts": 2, "first_ms": 5}},
+             {"id": "b", "wait": {"for_ms": 1}, "depends_on": ["a"]}]
+    call(one, "PUT", "/api/workflows/native", {"steps": steps})
+    for name in "linked", "native":
+        before = call(one, "GET", f"{BASE}/api/workflows/{name}")
+        call(one, "POST", f"{BASE}/api/workflows", before)
+        assert [{"dependsOn": []} | step for step in before["steps"]] == call(one, "GET", f"{BASE}/api/workflows/{name}")["steps"]

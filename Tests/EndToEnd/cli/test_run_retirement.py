@@ -95,3 +95,19 @@ def test_a_python_worker_returns_when_its_last_agent_is_retired(node):
     finally:
         worker.kill()
     assert is_absent(node, "ada") and is_absent(node, "bob")
+
+
+@pytest.mark.parametrize("file, text", [
+    ("slow", "#!/bin/sh\ntouch began; until test -e go; do sleep 0.1; done; echo 7"),
+    ("slow.py", "import os, time\nfrom hypha_cluster import agent\n\n@agent\ndef slow(_):\n    open('began', 'w').close()\n"
+                "    while not os.path.exists('go'):\n        time.sleep(0.1)\n    return 7\n"),
+], ids=["program", "python"])
+def test_a_retired_agent_finishes_its_step(node, folder, tmp_path, file, text):
+    folder.add(file, text)
+    poll(lambda: sessions(node, "slow"), 30, "slow is connected")
+    execution = call(node, "POST", "/api/agents/slow/execute?wait_ms=0", {"input": None})["id"]
+    poll((tmp_path / "agents/began").exists, 30, "the step has begun")
+    retire(node, "slow")
+    (tmp_path / "agents/go").touch()
+    assert call(node, "GET", f"/api/executions/{execution}?wait_ms=20000")["output"] == 7
+    assert is_absent(node, "slow")

@@ -86,3 +86,16 @@ def test_deleting_a_user_needs_write_access_to_the_whole_tenant(guarded):
                                        ("stranger", "write memory other.>", 403, KINDS), ("admin", "write memory acme.>", 204, set())):
         assert fetch(guarded[0], "DELETE", ada.deletion, guarded.token(name, "--can", grant))[0] == status, grant
         assert ada.kinds(guarded[0]) == kinds
+
+
+def test_a_shared_working_memory_loses_only_the_keys_that_the_user_wrote_last(one):
+    ada, bob = User("shared", "ada"), User("shared", "bob")
+    bob.write(one, "plans", {"planId": "bobs", "goalEvent": "goal"})
+    for plan in "bobs", "nobodys":
+        for key, writers in ("a", [ada]), ("b", [bob]), ("ab", [ada, bob]), ("ba", [bob, ada]):
+            for user in writers:
+                user.write(one, f"working/{plan}/{key}", {"value": user.id}, "PUT")
+    assert one.request("DELETE", ada.deletion).status_code == 204
+    for plan in "bobs", "nobodys":
+        left = [key for key in ("a", "b", "ab", "ba") if one.request("GET", f"/v1/memory/working/{plan}/{key}", headers=bob.headers).ok]
+        assert left == ["b", "ab"], plan

@@ -47,7 +47,8 @@ struct RegistryTests {
         #expect(
             made.text
                 == #"{"name":"w","agent_type":"coder","capabilities":["x",{"name":"y","metadata":{"v":1.0}}],"status":"active","#
-                + #""metadata":{"m":[1]},"registered_at":"\#(time)","last_heartbeat":"\#(time)","message_count":0}"#)
+                + #""metadata":{"m":[1]},"registered_at":"\#(time)","last_heartbeat":"\#(time)","message_count":0,"#
+                + #""claimed_tasks":0}"#)
         #expect(world.send(0, .get("/api/agents/w")).text.contains(#""metadata":{"m":[1]}"#), "one document, two views")
         #expect(world.announced(0, "AgentLifecycle").count == 1)
         world.pass(milliseconds: 1_000)
@@ -203,7 +204,6 @@ struct RegistryTests {
             (#"{"name":"w","description":7}"#, 400, "description: expected a string, found the number 7"),
             (#"{"name":"w","metadata":[]}"#, 400, "metadata: expected an object, found an array"),
             (#"{"name":"w","owner":"z"}"#, 400, "owner: unknown field"),
-            (#"{"name":"w","message_count":1}"#, 400, "message_count: is set by the node"),
             (#"{"name":"w","agent_type":""}"#, 400, "agent_type: expected a string of 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {

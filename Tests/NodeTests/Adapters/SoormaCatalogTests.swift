@@ -22,15 +22,20 @@ struct SoormaCatalogTests {
         let response = world.soorma(i, .events(name: name, topic: topic))
         let list = response.object["events"] as? [[String: Any]] ?? []
         #expect(response.status == 200 && response.object["count"] as? Int == list.count)
-        return list.compactMap { $0["eventName"] as? String }
+        return list.filter { !Self.isBuiltIn($0["payloadSchemaName"]) }.compactMap { $0["eventName"] as? String }
     }
 
     private mutating func schemas(_ i: Int, owner: String? = nil) -> [String] {
         let response = world.soorma(i, .schemas(owner: owner))
         let list = response.object["schemas"] as? [[String: Any]] ?? []
         #expect(response.status == 200 && response.object["count"] as? Int == list.count)
-        return list.map { "\($0["schemaName"] ?? "")@\($0["version"] ?? "")" }
+        return list.filter { !Self.isBuiltIn($0["schemaName"]) }.map {
+            "\($0["schemaName"] ?? "")@\($0["version"] ?? "")"
+        }
     }
+
+    /// The helpers above list only what clients have registered.
+    private static func isBuiltIn(_ schemaName: Any?) -> Bool { (schemaName as? String)?.hasPrefix("hypha.") == true }
 
     private static func version(_ version: String, of name: String = "s", owner: String = "null", _ more: String = "")
         -> String

@@ -62,7 +62,7 @@ struct AgentProgramTests {
         arguments: [
             ("mcp", #"{"command":"x","dir":"/"}"#, "dir: unknown field"),
             ("mcp", #"{"command":"x","headers":{"A":"b"}}"#, "command: cannot be combined with url or headers"),
-            ("mcp", #"{"url":"http://x","env":{"A":"b"}}"#, "url: excludes"),
+            ("mcp", #"{"url":"http://x","env":{"A":"b"}}"#, "url: cannot be combined"),
             ("mcp", #"{"mcpServers":{"a":{"command":"${NONE}"}}}"#, "a: the variable NONE is not set"),
             ("mcp", #"{"mcpServers":{},"other":1}"#, "other: unknown field"), ("mcp", "{}", "command: required"),
             ("a2a", "{}", "url: required"),

@@ -87,7 +87,7 @@ struct InvocationTests {
         #expect(
             refusal("xyzzy")?.message.hasSuffix(
                 "serve, cluster, members, health, demo, emit, events, watch, signals, groups, retention, agents, messages, chats, context, "
-                    + "tasks, workflow, execution, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, data, bench, completions, man"
+                    + "tasks, workflow, execution, logs, costs, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, data, bench, completions, man"
             )
                 == true)
         #expect(refusal("")?.message.hasPrefix("a command is missing") == true)
@@ -108,11 +108,13 @@ struct InvocationTests {
         #expect(refusal("serve", ["HYPHA_PROVIDER_KEY": "k", "HYPHA_PORTS": "6100"]) == nil)
         let links = ["SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_5000_TCP_ADDR", "UI_SERVICE_HOST", "UI_PORT"]
         let others = ["JOIN", "KEY", "TOKEN", "BRIDGE_TOKEN", "AGENT", "NODES", "TASK", "MODEL"]
-        let accepted = Dictionary(uniqueKeysWithValues: (links + others).map { ("HYPHA_" + $0, "x") })
+        let accepted = Dictionary(uniqueKeysWithValues: (links + others).map { ("HYPHA_" + $0, "x:1") })
         #expect(refusal("members", accepted) == nil)
         for line in ["serve", "cluster"] {
             #expect(refusal(line, ["HYPHA_NODES": "a:1,b:2", "HYPHA_BIN": "/bin/hypha"]) == nil)
+            #expect(refusal(line, ["HYPHA_NODE": "a:1"]) == nil)
         }
+        #expect(refusal("members", ["HYPHA_NODE": "a:1"])?.message.contains("did you mean HYPHA_NODES") == true)
         #expect(refusal("serve --help", ["HYPHA_JION": "a:1"]) == nil)
     }
 

@@ -54,6 +54,7 @@ struct ServeCommandTests {
             { $0.http = [HostPort(host: "127.0.0.1", port: 1), HostPort(host: "localhost", port: 2)] }
         ),
         ("nats", "127.0.0.1:4222", { $0.nats = [HostPort(host: "127.0.0.1", port: 4222)] }),
+        ("channels", "127.0.0.1:3001", { $0.channels = [HostPort(host: "127.0.0.1", port: 3001)] }),
         ("nats-pass", "log.>,noise", { $0.natsPassed = ["log.>", "noise"] }),
         ("gossip", "127.0.0.7:0", { $0.gossip = HostPort(host: "127.0.0.7", port: 0) }),
         ("public-url", "https://hypha.example/", { $0.publicURL = "https://hypha.example" }),
@@ -195,7 +196,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -262,7 +263,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

@@ -40,7 +40,7 @@ struct AgentTests {
                 + #""current_activities":["task_001"],"room_participation":["#
                 + #""room_alpha","room_beta"],"available_resources":["data_analysis","translation"],"capabilities":[],"#
                 + #""public_profile":{"links":{"a":[1.50]},"name":"Alpha"},"metadata":{"team":{"lead":"bob"}},"#
-                + #""online_status":"offline","last_seen_at":null,"#
+                + #""online_status":"offline","last_seen_at":null,"claimed_tasks":0,"#
                 + #""current_focus":null,"reputation":0,"updated_at":"2025-02-19T21:20:30.123Z"}"#
         )
         world.deliver()
@@ -80,7 +80,7 @@ struct AgentTests {
         #expect(beat.status == 200 && beat.object["last_seen_at"] as? String == "2025-02-19T21:25:30.124Z")
         #expect(ids(&world, ["alive": "true"]) == ["b"] && ids(&world, ["alive": "false"]) == ["a"])
         let chosen = world.send(0, .get("/api/least-busy-agent?capability=x")).text
-        #expect(chosen == beat.text.dropLast() + #","claimed_tasks":0,"waiting_messages":0}"#)
+        #expect(chosen == beat.text.dropLast() + #","waiting_messages":0}"#)
     }
 
     @Test("PATCH follows RFC 7396 for each field, and a removal alone also counts as a change")
@@ -376,10 +376,8 @@ struct AgentTests {
             ("[]", 400, "the body"), ("", 400, "invalid JSON"),
             (#"{"status":3}"#, 400, "status: expected a string of 1 to 1024 bytes, found the number 3"),
             (#"{"status":""}"#, 400, "status: expected a string of 1 to 1024 bytes"),
-            (#"{"agent_id":"b"}"#, 400, "agent_id: unknown field"),
+            (#"{"agent_id":"b"}"#, 400, "agent_id: differs from"),
             (#"{"statsu":"busy"}"#, 400, "statsu: unknown field; the known ones are status, agent_type"),
-            (#"{"reputation":9}"#, 400, "reputation: is set by the node; leave it out"),
-            (#"{"updated_at":null}"#, 400, "updated_at: is set by the node; leave it out"),
             (#"{"price":"3"}"#, 400, "price: expected a whole number"),
             (#"{"current_activities":"x"}"#, 400, "current_activities: expected an array"),
             (#"{"available_resources":[1]}"#, 400, "available_resources[0]: expected a string of 1 to 1024 bytes"),

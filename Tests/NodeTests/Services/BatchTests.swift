@@ -157,8 +157,8 @@ struct BatchTests {
             ),
             (#"{"method":"PATCH","node":{"id":"\#(id(5))"}}"#, 404, "writes[2].node: no graph node \(id(5))"),
             (
-                #"{"method":"PATCH","node":{"id":"\#(id(8))","edges":[]}}"#, 400,
-                "Validation error: writes[2].node.edges: unknown field"
+                #"{"method":"PATCH","node":{"id":"\#(id(8))","links":[]}}"#, 400,
+                "Validation error: writes[2].node.links: unknown field"
             ),
             (
                 #"{"edge":{"from":"\#(id(5))","to":"\#(id(8))","type":"t"}}"#, 404,

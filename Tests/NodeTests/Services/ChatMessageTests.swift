@@ -40,7 +40,7 @@ struct ChatMessageTests {
         #expect(world.page(1, as: "c").text == "[\(posted.text)]")
         #expect(world.postMessage(0, "b").object["message_type"] as? String == "text")
         for (field, code) in [
-            ("is_privat", "unknown_field"), ("seq", "invalid_request"), ("metadata", "invalid_request"),
+            ("is_privat", "unknown_field"), ("metadata", "invalid_request"),
         ] {
             let refusal = world.postMessage(0, "a", 1, #","\#(field)":true"#).object
             #expect(refusal["code"] as? String == code && refusal["field"] as? String == field)

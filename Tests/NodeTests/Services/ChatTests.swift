@@ -57,13 +57,13 @@ struct ChatTests {
     func refused() {
         var world = Self.world()
         for (body, status, part) in [
-            (#"{}"#, 400, "chat_type: required"), (#"{"chat_type":"room"}"#, 400, "found \"room\""),
+            (#"{}"#, 400, "created_by: required"), (#"{"chat_type":"room"}"#, 400, "found \"room\""),
             (#"{"chat_type":"group"}"#, 400, "created_by: required"),
             (#"{"chat_type":"group","created_by":"nobody"}"#, 404, "unknown agent nobody"),
             (#"{"chat_type":"group","created_by":"x","participants":["nobody"]}"#, 404, "unknown agent nobody"),
             (#"{"chat_type":"group","created_by":"x","participants":"x"}"#, 400, "participants: "),
             (#"{"chat_type":"group","created_by":"x","join":"closed"}"#, 400, "join: expected one of open, invite"),
-            (#"{"chat_type":"group","created_by":"x","access_rights":{"x":"admin"}}"#, 400, "its only owner"),
+            (#"{"chat_type":"group","created_by":"x","access_rights":{"x":"member"}}"#, 400, "its only owner"),
             (#"{"chat_type":"group","created_by":"x","access_rights":{"owner":"admin"}}"#, 400, "not among"),
             (#"{"chat_type":"private","created_by":"x"}"#, 400, "exactly two agents"),
             (#"{"chat_type":"private","created_by":"x","participants":["owner","admin"]}"#, 400, "exactly two"),

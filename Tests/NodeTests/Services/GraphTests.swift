@@ -194,7 +194,7 @@ struct GraphTests {
             (#"{"type":null}"#, "type: expected a string of 1 to 1024 bytes, found null"),
             (#"{"type":3}"#, "type: expected a string of 1 to 1024 bytes, found the number 3"),
             (#"{"data":[]}"#, "data: expected an object with at most 4000 fields, found an array of 0 values"),
-            (#"{"edges":[]}"#, "edges: unknown field; the known ones are type, data"),
+            (#"{"links":[]}"#, "links: unknown field; the known ones are type, data"),
             (#"{"data":{"a":1,"a":2}}"#, "data.a: appears twice; send it once"),
         ])
     mutating func badPatches(body: String, message: String) {

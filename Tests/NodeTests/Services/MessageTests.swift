@@ -113,7 +113,7 @@ struct MessageTests {
                 "receiver: expected a non-empty string"
             ),
             (#"{"sender":"a","receiver":"b","content":1}"#, "message_type: required"),
-            (#"{"sender":"a","receiver":"b","message_type":"shout","content":1}"#, "found \"shout\""),
+            (#"{"sender":"a","receiver":"b","message_type":"","content":1}"#, "message_type: "),
             (#"{"sender":"a","receiver":"b","message_type":"query"}"#, "content: required"),
             (whole + #","priority":11}"#, "priority: expected a whole number from 0 to 10"),
             (whole + #","priority":1.5}"#, "priority: "), (whole + #","priority":"5"}"#, "priority: "),
@@ -126,7 +126,7 @@ struct MessageTests {
         }
         #expect(world.send(0, whole + #","priority":10.0}"#).object["priority"] as? Int == 10)
         #expect(world.take(0, "broadcast").status == 400 && world.take(0, "").status == 405)
-        #expect(world.take(0, type: "shout").message.contains("query parameter type"))
+        #expect(world.take(0, type: String(repeating: "a", count: 65)).message.contains("query parameter type"))
     }
 
     @Test("have ids: a repetition returns the same message, and different content is refused")

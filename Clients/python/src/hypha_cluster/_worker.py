@@ -202,7 +202,11 @@ class _AgentWorker:
                 self._assign(message["data"])
             elif message["type"] == "retired":
                 self._observer.retired(self._definition.name)
-                return await self.close()
+                # The cluster still accepts the results of steps. It ends other tasks at their next heartbeat.
+                await self.drain()
+                while self.running:
+                    await asyncio.sleep(0.05)
+                return await self._session.aclose()
             elif message["type"] == "cancel" and run:
                 run.successor = None
                 run.withdrawn.set()

@@ -16,7 +16,7 @@ extension Aethermind {
             (workflows: inout Workflows, given: LinkedWorkflow, tx) in
             var new = given
             for at in new.steps.indices {
-                new.steps[at].agent = try workflows.name(of: Name(new.steps[at].agent), tx).text
+                new.steps[at].agent = try new.steps[at].agent.map { try workflows.name(of: Name($0), tx).text }
             }
             return try workflows.define(new.name, new.definition, &tx)
         },
@@ -49,19 +49,33 @@ private struct EstimateRequest: JSONRecord {
 /// A workflow in Aethermind's format, whose steps name their successors. Native steps name their dependencies.
 private struct LinkedWorkflow: JSONRecord {
     struct Step: JSONRecord {
-        var id = "", agent = ""
+        var id = "", agent: String?
         var next = Either<String, [String]>.second([]), dependsOn: [String] = []
         var condition: String?, input: JSONValue?
         var isParallel = true
+        /// The fields of a native step, as responses spell them.
+        var others: [(key: Name, value: JSONValue)] = []
 
         static let fields: [JSONField<Self>] = [
-            .required("id", \.id, .shortText), .required("agent", \.agent, .shortText),
+            .required("id", \.id, .shortText), .ifSet("agent", \.agent, .shortText),
             .field("next", \.next, .either(.text, .list(of: .text, count: 0...1_000))),
             .field("dependsOn", \.dependsOn, .list(of: .text, count: 0...1_000)),
             .ifSet("condition", \.condition, .text), .ifSet("input", \.input, .json),
             .field(
                 "parallel", \.isParallel, .bool, "Must be true: independent steps always run in parallel."),
+            .rest(\.others),
         ]
+
+        var nativeFields: JSONValue { Self.snakeCased(.object(others.map { ($0.key.text, $0.value) })) }
+
+        private static func snakeCased(_ value: JSONValue) -> JSONValue {
+            guard case .object(let fields) = value else { return value }
+            return .object(
+                fields.map { key, value in
+                    let name = key.map { $0.isUppercase ? "_\($0.lowercased())" : "\($0)" }.joined()
+                    return (name, ["input", "metadata"].contains(key) ? value : snakeCased(value))
+                })
+        }
 
         /// In Aethermind, `step.field` holds if that field exists and is truthy.
         var when: String? {
@@ -97,6 +111,8 @@ private struct LinkedWorkflow: JSONRecord {
         throw .invalid(field: "next", "there is no step \(id.shown)")
     }
 
+    private static let defaultInput: JSONValue = ["initial": "{{input}}", "previousSteps": "{{previous_steps}}"]
+
     var definition: WorkflowDefinition {
         var (successors, predecessors): ([String: [String]], [String: Set<String>]) = ([:], [:])
         for step in steps {
@@ -109,13 +125,13 @@ private struct LinkedWorkflow: JSONRecord {
         while let id = open.popLast() { if reached.insert(id).inserted { open += successors[id] ?? [] } }
         let native = steps.map { step -> JSONValue in
             let fields: [(key: String, value: JSONValue)] = [
-                ("id", .string(step.id)), ("agent_id", .string(step.agent)),
-                ("input", step.input ?? ["initial": "{{input}}", "previousSteps": "{{previous_steps}}"]),
+                ("id", .string(step.id)), ("agent_id", .optional(step.agent)),
+                ("input", step.input ?? (step.agent == nil ? .null : Self.defaultInput)),
                 ("depends_on", .texts(predecessors[step.id]?.sorted() ?? [])),
                 ("when", reached.contains(step.id) ? .optional(step.when) : "false"),
-                ("metadata", config?.asConstantTemplate ?? .null),
+                ("metadata", step.agent == nil ? .null : config?.asConstantTemplate ?? .null),
             ]
-            return .object(fields.filter { $0.value != .null })
+            return step.nativeFields.overwritten(by: .object(fields.filter { $0.value != .null }))
         }
         return WorkflowDefinition(description: description, steps: native)
     }

@@ -62,6 +62,10 @@ package struct Registry: Service {
         }
         var changes = AgentChanges(of: agent, tx)
         let isBack = changes.view.map { $0.status == "offline" } ?? true
+        // An agent of another protocol may have any status, which its registration can be sent back with.
+        if let status = draft.status, !Registration.statuses.contains(status), status != changes.view?.status {
+            throw NodeError.invalid(field: "status", "expected one of \(Registration.statuses.joined(separator: ", "))")
+        }
         let given = AgentStatus.isDerived(draft.status, claimedTasks: draft.claimedTasks) ? nil : draft.status
         if let status = given ?? (isBack ? AgentView.defaultStatus : nil) {
             changes.set(.status, .string(status))
@@ -104,7 +108,8 @@ package struct Registry: Service {
 private struct Registration: JSONView {
     let agent: AgentView, status: AgentStatus, isOffline: Bool, messages: Int
 
-    static let workStatus = JSONType<String>.oneOf(["active", "idle", "busy", "offline"])
+    static let statuses = ["active", "idle", "busy", "offline"]
+    static let workStatus = JSONType<String>.oneOf(statuses)
     static let schemaName: String? = "Registration"
     static let fields: [JSONField<Self>] = [
         .computed("name", \.agent.id, .anyName), .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
@@ -130,12 +135,19 @@ private struct RegistrationDraft: JSONRecord {
     var name: Name?, type: String?, capabilities: [AgentCapability]?, status: String?, description: String?
     var metadata: AgentChanges.Fields?, claimedTasks = 0
 
+    /// The handler checks the value.
+    private static let anyStatus = {
+        var type = JSONType<String>.text
+        type.schema = Registration.workStatus.schema
+        return type
+    }()
+
     static let requestSchemaName: String? = "RegistrationDraft"
     static let fields: [JSONField<Self>] = [
         .field("name", \.name, .optional(.name), "Required, unless the request names its agent (`Hypha-Agent`)."),
         .field("agent_type", \.type, .optional(.shortText)),
         .field("capabilities", \.capabilities, .optional(AgentCapability.list)),
-        .field("status", \.status, .optional(Registration.workStatus)),
+        .field("status", \.status, .optional(anyStatus)),
         .field("metadata", \.metadata, .optional(.freeFields)), .field("description", \.description, .optional(.text)),
         .field("claimed_tasks", \.claimedTasks, .count).echoed,
         .readOnly(Registration.fieldNames + ["waiting_messages"]),

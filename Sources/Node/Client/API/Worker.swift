@@ -67,7 +67,10 @@ public actor Worker {
                 switch message["type"]?.string {
                 case "task": if let assignment = message["data"] { start(assignment) }
                 case "cancel": withdraw(message["task"]?.string ?? "")
-                case "retired": throw RetiredError(agent: client.agentID)
+                case "retired":
+                    // The cluster still accepts the results of steps. It ends other tasks at their next heartbeat.
+                    while !running.isEmpty { try await Task.sleep(for: .milliseconds(50)) }
+                    throw RetiredError(agent: client.agentID)
                 default: Task { if let reply = await onMessage(message) { await session.send(reply) } }
                 }
             }

@@ -16,7 +16,7 @@ struct AgentsCommand: AsyncCommand {
         detail: """
             The fields of a manifest are status, description, agent_type and price, the lists capabilities,
             available_resources, current_activities and room_participation, and your own under public_profile. and
-            metadata. A list is written with commas, and an empty value removes the field. Other fields stay as they are.
+            metadata. A list is written with commas, and an empty value removes any field but status.
             """,
         modes: ["[--status] [--capability] [--limit]", "AGENT [--register] [--set]", "AGENT --retire"],
         examples: [
@@ -82,6 +82,10 @@ struct ManifestChange {
         let path = sides[0].split(separator: ".", maxSplits: 1).map { String($0) }
         guard sides.count == 2, let field = path.first else {
             throw BadValue(expected: "FIELD=VALUE, as in status=away")
+        }
+        let known = Self.texts + Self.lists + ["price", "public_profile", "metadata"]
+        guard known.contains(field) else {
+            throw BadValue(expected: "one of the fields \(known.joined(separator: ", "))")
         }
         (self.field, key) = (field, path.dropFirst().first)
         let json = try? JSONValue(Array(sides[1].utf8))

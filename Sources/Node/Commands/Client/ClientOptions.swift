@@ -16,7 +16,7 @@ struct ClientOptions {
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, ClientOptions>) -> [Flag<Settings>] {
         [
-            nodesFlag(path.appending(path: \.nodes), "Nodes of the cluster, tried in this order"),
+            nodesFlag(path.appending(path: \.nodes), "Nodes, tried in order"),
             .toggle("json", path.appending(path: \.json), "Print JSON, one value per line"),
         ]
     }

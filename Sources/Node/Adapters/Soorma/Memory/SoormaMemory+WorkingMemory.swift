@@ -12,6 +12,7 @@ private struct WorkingKey: JSONRecord {
     ]
 
     var field: String { "key/\(key)" }
+    var writerField: String { "user/\(key)" }
 }
 
 private struct WorkingValue: JSONRecord {
@@ -59,7 +60,7 @@ private struct WorkingDeletion: JSONView {
 }
 
 /// Working memory is shared by the agents of a plan. The document `working/<tenant>/<plan>` has a field `key/<key>` for
-/// each key, and the `userId` of its first writer.
+/// each key, and `user/<key>` for the user that wrote it last.
 extension SoormaMemory {
     static let workingRoutes: [Route<Self>] = [
         .memory(
@@ -76,7 +77,8 @@ extension SoormaMemory {
         ) { (_, path: WorkingKey, tenancy, tx) -> Response<KeyDeletion> in
             let document = path.plan.workingMemory(of: tenancy)
             let exists = tx.documents.value(of: path.field, in: document) != nil
-            let stamp = exists ? try tx.put(document, [.unset(field: path.field)]) : nil
+            let stamp =
+                exists ? try tx.put(document, [.unset(field: path.field), .unset(field: path.writerField)]) : nil
             let message = exists ? "deleted \(path.key)" : "there was no \(path.key) in plan \(path.plan.id)"
             return .ok(KeyDeletion(existed: exists, message: message), stamp: stamp)
         },
@@ -99,7 +101,7 @@ extension SoormaMemory {
         var stamp: HybridTimestamp?
         if !tx.documents.exists(document) {
             var changes = MemoryChanges(nil)
-            try changes.set("userId", to: tenancy.user)
+            try changes.set(path.writerField, tenancy.user.encoded())
             try changes.set(path.field, value)
             stamp = try write(.working, Tenancy.key(tenancy.tenant, path.plan.id), changes, &tx)
         } else if old != value {
@@ -112,7 +114,10 @@ extension SoormaMemory {
                         + "delete or combine some"
                 )
             }
-            stamp = try tx.put(document, [.set(field: path.field, value: value)])
+            // Both fields get one stamp, so they stay together in a merge.
+            stamp = try tx.put(
+                document,
+                [.set(field: path.field, value: value), .set(field: path.writerField, value: tenancy.user.encoded())])
         }
         return .ok(try WorkingEntry(path, of: tenancy, tx), stamp: stamp)
     }
@@ -126,8 +131,14 @@ extension PlanPath {
 }
 
 extension DocumentMap {
+    /// The keys of a working memory that a user wrote last.
+    func keys(writtenBy user: Name, in document: String) -> [String] {
+        let user = user.encoded()
+        return fields(of: document, prefix: "user/").filter { $0.value == user }.map { $0.name.dropping(bytes: 5) }
+    }
+
     /// The number of keys in a working memory.
-    fileprivate func keyCount(_ document: String) -> Int {
+    func keyCount(_ document: String) -> Int {
         let name = Array(document.utf8)
         var count = 0
         readFields(of: name.span.bytes, inOrder: false) { field, _, _ in if field.starts(with: "key/") { count += 1 } }

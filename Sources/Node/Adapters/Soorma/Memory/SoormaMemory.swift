@@ -23,7 +23,7 @@ package struct SoormaMemory: Service {
 
     /// Task contexts are omitted, because concurrent writes to them are merged and are not conflicts.
     package static let declarations = Declarations(reportedFields: [
-        .plan: .all, .session: .all, .working: .except(["userId"]), .knowledge: .all, .procedure: .all,
+        .plan: .all, .session: .all, .working: .except(["user/"]), .knowledge: .all, .procedure: .all,
         // The status is a copy of a part of the state, whose conflicts are already reported.
         .planContext: .except(["status", "userId"]),
     ])

@@ -15,6 +15,9 @@ private struct UserErasure: JSONRecord {
     private var unchecked: [(kind: DocumentKind, key: Name)] = []
     private var lastWrite: HybridTimestamp?
 
+    /// A key has up to 1 KiB.
+    private static let changesPerWrite = 500
+
     static let fields: [JSONField<Self>] = [
         .required("platform_tenant_id", \.tenant, .name, "The tenant, as in `X-Tenant-ID`."),
         .required("service_tenant_id", \.serviceTenant, .name, "Any value: data is stored by tenant and user only."),
@@ -29,7 +32,11 @@ private struct UserErasure: JSONRecord {
         while !tx.meter.isOver(slice) {
             if let (kind, key) = rest.unchecked.popLast() {
                 tx.meter.charge(steps: 20)
-                if isUsers(kind, key, tx.documents) { rest.lastWrite = try tx.put(kind.name(key), [.remove]) }
+                let changes = changes(to: kind, key, tx)
+                for start in stride(from: 0, to: changes.count, by: Self.changesPerWrite) {
+                    let some = Array(changes[start...].prefix(Self.changesPerWrite))
+                    rest.lastWrite = try tx.put(kind.name(key), some)
+                }
             } else if let kind = rest.kinds.popLast() {
                 let wanted = Tenancy.key(tenant)
                 rest.unchecked = tx.keys(of: kind).filter { Tenancy.tenantKey(of: $0) == wanted }.map { (kind, $0) }
@@ -46,14 +53,18 @@ private struct UserErasure: JSONRecord {
         throw .unavailable("only a part of the user's data was deleted within a minute; repeat the request")
     }
 
-    private func isUsers(_ kind: DocumentKind, _ key: Name, _ documents: borrowing DocumentMap) -> Bool {
-        guard documents.exists(kind.name(key)) else { return false }
-        if kind == .episodes { return Tenancy.parts(key).dropFirst().first == user }
-        let ofPlans: [DocumentKind] = [.plan, .planContext, .working]
-        for source in ofPlans.contains(kind) ? ofPlans : [kind] {
-            if let owner = documents.value(of: "userId", in: source.name(key)) { return owner == user.encoded() }
-        }
-        return false
+    private func changes(to kind: DocumentKind, _ key: Name, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
+        let documents = tx.documents
+        guard documents.exists(kind.name(key)) else { return [] }
+        if kind == .episodes { return Tenancy.parts(key).dropFirst().first == user ? [.remove] : [] }
+        let sources: [DocumentKind] = kind == .working || kind == .planContext ? [.plan, .planContext] : [kind]
+        let owner = sources.compactMap { documents.value(of: "userId", in: $0.name(key)) }.first
+        if owner == user.encoded() { return [.remove] }
+        guard kind == .working else { return [] }
+        let (count, own) = (documents.keyCount(kind.name(key)), documents.keys(writtenBy: user, in: kind.name(key)))
+        tx.meter.charge(steps: 20 * count)
+        if own.count == count, count > 0 { return [.remove] }
+        return own.flatMap { [.unset(field: "key/\($0)"), .unset(field: "user/\($0)")] }
     }
 }
 
@@ -63,7 +74,8 @@ extension SoormaMemory {
         "Delete a user's data",
         about: """
             Deletes the user's interactions, knowledge, procedures, sessions and task contexts, and the plans that the user \
-            created, with their contexts and working memory. It needs write access to the whole tenant's memory.
+            created, with their contexts and working memory. In other plans, it deletes the keys that the user wrote last. \
+            It needs write access to the whole tenant's memory.
             """, tag: Route<Self>.memoryTag, needs: [.write(.memory)], traits: .end
     ) { (_, erasure: UserErasure, tx) in try erasure.run(&tx) }
 }

@@ -8,11 +8,17 @@ protocol TurnRequest: JSONRecord {
     /// Converts the request to an input for the decider. `actor` is the calling agent or, for an operator, the node's
     /// name.
     func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input
+    /// The fields of `Speaker` that the request repeats.
+    var fixed: FixedFields { get }
+}
+
+extension TurnRequest {
+    var fixed: FixedFields { FixedFields() }
 }
 
 private struct RulesPatch: TurnRequest {
     var chat: Name = "", order: TurnRules.Order?, slotMs: UInt64?, moderator: Name??
-    var required: Bool?, strict: Bool?, messages: Int??
+    var required: Bool?, strict: Bool?, messages: Int??, fixed = FixedFields()
 
     static let requestSchemaName: String? = "TurnRules"
     static let fields: [JSONField<Self>] = [
@@ -21,7 +27,7 @@ private struct RulesPatch: TurnRequest {
         .field("moderator", \.moderator, .optional(.nullable(.name))), .field("required", \.required, .optional(.bool)),
         .field("strict", \.strict, .optional(.bool)),
         .field("max_messages", \.messages, .optional(.nullable(TurnRules.messageCount))),
-        .readOnly(Speaker.fieldNames + ["last_updated"]),
+        .fixed(["current_speaker", "queue"], \.fixed), .readOnly(Speaker.fieldNames + ["last_updated"]),
     ]
 
     func input(_ old: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input {
@@ -125,7 +131,7 @@ extension Turns {
             statuses: [
                 200: "The current speaker, the queue and the rules.",
                 403: "The agent is not a member, or its role does not allow this.", 404: "Unknown chat or agent.",
-                409: "Another agent has the turn, or the token is stale.",
+                409: "Another agent has the turn, or the token, `current_speaker` or `queue` is stale.",
                 503:
                     "The chat is `strict` and this node is on the minority side of a partition, or the coordinator did "
                     + "not respond.",

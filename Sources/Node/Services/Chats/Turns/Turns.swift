@@ -124,6 +124,8 @@ package struct Turns: Service {
         let input = try Self.input(of: request, before.rules, tx)
         try Self.checkExists(chat, tx)
         try Self.check(input, in: chat, before.rules, tx)
+        let current = Self.speaker(before, in: chat, before.proposal == nil ? before.granted : nil, tx)
+        try request.fixed.check(against: current.json, advice: "use POST /api/chats/{id}/speaker/request and /grant")
         var decider = TurnDecider(chat: chat, before, ClusterView(&tx, decides: true, isStrict: before.rules.strict))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
