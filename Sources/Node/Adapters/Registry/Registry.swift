@@ -135,19 +135,12 @@ private struct RegistrationDraft: JSONRecord {
     var name: Name?, type: String?, capabilities: [AgentCapability]?, status: String?, description: String?
     var metadata: AgentChanges.Fields?, claimedTasks = 0
 
-    /// The handler checks the value.
-    private static let anyStatus = {
-        var type = JSONType<String>.text
-        type.schema = Registration.workStatus.schema
-        return type
-    }()
-
     static let requestSchemaName: String? = "RegistrationDraft"
     static let fields: [JSONField<Self>] = [
         .field("name", \.name, .optional(.name), "Required, unless the request names its agent (`Hypha-Agent`)."),
         .field("agent_type", \.type, .optional(.shortText)),
         .field("capabilities", \.capabilities, .optional(AgentCapability.list)),
-        .field("status", \.status, .optional(anyStatus)),
+        .field("status", \.status, .optional(.text), "`active`, `idle`, `busy`, `offline`, or the current status."),
         .field("metadata", \.metadata, .optional(.freeFields)), .field("description", \.description, .optional(.text)),
         .field("claimed_tasks", \.claimedTasks, .count).echoed,
         .readOnly(Registration.fieldNames + ["waiting_messages"]),
