@@ -27,7 +27,7 @@ struct MCPCommand: Command {
         ])
     static var flags: [Flag<Self>] {
         [
-            nodesFlag(\.nodes, "Nodes to connect to, tried in this order"),
+            nodesFlag(\.nodes, "Nodes, tried in order"),
             .value("agent", "NAME", \.agent, "The agent to act as", default: "the MCP client's name", Read.name),
         ]
     }

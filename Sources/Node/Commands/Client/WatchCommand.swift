@@ -24,7 +24,7 @@ struct WatchCommand: AsyncCommand {
                 "topic", "PATTERN", \.topic, "Matching topics: * is one segment, > the rest", variable: false,
                 Read.text),
             .value("scope", "PATTERN", \.scope, "Matching scopes", variable: false, Read.text),
-            nodesFlag(\.nodes, "Nodes to connect to, tried in this order"),
+            nodesFlag(\.nodes, "Nodes, tried in order"),
             .toggle("json", \.json, "Print JSON, one value per line"),
         ]
     }

@@ -36,7 +36,7 @@ struct BridgeCommand: Command {
                 "only", "WAY", \.direction, "Only send to the other cluster, or only receive from it", default: "both",
                 variable: false, Read.choice(Direction.allCases.map { ($0.rawValue, $0) })),
             .toggle("all", \.isFromStart, "On the first start, also forward stored events", variable: false),
-            nodesFlag(\.nodes, "Nodes of this cluster, tried in this order"),
+            nodesFlag(\.nodes, "Nodes of this cluster, tried in order"),
         ]
     }
 

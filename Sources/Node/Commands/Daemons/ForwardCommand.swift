@@ -28,7 +28,7 @@ struct ForwardCommand: Command, Sendable {
             .value(
                 "group", "NAME", \.group, "The queue group, which is created if necessary", variable: false, Read.text),
             .toggle("structured", \.isStructured, "Use structured mode instead of binary mode", variable: false),
-            nodesFlag(\.nodes, "Nodes to connect to, tried in this order"),
+            nodesFlag(\.nodes, "Nodes, tried in order"),
         ]
     }
 

@@ -26,7 +26,7 @@ struct LLMCommand: Command {
     static var flags: [Flag<Self>] {
         [
             .value("config", "FILE", \.file, "Providers and models", default: defaultFile, Read.text),
-            nodesFlag(\.options.nodes, "Nodes to connect to first; it discovers the others"),
+            nodesFlag(\.options.nodes, "Nodes to connect to first"),
             .value(
                 "name", "NAME", \.options.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT",
                 Read.name),

@@ -22,7 +22,7 @@ package struct RunCommand: Command {
     package static var operands: [Operand<Self>] { [Operand("DIR", \.options.folder, "The folder", isOptional: true)] }
     package static var flags: [Flag<Self>] {
         [
-            nodesFlag(\.options.nodes, "Nodes to connect to, tried in this order"),
+            nodesFlag(\.options.nodes, "Nodes, tried in order"),
             .value(
                 "gateway", "URL", \.options.gateway, "The model gateway for the agents; see hypha llm",
                 default: "that of llm.json", Read.url),
