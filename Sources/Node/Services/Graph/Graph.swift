@@ -129,10 +129,6 @@ package struct Graph: Service {
             tx.meter.charge(steps: 10 * stored.count, bytes: stored.reduce(0) { $0 + $1.value.count })
             changes += try merge(data, into: stored, tx)
         }
-        // Writing an unchanged field would undo a concurrent change of it at another node.
-        changes.removeAll {
-            if case .set(let field, let value) = $0 { tx.documents.value(of: field, in: name) == value } else { false }
-        }
         try tx.checkSize(of: name, after: changes, atMost: maximumNodeBytes, "a graph node")
         return (id, Reply(status: 200, stamp: changes.isEmpty ? nil : try tx.put(name, changes)))
     }
