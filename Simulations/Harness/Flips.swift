@@ -137,7 +137,7 @@ struct Flips {
     /// Simulates a short run, and returns the settings and the disk of each node.
     private static func directories(_ seed: UInt64) -> [(NodeSettings, Disk)] {
         var rng = SeededRandom(seed: (seed, 0x66_6c69_7073, 0, 0))
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 1 + Int(rng.below(3))
         options.agents = 3
         options.postIntervalMs = 150

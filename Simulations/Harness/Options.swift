@@ -118,3 +118,13 @@ struct Violation: Error, Equatable, Sendable {
         self.detail = detail
     }
 }
+
+extension Options {
+    /// For scenarios about the log, membership or clocks. Nodes then publish no events of their own, which lets the
+    /// checkers compare whole histories.
+    static var withoutServices: Self {
+        var options = Self()
+        options.usesServices = false
+        return options
+    }
+}

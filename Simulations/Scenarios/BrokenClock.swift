@@ -6,7 +6,7 @@ struct BrokenClock: Scenario {
     static let invariant = "A node with a wrong clock adopts the time of its peers, and no event is lost."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 5
         options.skewMs = 100
         let wrongMs = Int64(3_000 + rng.below(86_400_000))

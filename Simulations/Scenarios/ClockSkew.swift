@@ -7,7 +7,7 @@ struct ClockSkew: Scenario {
         "Clock differences within --max-skew cause no repairs, and signals equal those of a single broker."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 5
         options.skewMs = 950
         options.driftPpm = 200

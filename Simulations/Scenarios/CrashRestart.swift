@@ -6,7 +6,7 @@ struct CrashRestart: Scenario {
     static let invariant = "No event that a survivor acknowledged is lost, and the restarted node catches up."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 3
         options.postIntervalMs = 200 + rng.below(400)
         options.knowsAll = rng.below(2) == 0

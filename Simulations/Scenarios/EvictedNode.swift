@@ -8,7 +8,7 @@ struct EvictedNode: Scenario {
     static let invariant = "An evicted node has no current key and does not disturb the remaining nodes."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         options.isSealed = true
         options.disks = Options.allDisks(4)

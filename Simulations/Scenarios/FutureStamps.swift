@@ -10,7 +10,7 @@ struct FutureStamps: Scenario {
     private static let allowedMs: UInt64 = 2_000 + 200
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         options.skewMs = 50
         options.brokenClockMs = Int64(10_000 + rng.below(20_000))

@@ -7,7 +7,7 @@ struct GracefulLeave: Scenario {
     static let invariant = "A leaving node exits within 5 s, is never suspected, and loses no acknowledged write."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         options.postIntervalMs = 150
         return options

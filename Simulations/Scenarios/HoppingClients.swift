@@ -10,7 +10,7 @@ struct HoppingClients: Scenario {
         + "gap."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         options.clients = 12
         options.agents = 8

@@ -6,7 +6,7 @@ struct LateJoiner: Scenario {
     static let invariant = "A node that joins late receives the whole history in causal order."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         options.agents = 12
         options.postIntervalMs = 250

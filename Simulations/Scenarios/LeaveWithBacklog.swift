@@ -6,7 +6,7 @@ struct LeaveWithBacklog: Scenario {
     static let invariant = "A leaving node waits until its peers have read the writes that it acknowledged."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 3
         options.agents = 12
         options.postIntervalMs = 100

@@ -6,7 +6,7 @@ struct LonePeer: Scenario {
     static let invariant = "A single node accepts all writes, and a node that joins later receives all of them."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 2
         options.agents = 4
         return options

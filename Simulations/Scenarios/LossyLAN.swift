@@ -6,7 +6,7 @@ struct LossyLAN: Scenario {
     static let invariant = "Packet loss, duplication and reordering violate no invariant and cause no false death."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 5
         options.lossRate = 0.02 + Double(rng.below(6)) / 100
         options.duplicateRate = 0.05

@@ -7,7 +7,7 @@ struct LostSeed: Scenario {
         "A partition heals without a seed, because nodes keep contacting the members that they consider dead."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4 + Int(rng.below(2))
         options.knowsAll = false
         return options

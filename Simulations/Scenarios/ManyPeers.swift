@@ -7,7 +7,7 @@ struct ManyPeers: Scenario {
         "Twenty-four nodes form a cluster, agree on which nodes died, and converge after a partition."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 24
         options.agents = 4
         options.subscribersPerNode = 0

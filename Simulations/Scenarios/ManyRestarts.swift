@@ -79,7 +79,7 @@ private struct RestartLoop {
 extension Options {
     /// Five nodes under light load. With `isShort`, all retention windows are short enough to expire within minutes.
     fileprivate static func treadmill(isShort: Bool) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = RestartLoop.size
         options.agents = 3
         options.postIntervalMs = 1_000

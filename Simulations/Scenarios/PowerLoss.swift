@@ -31,7 +31,7 @@ struct PowerLoss: Scenario {
 extension Options {
     /// `size` durable nodes, with four agents each that write several times a second.
     static func durable(_ size: Int, _ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = size
         options.disks = allDisks(size)
         options.agents = 4 * size

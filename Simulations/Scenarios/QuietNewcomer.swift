@@ -7,7 +7,7 @@ struct QuietNewcomer: Scenario {
         "A node that joins an idle cluster needs one repair, and receives each entry once, in causal order."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         options.agents = 10
         options.postIntervalMs = 200

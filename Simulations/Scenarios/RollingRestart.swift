@@ -6,7 +6,7 @@ struct RollingRestart: Scenario {
     static let invariant = "All nodes can be replaced one by one, and no event that a survivor acknowledged is lost."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 3 + Int(rng.below(3))
         return options
     }

@@ -8,7 +8,7 @@ struct SameIDAtTwoPeers: Scenario {
         "An id is delivered, listed and applied once, and all nodes choose the copy with the lowest stamp."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 3
         options.duplicateIDRate = 0.5
         options.conflictRate = 0.2

@@ -7,7 +7,7 @@ struct StoppedProcess: Scenario {
         "A node that was paused declares no peer dead, keeps its clock, and is seen as alive within 10 s."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 4
         return options
     }

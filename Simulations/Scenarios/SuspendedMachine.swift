@@ -10,7 +10,7 @@ struct SuspendedMachine: Scenario {
     private static let sleptMs: UInt64 = 8 * 3_600_000
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options()
+        var options = Options.withoutServices
         options.size = 3
         return options
     }
