@@ -179,7 +179,7 @@ def test_agents_can_poll_for_work_over_http(cluster):
     ([{"id": "a", "approve": {"by": []}}], "steps[0].approve.by: expected at least one name"),
     ([{"id": "a", "approve": {"else": "approve"}}], "steps[0].approve.else: applies when within_ms"),
     ([{"id": "a", "wait": {"topic": "t", "within": 1}}], "steps[0].wait.within: unknown field"),
-    ([{"id": "a", "wait": {"topic": "t", "for_ms": 1}}], "steps[0].wait.for_ms: excludes"),
+    ([{"id": "a", "wait": {"topic": "t", "for_ms": 1}}], "steps[0].wait.for_ms: cannot be combined"),
     ([{"id": "a", "agent_id": "x", "retry": {"attemps": 1}}], "steps[0].retry.attemps: unknown field"),
     ([{"id": "a", "agent_id": "x", "retry": {"delays_ms": 5}}], "steps[0].retry.delays_ms: expected an array"),
     ([{"id": "a", "agent_id": "x", "retry": {"factor": 3}}], "steps[0].retry.factor: applies to first_ms"),

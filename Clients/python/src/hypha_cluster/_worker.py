@@ -204,8 +204,8 @@ class _AgentWorker:
                 self._observer.retired(self._definition.name)
                 # The cluster still accepts the results of steps. It ends other tasks at their next heartbeat.
                 await self.drain()
-                while self.running:
-                    await asyncio.sleep(0.05)
+                while jobs := [it.job for it in self.running.values()]:
+                    await asyncio.wait(jobs)
                 return await self._session.aclose()
             elif message["type"] == "cancel" and run:
                 run.successor = None
