@@ -1,5 +1,7 @@
 """The counts and the details of executions that the console relies on."""
 
+from unittest.mock import ANY
+
 from support.cluster import poll
 from support.world import call
 
@@ -36,7 +38,8 @@ def test_every_node_counts_executions_attempts_and_costs(make_cluster):
         poll(lambda: call(node, "GET", "/api/activity")["totals"] == counts, 30, f"{node.name} has counted them")
         intervals = call(node, "GET", "/api/activity?range=day")["intervals"]
         assert len(intervals) == 48 and {status: sum(one[status] for one in intervals) for status in counts} == counts
-        poll(lambda: call(node, "GET", "/api/activity/agents") == [{"agent_id": "ada", "steps": steps, "completed": 1, "failed": 1}], 30, "and ada's work")
+        work = [{"agent_id": "ada", "steps": steps, "completed": 1, "failed": 1, "mean_duration_ms": ANY}]
+        poll(lambda: call(node, "GET", "/api/activity/agents") == work, 30, "and ada's work")
         assert [(line["attempt"], line["message"]) for line in call(node, "GET", "/api/logs?task_id=retried:s")] == [(2, "second"), (1, "first")]
         assert call(node, "GET", "/api/logs?task_id=running:s") == []
         assert call(node, "GET", "/api/costs/summary")["by_workflow"] == {"w": {"count": 1, "tokens": 1_000_000, "cost": 1}}
