@@ -311,10 +311,9 @@ def test_config_and_context_reach_the_agent_unchanged(one):
 
 def test_agents_and_workflows_can_be_sent_back(one):
     agent = call(one, "POST", f"{BASE}/api/agents", {"name": "scribe", "model": "first"})
-    agent = call(one, "POST", f"{BASE}/api/agents", agent | {"model": "second"})
-    assert (agent["model"], agent["config"]["model"]) == ("second", "second")
-    agent = call(one, "POST", f"{BASE}/api/agents", agent | {"config": agent["config"] | {"model": "third"}})
-    assert (agent["model"], agent["config"]["model"]) == ("third", "third")
+    edited = agent | {"config": agent["config"] | {"model": "second"}}
+    assert one.post(f"{BASE}/api/agents", edited).json()["field"] == "config.model"
+    assert call(one, "POST", f"{BASE}/api/agents", edited | {"model": "second"}) == edited | {"model": "second"}
     steps = [{"id": "a", "agent": "scribe"}, {"id": "b", "agent": "scribe", "dependsOn": ["a"], "condition": "a.success"}]
     call(one, "POST", f"{BASE}/api/workflows", {"name": "linked", "steps": steps, "config": {"maxDepth": 1}})
     steps = [{"id": "a", "agent_id": "scribe", "input": {"keptAsIs": 1}, "timeout_ms": 500, "retry": {"attempts": 2, "first_ms": 5}},

@@ -148,7 +148,8 @@ def test_a_speaker_queue_document(api, agents, room):
         api.post(f"{path}/request", {}, agent=agent)
     poll(lambda: pick(api.get(path), fields) == fields, 10, "the first agent speaks, and the others wait")
     assert pick(api.patch(path, {"_id": room} | fields | {"last_updated": iso_time()}, agent=agents[0]), fields) == fields
-    assert api.send("PATCH", path, fields | {"current_speaker": agents[1]}).status_code == 409
+    for other in agents[1], None:
+        assert api.send("PATCH", path, fields | {"current_speaker": other}).status_code == 409
 
 
 # Tasks

@@ -95,7 +95,9 @@ def test_a_shared_working_memory_loses_only_the_keys_that_the_user_wrote_last(on
         for key, writers in ("a", [ada]), ("b", [bob]), ("ab", [ada, bob]), ("ba", [bob, ada]):
             for user in writers:
                 user.write(one, f"working/{plan}/{key}", {"value": user.id}, "PUT")
+        ada.write(one, "plan-context", {"planId": plan, "goalEvent": "goal"})
     assert one.request("DELETE", ada.deletion).status_code == 204
     for plan in "bobs", "nobodys":
         left = [key for key in ("a", "b", "ab", "ba") if one.request("GET", f"/v1/memory/working/{plan}/{key}", headers=bob.headers).ok]
         assert left == ["b", "ab"], plan
+        assert one.request("GET", f"/v1/memory/plan-context/{plan}", headers=bob.headers).status_code == 404

@@ -50,18 +50,9 @@ extension Aethermind {
     ]
 
     private static func create(
-        _ given: NewAgent, _ workflows: borrowing Workflows, _ tx: inout Transaction
+        _ agent: NewAgent, _ workflows: borrowing Workflows, _ tx: inout Transaction
     ) throws -> Response<RunnableAgent> {
-        try tx.check(.act, .agent, given.name)
-        var agent = given
-        // A response names the model twice, and a client that sends it back may have changed either one.
-        if let other = agent.configuredModel, other != agent.settings.model {
-            switch Prompt(of: agent.name, tx)?.model {
-            case agent.settings.model: agent.settings.model = other
-            case other: break
-            default: throw NodeError.invalid(field: "config.model", "differs from model; give only one of them")
-            }
-        }
+        try tx.check(.act, .agent, agent.name)
         try tx.check(.use, .model, agent.settings.model)
         let document = DocumentKind.prompt.name(agent.name)
         let isNew = !tx.documents.exists(document)
@@ -100,7 +91,7 @@ struct AgentPath: JSONRecord {
 }
 
 private struct NewAgent: JSONRecord {
-    var name: Name = "", provider: Name?, configuredModel: Name?
+    var name: Name = "", provider: Name?
     var settings = Prompt()
 
     static let fields: [JSONField<Self>] = [
@@ -116,26 +107,23 @@ private struct NewAgent: JSONRecord {
         .ifSet(
             "config", \.settings.metadata, .object,
             "The other fields may also be set here. Any further ones are kept, and returned in `config`."),
-        .ifSet("config.model", \.configuredModel, .name).echoed, .readOnly(["id", "status"]),
+        .readOnly(["id", "status"]),
     ]
 
-    /// Moves the known settings out of `config`, unless the request also has them at the top level.
-    static func normalized(_ json: JSONValue) -> JSONValue {
+    /// Moves the known settings out of `config`. One that is also at the top level must have the same value there.
+    static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue {
         guard case .object(let given) = json, case .object(let config)? = json["config"] else { return json }
         let known = Set(fieldNames).subtracting(["config"])
-        let others = config.filter { !known.contains($0.key) }
-        let model = config.filter { $0.key == "model" }.map { (key: "config.model", value: $0.value) }
+        let (settings, others) = (config.filter { known.contains($0.key) }, config.filter { !known.contains($0.key) })
+        if let key = settings.first(where: { json[$0.key]?.means($0.value) == false })?.key {
+            throw .invalid(field: "config.\(key)", "differs from \(key); change both, or give only one of them")
+        }
         return .object(
-            given.filter { $0.key != "config" } + config.filter { known.contains($0.key) && json[$0.key] == nil }
-                + model + (others.isEmpty ? [] : [(key: "config", value: .object(others))]))
+            given.filter { $0.key != "config" } + settings.filter { json[$0.key] == nil }
+                + (others.isEmpty ? [] : [(key: "config", value: .object(others))]))
     }
 
-    mutating func validate() {
-        guard let provider else { return }
-        (settings.model, configuredModel) = (
-            "\(provider)/\(settings.model)", configuredModel.map { "\(provider)/\($0)" }
-        )
-    }
+    mutating func validate() { if let provider { settings.model = "\(provider)/\(settings.model)" } }
 }
 
 private struct RunnableAgent: JSONView {

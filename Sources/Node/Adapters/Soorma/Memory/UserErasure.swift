@@ -7,7 +7,7 @@ import Soorma
 /// The deletion of all that the memory service has of one user. It takes several turns if the tenant has much data.
 private struct UserErasure: JSONRecord {
     private var tenant: Name = "", serviceTenant: Name = "", user: Name = ""
-    /// The kinds that are still to be listed, the last first. A plan decides who owns its context and working memory, so
+    /// The kinds that are still to be listed, the last first. A plan takes its context and working memory with it, so
     /// it goes after them.
     private var kinds: [DocumentKind] = [
         .session, .plan, .planContext, .working, .taskContext, .procedure, .knowledge, .episodes,
@@ -57,9 +57,10 @@ private struct UserErasure: JSONRecord {
         let documents = tx.documents
         guard documents.exists(kind.name(key)) else { return [] }
         if kind == .episodes { return Tenancy.parts(key).dropFirst().first == user ? [.remove] : [] }
-        let sources: [DocumentKind] = kind == .working || kind == .planContext ? [.plan, .planContext] : [kind]
-        let owner = sources.compactMap { documents.value(of: "userId", in: $0.name(key)) }.first
-        if owner == user.encoded() { return [.remove] }
+        let owners: [DocumentKind] = kind == .working || kind == .planContext ? [kind, .plan] : [kind]
+        if owners.contains(where: { documents.value(of: "userId", in: $0.name(key)) == user.encoded() }) {
+            return [.remove]
+        }
         guard kind == .working else { return [] }
         let (count, own) = (documents.keyCount(kind.name(key)), documents.keys(writtenBy: user, in: kind.name(key)))
         tx.meter.charge(steps: 20 * count)
@@ -74,7 +75,7 @@ extension SoormaMemory {
         "Delete a user's data",
         about: """
             Deletes the user's interactions, knowledge, procedures, sessions and task contexts, and the plans that the user \
-            created, with their contexts and working memory. In other plans, it deletes the keys that the user wrote last. \
+            created, with their contexts and working memory. Of other plans, it deletes the user's contexts and the keys that the user wrote last. \
             It needs write access to the whole tenant's memory.
             """, tag: Route<Self>.memoryTag, needs: [.write(.memory)], traits: .end
     ) { (_, erasure: UserErasure, tx) in try erasure.run(&tx) }

@@ -27,7 +27,8 @@ private struct RulesPatch: TurnRequest {
         .field("moderator", \.moderator, .optional(.nullable(.name))), .field("required", \.required, .optional(.bool)),
         .field("strict", \.strict, .optional(.bool)),
         .field("max_messages", \.messages, .optional(.nullable(TurnRules.messageCount))),
-        .fixed(["current_speaker", "queue"], \.fixed), .readOnly(Speaker.fieldNames + ["last_updated"]),
+        .fixed(["current_speaker", "queue"], \.fixed).refusingNull,
+        .readOnly(Speaker.fieldNames + ["last_updated"]),
     ]
 
     func input(_ old: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input {
