@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 from support.browser import Page
-from support.cluster import SUITE, poll
+from support.cluster import SOAK, SUITE, poll
 
 CONFIG = SUITE / "schemathesis.toml"
 # It needs about two minutes of a processor, and shares two of them with the other tests.
@@ -83,6 +83,8 @@ def test_every_response_matches_the_reference(make_cluster, gateways, providers,
         sys.executable, "-c", SCHEMATHESIS, "--config-file", str(CONFIG), "--no-color", "run",
         f"{nodes[0].url}/openapi.json", "--max-examples", "3",
     ]
+    # The phase `coverage` sends the boundary values of every field, which takes minutes.
+    command += [] if SOAK else ["--phases", "examples,fuzzing"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=SECONDS)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2_000:]
     assert all(node.alive() for node in nodes)

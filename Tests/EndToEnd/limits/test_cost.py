@@ -68,7 +68,10 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
     return int(re.search(r"Collected : (\d+)", output)[1]), allocations(profile.read_text())
 
 
-@pytest.mark.parametrize("form", EXPECTED)
+@pytest.mark.parametrize("form", [
+    pytest.param("posts", marks=pytest.mark.soak), pytest.param("lists of 100", marks=pytest.mark.soak),
+    pytest.param("bus events", marks=pytest.mark.soak), "events with 10 subscribers",
+])
 def test_an_event_costs_no_more_than_before(form, tmp_path):
     if not shutil.which("valgrind") or platform.machine() != "x86_64":
         pytest.skip("this needs valgrind on x86-64: apt-get install valgrind")

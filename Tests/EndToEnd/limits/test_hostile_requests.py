@@ -143,7 +143,8 @@ def test_a_step_input_that_would_render_24_gigabytes_fails(pair):
     assert_survives(pair)
 
 
-@pytest.mark.parametrize("author, width", [pytest.param("narrow", 2, marks=pytest.mark.soak), ("operator", 3)])
+@pytest.mark.soak
+@pytest.mark.parametrize("author, width", [("narrow", 2), ("operator", 3)])
 def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width):
     client = pair.operator if author == "operator" else pair.client("mallory", *MINE, "read topic gate")
     mine = {"workflow": "mine", "input": "{{input}}"}

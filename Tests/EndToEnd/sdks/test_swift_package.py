@@ -8,6 +8,9 @@ import pytest
 
 from support.cluster import LOOPBACK, ROOT, Process, clean_environment, free_ports, poll
 
+# The example needs a release build of its own, which takes minutes.
+pytestmark = pytest.mark.soak
+
 EXAMPLE = ROOT / "docs" / "examples" / "swift"
 URL = "https://example.com/hypha.git"
 

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from croniter import croniter
 
-from support.cluster import poll
+from support.cluster import SOAK, poll
 from support.world import HOUR, call, respond
 
 # Lord Howe shifts by half an hour, Santiago at midnight, and Dublin's winter is its daylight saving time.
@@ -68,7 +68,7 @@ def test_generated_expressions_agree_with_croniter(one, schedule):
     """2045 is beyond the transitions that a TZif file lists, so it tests the file's yearly rule."""
     rng = random.Random(1)
     changes = {name: clock_changes(ZoneInfo(name), 2027) + clock_changes(ZoneInfo(name), 2045) for name in ZONES}
-    for number in range(1_000):
+    for number in range(1_000 if SOAK else 100):
         hour = field(rng, 0, rng.choice([3, 23]))
         cron = " ".join([field(rng, 0, 59, wild=0.05), hour, field(rng, 1, 28, wild=0.8), field(rng, 1, 12, MONTHS, 0.8),
                          field(rng, 0, 6, WEEKDAYS, 0.7)])
