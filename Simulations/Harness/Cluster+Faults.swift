@@ -21,6 +21,7 @@ extension Cluster {
 
         heal()
         calm()
+        for node in nodes { setSafeMode(false, at: node) }
         // Restart all nodes at the end, because a node cannot join while its only seed is down.
         try eventually("a leaving node exits", withinMs: 15_000) { (cluster) throws(Violation) in
             cluster.nodes.first { $0.isPaused || $0.state == .leaving }.map {
@@ -78,6 +79,10 @@ extension Cluster {
             guard running.count > 1 || nodes[node].disk != nil, nodes[node].state == .up else { return }
             leave(node)
             eventQueue.add(.boot(node: node, life: nodes[node].life), at: now + awayMs * 1_000)
+        case .safeMode(let node, let ms):
+            guard nodes[node].state == .up, nodes[node].disk != nil else { return }
+            setSafeMode(true, at: nodes[node])
+            eventQueue.add(.safeModeEnds(node: node), at: now + ms * 1_000)
         case .join(let node):
             guard nodes[node].life == 0 else { return }
             statistics.add(.joins)
@@ -111,6 +116,15 @@ extension Cluster {
             install(takeImage(of: nodes[of]), on: nodes[on])
             start(on)
         }
+    }
+
+    /// Changes the flag `--safe-mode` of a machine, and restarts its node if that is up.
+    func setSafeMode(_ isOn: Bool, at node: Node) {
+        guard node.isInSafeMode != isOn else { return }
+        node.isInSafeMode = isOn
+        guard node.state == .up else { return }
+        crash(node.index)
+        start(node.index)
     }
 
     /// Advances all clocks at once. Agents abandon their earlier requests.

@@ -81,6 +81,7 @@ extension Cluster {
         }
         node.secrets = secrets(of: node)
         settings.secrets = node.secrets
+        settings.isSafeMode = node.isInSafeMode
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
         if let bytes = options.documentsBytes { settings.documentsBytes = bytes }

@@ -143,6 +143,7 @@ final class Cluster {
         case .wake(let node, let life): wake(nodes[node], life)
         case .unpause(let node, let life): unpause(nodes[node], life)
         case .boot(let node, let life): boot(nodes[node], life)
+        case .safeModeEnds(let node): setSafeMode(false, at: nodes[node])
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
         case .archiveIsDone(let node, let life): archiveIsDone(nodes[node], life)

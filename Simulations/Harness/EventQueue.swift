@@ -13,6 +13,8 @@ enum SimulationEvent {
     case unpause(node: Int, life: Int)
     /// A machine that went down restarts its node.
     case boot(node: Int, life: Int)
+    /// The operator restarts a machine's node without `--safe-mode`.
+    case safeModeEnds(node: Int)
     /// An iteration of the node's event loop ends.
     case turnEnds(node: Int, life: Int)
     /// The disk completes the job with the sequence number `turn`.

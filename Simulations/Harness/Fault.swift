@@ -23,6 +23,9 @@ enum Fault: Equatable, Sendable {
     case pause(Int, ms: UInt64)
     /// Shuts the node down gracefully, and restarts it after `awayMs`.
     case leave(Int, awayMs: UInt64)
+    /// Kills the node and starts it with `--safe-mode`. After `ms`, does the same without the flag. It does nothing on a
+    /// machine without a disk.
+    case safeMode(Int, ms: UInt64)
     /// Starts a machine for the first time, later than the others.
     case join(Int)
     /// Rotates the cluster key at this node. It does nothing in a run without encryption.
@@ -80,6 +83,7 @@ extension Fault {
         case .disk(let node, let fault): return moved(node).map { .disk($0, fault) }
         case .pause(let node, let ms): return moved(node).map { .pause($0, ms: ms) }
         case .leave(let node, let awayMs): return moved(node).map { .leave($0, awayMs: awayMs) }
+        case .safeMode(let node, let ms): return moved(node).map { .safeMode($0, ms: ms) }
         case .join(let node): return moved(node).map { .join($0) }
         case .rotate(let node): return moved(node).map { .rotate($0) }
         case .step(let node, let byMs): return moved(node).map { .step($0, byMs: byMs) }
@@ -99,6 +103,7 @@ extension Fault {
         case .disk(let node, let fault): return fault.shorter.map { .disk(node, $0) }
         case .pause(let node, let ms): return half(ms) { .pause(node, ms: $0) }
         case .leave(let node, let awayMs): return half(awayMs) { .leave(node, awayMs: $0) }
+        case .safeMode(let node, let ms): return half(ms) { .safeMode(node, ms: $0) }
         case .burst(let burst, let ms): return half(ms) { .burst(burst, ms: $0) }
         case .slowLink(let a, let b, let times, let ms): return half(ms) { .slowLink(a, b, times: times, ms: $0) }
         case .jump(let ms): return half(ms) { .jump(ms: $0) }
@@ -124,6 +129,7 @@ extension Fault {
         case .pause(let node, let ms): return "n\(node) is paused for \(seconds(ms))"
         case .leave(let node, let awayMs):
             return "n\(node) leaves gracefully, and starts again after \(seconds(awayMs))"
+        case .safeMode(let node, let ms): return "n\(node) is killed, and runs in safe mode for \(seconds(ms))"
         case .join(let node): return "n\(node) joins for the first time"
         case .rotate(let node): return "the operator rotates the key at n\(node)"
         case .step(let node, let byMs): return "the wall clock of n\(node) jumps by \(signed(byMs)) ms"

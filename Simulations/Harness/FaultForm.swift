@@ -58,6 +58,7 @@ struct FaultForm: Sendable {
         Self("power", [.nodes, .ms], "cut the power for MS; unsynced writes are lost") {
             .power($0[nodes: 0], downMs: $0[1])
         },
+        Self("safe", [.node(), .ms], "kill a node, and run it in safe mode for MS") { .safeMode($0[0], ms: $0[1]) },
         Self("join", [.node()], "start a node for the first time") { .join($0[0]) },
         Self("rotate", [.node()], "rotate the cluster key at a node") { .rotate($0[0]) },
     ]

@@ -45,6 +45,8 @@ final class Node {
     /// The wake-up time that the node has requested, and the time of the wake-up that is in the event queue.
     var wakeAt: UInt64?
     var scheduledAt: UInt64?
+    /// Whether the machine starts its node with `--safe-mode`.
+    var isInSafeMode = false
     /// Whether the process is paused. Its inputs then accumulate in `backlog`.
     var isPaused = false
     /// Whether the whole machine is suspended, so that client requests are lost.

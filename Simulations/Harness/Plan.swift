@@ -108,6 +108,7 @@ extension Plan {
         if let jump = jump(seed: seed) { faults.append(jump) }
         faults += farClock(seed: seed)
         addArchives(seed: seed)
+        faults += safeMode(seed: seed)
         // Sort by time and then by index, so that faults with equal times keep their order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
@@ -153,6 +154,13 @@ extension Plan {
             let fault = DiskFault.flakyArchive(percent: rng.below(60), ms: 500 + rng.below(10_000))
             faults.append(TimedFault(atMs: rng.below(durationMs), fault: .disk(node, fault)))
         }
+    }
+
+    /// In one of six plans with disks, a node runs in safe mode for a while.
+    private func safeMode(seed: UInt64) -> [TimedFault] {
+        var rng = SeededRandom(seed: (seed, 0x7361_6665, 0, 0))
+        guard rng.oneIn(6), let node = rng.pick((0..<options.size).filter(options.hasDisk)) else { return [] }
+        return [TimedFault(atMs: rng.below(durationMs), fault: .safeMode(node, ms: 500 + rng.below(15_000)))]
     }
 
     /// In one of eight plans, a machine restarts with a clock that is days ahead or behind.

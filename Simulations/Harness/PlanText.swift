@@ -93,7 +93,7 @@ extension Plan {
         faults.compactMap { timed in
             let cause: String? =
                 switch timed.fault {
-                case .disk, .clone:
+                case .disk, .clone, .safeMode:
                     timed.fault.machines.first { !options.hasDisk($0) }.map {
                         "node \($0) has no disk; add the setting disks=\(Options.allDisks(options.size))"
                     }
@@ -154,6 +154,7 @@ extension Fault {
         case .leave(let node, let awayMs): return ["leave", "\(node)", "\(awayMs)"]
         case .join(let node): return ["join", "\(node)"]
         case .step(let node, let byMs): return ["step", "\(node)", "\(byMs)"]
+        case .safeMode(let node, let ms): return ["safe", "\(node)", "\(ms)"]
         case .rotate(let node): return ["rotate", "\(node)"]
         case .drift(let node, let ppm): return ["drift", "\(node)", "\(ppm)"]
         case .burst(let burst, let ms):

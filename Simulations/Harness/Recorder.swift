@@ -80,7 +80,8 @@ final class Recorder {
     /// Records a fault, unless it is recorded through its effect, such as a cut or a killed node.
     func note(_ fault: Fault, at time: UInt64) {
         switch fault {
-        case .rotate, .step, .jump, .drift, .burst, .slowLink, .clone, .power, .disk: note(.schedule(fault), at: time)
+        case .rotate, .safeMode, .step, .jump, .drift, .burst, .slowLink, .clone, .power, .disk:
+            note(.schedule(fault), at: time)
         case .partition, .oneWay, .bridge, .heal, .crash, .pause, .leave, .join: break
         }
     }

@@ -61,7 +61,7 @@ enum Scenarios {
             "Crashes and restarts",
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
-                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, StoppedProcess.self,
+                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, SafeMode.self, StoppedProcess.self,
                 SuspendedMachine.self,
             ]),
         Group(

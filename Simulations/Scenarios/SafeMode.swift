@@ -1,0 +1,52 @@
+import Engine
+import Gossip
+import JSON
+import NodeCore
+
+/// An operator sets retention policies by mistake, and starts the only node in safe mode to remove them.
+struct SafeMode: Scenario {
+    static let name = "safe-mode"
+    static let invariant = "A node in safe mode deletes nothing and fires no timer, and catches up on that afterwards."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 1, hasDisks: true, &rng)
+        options.keptEntries = 250
+        options.archiveBytes = rng.oneIn(2) ? 2 << 20 : 0
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let node = cluster.nodes[0]
+        let topics = ["tasks.build", "tasks.test"]
+        func send(_ request: Request, _ body: String = "") throws(Violation) -> JSON {
+            let (status, response) = try cluster.ask(node, request, Array(body.utf8))
+            guard status < 300 else { throw Violation("a valid request is accepted", "\(status) for \(request)") }
+            return (try? JSONReader.parse(response)) ?? .null
+        }
+        func counts() throws(Violation) -> [Int] {
+            try topics.map { (topic) throws(Violation) in try send(.get("/api/events/topic/\(topic)")).array?.count ?? 0
+            }
+        }
+        func status() throws(Violation) -> String? { try send(.get("/api/executions/timer"))["status"]?.text }
+
+        cluster.startAll()
+        try cluster.run(milliseconds: 1_000)
+        for topic in topics { for _ in 0..<20 { _ = cluster.publishJob(at: 0, topic: topic) } }
+        try cluster.run(milliseconds: 1_000)
+        _ = try send(.post("/api/executions?wait_ms=0"), #"{"id":"timer","steps":[{"id":"s","wait":{"for_ms":9000}}]}"#)
+        _ = try send(.put("/api/retention/\(topics[0])"), #"{"max_age_ms":10000}"#)
+
+        cluster.setSafeMode(true, at: node)
+        try cluster.run(milliseconds: 1_000)
+        _ = try send(.put("/api/retention/\(topics[1])"), #"{"max_bytes":1024}"#)
+        try cluster.run(milliseconds: 90_000)
+        try check(cluster, "a node in safe mode deletes nothing") { (_) throws(Violation) in try counts() == [20, 20] }
+        try check(cluster, "a node in safe mode fires no timer") { (_) throws(Violation) in try status() == "running" }
+        for topic in topics { _ = try send(.delete("/api/retention/\(topic)")) }
+
+        cluster.setSafeMode(false, at: node)
+        try cluster.run(milliseconds: 5_000)
+        try check(cluster, "the events outlast safe mode") { (_) throws(Violation) in try counts() == [20, 20] }
+        try check(cluster, "the timer fires afterwards") { (_) throws(Violation) in try status() == "completed" }
+    }
+}
