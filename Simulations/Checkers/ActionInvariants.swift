@@ -91,7 +91,7 @@ extension Cluster {
     /// Checks that the balances and the escrowed rewards add up to the granted credits, and that no balance is
     /// negative.
     func accountViolation(_ node: Node) -> Violation? {
-        guard !hadHoles, node.core?.engine.isCatchingUp == false,
+        guard !hadHoles, node.core?.engine.allows(.read) == true,
             let documents = node.core?.engine.documents
         else {
             return nil

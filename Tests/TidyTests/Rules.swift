@@ -256,6 +256,9 @@ enum Rules {
             for type in ["Engine", "Reaction"] where line.text.hasWord(type) {
                 refuse(line.number, "names \(type)", "use the `Transaction` that the core passes in")
             }
+            if line.text.hasWord("backgroundLevel") || line.text.contains("allows(.decide)") {
+                refuse(line.number, "tests the mode", "declare the work with `BackgroundWork.decide` or a `Reconciler`")
+            }
             if line.text.hasWord("Schema") {
                 refuse(line.number, "writes a schema", "declare a `JSONRecord`, from which the schema follows")
             }

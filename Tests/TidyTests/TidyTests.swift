@@ -45,6 +45,7 @@ struct Sample: Sendable, CustomTestStringConvertible {
     "Each rule refuses its violations, and accepts code that only resembles them",
     arguments: [
         .refused("Sources/Node/Server/Main.swift", "import Foundation"),
+        .refused("Sources/Node/Services/Tasks/A.swift", "guard tx.cluster.allows(.decide) else { return }"),
         .refused("Sources/Transport/A.swift", "internal import FoundationEssentials"),
         .refused("Simulations/A.swift", "@preconcurrency import Foundation"),
         .refused("Sources/CRDT/A.swift", "import struct Foundation.Date"),

@@ -74,6 +74,9 @@ extension Cluster {
     /// Drops old entries according to the retention limits. Call it only after processing all appended entries.
     package mutating func applyRetention() { replication.log.applyRetention() }
 
+    /// From now on, the log drops no entry because of its age.
+    package mutating func suspendExpiry() { (mayExpire, replication.log.expiresByAge) = (false, false) }
+
     /// From now on, the log drops a block only in `evictOldestBlock`.
     package mutating func evictOnRequest() { replication.log.evictsOnRequest = true }
 

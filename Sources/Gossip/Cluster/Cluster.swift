@@ -176,6 +176,8 @@ package struct Cluster: Sendable {
     /// Until this time, the node keeps a partial mesh even if it knows few members, because a peer has reported a large
     /// cluster.
     var expectsManyUntil = Instant(microseconds: 0)
+    /// False after `suspendExpiry`.
+    var mayExpire = true
     var outbox = Outbox()
     var notices = Notices()
 
@@ -309,7 +311,9 @@ package struct Cluster: Sendable {
             mesh.tick(now: now, into: &meshEffects)
             let others = replication.isMaintenanceDue(now) ? self.others : nil
             if others != nil {
-                (replication.needsSurveys, replication.log.expiresByAge) = (mesh.isPartialSomewhere, trustsClock)
+                (replication.needsSurveys, replication.log.expiresByAge) = (
+                    mesh.isPartialSomewhere, mayExpire && trustsClock
+                )
             }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
             reportSkew(now: now, into: &effects)

@@ -72,9 +72,11 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Traps if an invariant is violated. The simulator calls it after every input.
-    package func checkInvariants() {
+    package mutating func checkInvariants() {
         engine.checkInvariants()
-        services.dispatcher.checkInvariants()
+        var effects = Effects()
+        var reaction = Reaction(now: background.turn, taking: &effects)
+        services.checkInvariants(&engine, &reaction)
     }
 
     /// A copy of a service, for tests and the simulator to inspect.
@@ -408,7 +410,7 @@ package struct NodeCore: ~Copyable, Sendable {
         do throws(NodeError) {
             try services.admit(claim, request, bodyBytes: stage == .new ? bytes.byteCount : nil, &engine, reaction)
             goal = try engine.goal(of: ack)
-            if traits.needsState, !isWrite || engine.isCatchingUp { try engine.checkReadable() }
+            if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
                 guard earlyLists.count < Self.maximumEarly else { throw .catchingUp }
                 earlyLists.append((id, round))
@@ -518,7 +520,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Runs a read immediately and without side effects, including writes that are not on disk yet. For checkers and
     /// tests.
     package mutating func look(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
-        guard !request.traits.isWrite, !request.traits.needsState || !engine.isCatchingUp else {
+        guard !request.traits.isWrite, !request.traits.needsState || engine.allows(.read) else {
             return (503, [])
         }
         var effects = Effects()

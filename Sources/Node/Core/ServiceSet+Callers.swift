@@ -5,7 +5,7 @@ import Kit
 
 /// Authentication, grants and rate limits for every input of a client.
 extension ServiceSet {
-    private var access: Access {
+    var access: Access {
         _read { yield accessEntry.service }
         nonmutating _modify { yield &accessEntry.service }
     }

@@ -14,6 +14,10 @@ struct ServiceSet: Sendable {
     /// recompute them.
     var due: (wake: Instant?, events: EventKinds)?
     private var postponed: Instant?
+    /// The level for which `due` was computed.
+    private var level = BackgroundLevel.nothing
+    /// Whether the services have run since their invariants were last checked.
+    private var isUnchecked = false
 
     init(_ router: Router) {
         func host<Owner: Service>(_ type: Owner.Type, _ directory: ServiceDirectory) -> any ServiceHost {
@@ -99,19 +103,35 @@ struct ServiceSet: Sendable {
         // If notifications are pending, such as for sessions that the check has just closed, services must get them
         // first. `NodeCore.follow` delivers them and then calls this method again.
         guard !engine.notifications.hasOccurrences else { return }
-        postponed = nil
-        engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.advance(&tx) } }
+        (postponed, level, isUnchecked) = (nil, engine.backgroundLevel, true)
+        engine.withTransaction(directory, &reaction) { [hosts, level] tx in
+            for host in hosts { host.advance(at: level, &tx) }
+        }
         dispatcher.advance(&engine, &reaction)
         due = nil
     }
 
     /// Recomputes the services' next wake time, if it may have changed.
     mutating func schedule(_ engine: inout Engine) {
-        guard due == nil else { return }
+        let before = exchange(&level, with: engine.backgroundLevel)
+        guard due == nil || level != before else { return }
+        // The work that the earlier mode has forbidden is due at once.
+        if level > before { postponed = Instant(microseconds: 0) }
         dispatcher.takeWakeups(&engine)
-        var plan = (wake: dispatcher.wake, events: dispatcher.followedEvents)
-        for host in hosts { host.plan(&plan.wake, &plan.events) }
+        // Connections end with their credentials in every mode.
+        var plan = (wake: Instant.earliest(dispatcher.wake, access.connectionsDue), events: dispatcher.followedEvents)
+        for host in hosts { host.plan(at: level, &plan.wake, &plan.events) }
         due = plan
+    }
+
+    /// Checks the services' invariants, if they have run since the last call and their state is complete.
+    mutating func checkInvariants(_ engine: inout Engine, _ reaction: inout Reaction) {
+        dispatcher.checkInvariants()
+        guard engine.allows(.read), engine.notifications.isEmpty, exchange(&isUnchecked, with: false) else { return }
+        engine.meter.unmetered {
+            engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.checkInvariants(tx) }
+            }
+        }
     }
 
     func measure(into out: inout MetricsWriter, _ engine: inout Engine, _ reaction: inout Reaction) {
@@ -127,14 +147,16 @@ private protocol ServiceHost: Sendable {
     func follow(_ change: Change, _ tx: borrowing Transaction)
     func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
     func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
-    func advance(_ tx: inout Transaction)
-    func plan(_ wake: inout Instant?, _ events: inout EventKinds)
+    func advance(at level: BackgroundLevel, _ tx: inout Transaction)
+    func plan(at level: BackgroundLevel, _ wake: inout Instant?, _ events: inout EventKinds)
+    func checkInvariants(_ tx: borrowing Transaction)
     func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction)
 }
 
 private struct Host<Owner: Service>: ServiceHost {
     let entry: ServiceDirectory.Entry<Owner>
     let reconcilers = Owner.reconcilers
+    let background = Owner.background
 
     var type: ObjectIdentifier { ObjectIdentifier(Owner.self) }
     var backlog: Int? { inPlace { service in reconcilers.compactMap { $0.backlog(service) }.first } }
@@ -160,19 +182,23 @@ private struct Host<Owner: Service>: ServiceHost {
         entry.service.notice(occurrence, &tx)
     }
 
-    func advance(_ tx: inout Transaction) {
+    func advance(at level: BackgroundLevel, _ tx: inout Transaction) {
         for reconciler in reconcilers { reconciler.run(&entry.service, &tx) }
-        tx.meter.beginUnit()
-        entry.service.advance(&tx)
+        for work in background where work.level <= level {
+            tx.meter.beginUnit()
+            work.run(&entry.service, &tx)
+        }
     }
 
-    func plan(_ wake: inout Instant?, _ events: inout EventKinds) {
+    func plan(at level: BackgroundLevel, _ wake: inout Instant?, _ events: inout EventKinds) {
         inPlace { service in
-            for reconciler in reconcilers { wake = .earliest(wake, reconciler.wake(service)) }
-            wake = .earliest(wake, service.wake)
+            for reconciler in reconcilers { wake = .earliest(wake, reconciler.wake(service, at: level)) }
+            for work in background where work.level <= level { wake = .earliest(wake, work.wake?(&service)) }
             events.formUnion(service.followedEvents)
         }
     }
+
+    func checkInvariants(_ tx: borrowing Transaction) { entry.service.checkInvariants(tx) }
 
     func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         inPlace { service in

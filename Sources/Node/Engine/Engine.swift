@@ -87,8 +87,8 @@ package struct Engine: ~Copyable, Sendable {
     var lease = MajorityLease()
     /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
-    /// `isCatchingUp` as it was at the end of the last input.
-    private var wasCatchingUp = false
+    /// Whether the mode allowed reads at the end of the last input.
+    private var wasReadable = true
     /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.
     var tombstonesThrough: UInt64 = 0
 
@@ -119,6 +119,7 @@ package struct Engine: ~Copyable, Sendable {
         self.rng = rng
         staleness.until = settledAt
         if declarations.evictsBlocks { cluster.evictOnRequest() }
+        if !allows(.delete) { cluster.suspendExpiry() }
         if settings.isDurable, settings.archiveBytes > 0 { history.archive = ArchiveClient() }
     }
 
@@ -204,9 +205,9 @@ package struct Engine: ~Copyable, Sendable {
         advancePartitions(&reaction)
         if settings.isDurable, history.archive != nil { advanceArchive(&reaction) }
         if cluster.log.overdueBlock != nil, evictableBlock != nil { note(.evictionDue) }
-        if wasCatchingUp != isCatchingUp {
-            wasCatchingUp.toggle()
-            if !wasCatchingUp { notifications.occurrences.append(.caughtUp) }
+        if wasReadable != allows(.read) {
+            wasReadable.toggle()
+            if wasReadable { notifications.occurrences.append(.caughtUp) }
         }
     }
 
@@ -498,9 +499,6 @@ package struct Engine: ~Copyable, Sendable {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Whether this node can act for peers: it has caught up, can store its writes, and is not leaving.
-    package var canServe: Bool { !isCatchingUp && !isLeaving && journal?.takesMore ?? true }
-
     /// Notifies the client that its stream cannot start yet, and ends the stream. A browser's `EventSource` reconnects
     /// after that, but never after a status other than 200 (HTML standard, section 9.2.3).
     package mutating func postpone(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
@@ -523,14 +521,5 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func refuse(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         counters.refused += 1
         reaction.reply(id, Reply(status: error.status, retrySeconds: error.retrySeconds), error.json)
-    }
-
-    /// Throws if the node is leaving, removed, locked out or merging a snapshot, or if its disk cannot take writes.
-    package func checkWritable() throws(NodeError) {
-        guard !isLeaving else { throw NodeError(.unavailable, HealthProblem.leaving.reason) }
-        guard !isRemoved else { throw NodeError(.unavailable, HealthProblem.removed.reason) }
-        guard !cluster.isLockedOut else { throw NodeError(.unavailable, HealthProblem.lockedOut.reason) }
-        guard transfers.merge == nil, recovering == nil else { throw .catchingUp }
-        try checkDisk()
     }
 }

@@ -24,6 +24,9 @@ package protocol Service: Sendable {
     /// The service's background work on documents.
     static var reconcilers: [Reconciler<Self>] { get }
 
+    /// The rest of its background work. It runs in this order, after the reconcilers.
+    static var background: [BackgroundWork<Self>] { get }
+
     /// The rules for the service's documents and topics that the engine enforces.
     static var declarations: Declarations { get }
 
@@ -43,11 +46,9 @@ package protocol Service: Sendable {
     /// Handles a notification that a client or peer has come or gone, or that a peer has sent a frame.
     mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
 
-    /// Does work that has become due. Called after its reconcilers, following changes and occurrences, and at `wake`.
-    mutating func advance(_ tx: inout Transaction)
-
-    /// When `advance` is due without any change; nil for never.
-    var wake: Instant? { get }
+    /// Traps if the derived state is inconsistent. The simulator calls it after every input that the services have seen,
+    /// so a costly check takes only a few items at a time.
+    func checkInvariants(_ tx: borrowing Transaction)
 
     func measure(into out: inout MetricsWriter)
 
@@ -61,6 +62,7 @@ extension Service {
     package static var commands: [Command<Self>] { [] }
     package static var exchanges: [ExchangeRoute] { [] }
     package static var reconcilers: [Reconciler<Self>] { [] }
+    package static var background: [BackgroundWork<Self>] { [] }
     package static var declarations: Declarations { Declarations() }
     package static func configure(_ services: ServiceDirectory) {}
     // An array literal would go through unspecialized generic code, after every input and for every service.
@@ -68,8 +70,7 @@ extension Service {
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {}
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}
-    package mutating func advance(_ tx: inout Transaction) {}
-    package var wake: Instant? { nil }
+    package func checkInvariants(_ tx: borrowing Transaction) {}
     package func measure(into out: inout MetricsWriter) {}
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {}
 }

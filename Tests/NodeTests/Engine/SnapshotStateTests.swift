@@ -70,7 +70,7 @@ struct SnapshotStateTests {
         for number in 300..<450 {
             world.work(number..<number + 1, at: [0, 1])
             let status = world.send(2, .get("/api/signals")).status
-            if world.nodes[2].engine.isCatchingUp {
+            if world.nodes[2].isCatchingUp {
                 #expect(status == 503)
                 #expect(world.send(2, .get("/health")).object["status"] as? String == "catching up")
                 refused += 1
@@ -154,7 +154,7 @@ struct SnapshotStateTests {
         var world = Self.old(bytesPerMs: 64)
         world.add(replication: .short(), profile: .fast)
         world.run(milliseconds: afterMs)
-        #expect(world.nodes[2].engine.isCatchingUp || afterMs < 60)
+        #expect(world.nodes[2].isCatchingUp || afterMs < 60)
         for i in 0..<2 { world.unlink(i, 2) }
         #expect(world.nodes[2].engine.transfers.incoming == nil)
         #expect(world.nodes[0].engine.transfers.outgoing.isEmpty && world.nodes[1].engine.transfers.outgoing.isEmpty)

@@ -98,7 +98,7 @@ final class RunningNode {
     }
 
     var engine: Engine { _read { yield core.engine } }
-    var isCatchingUp: Bool { core.engine.isCatchingUp }
+    var isCatchingUp: Bool { !core.engine.allows(.read) }
 }
 
 /// An in-memory cluster of node cores, with a network and a clock that the test controls.

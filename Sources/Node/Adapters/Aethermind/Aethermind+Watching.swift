@@ -59,7 +59,7 @@ extension Aethermind {
     }
 
     package var followedEvents: EventKinds { watchers.isEmpty ? [] : .bus }
-    package var wake: Instant? { unsent.isEmpty && changed.isEmpty ? nil : Instant(microseconds: 0) }
+    private var wake: Instant? { unsent.isEmpty && changed.isEmpty ? nil : Instant(microseconds: 0) }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if case .document(.execution, let id) = change, !watchers.isEmpty { changed.insert(id) }
@@ -83,7 +83,9 @@ extension Aethermind {
         out.gauge("execution_watchers", "Dashboards that follow executions and logs.", watchers.count)
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [.serve(wake: { $0.wake }) { $0.serveWatchers(&$1) }]
+
+    private mutating func serveWatchers(_ tx: inout Transaction) {
         guard wake != nil else { return }
         for session in watchers.keys.sorted() {
             do throws(NodeError) {

@@ -55,7 +55,9 @@ extension Dispatcher {
                 attachment: entry.attachment, read: entry.read)
             return send(.request(number, request), to: entry.coordinator.node, &engine, &reaction)
         }
-        guard engine.canDecide, !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else { return }
+        guard engine.allows(.coordinate), !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else {
+            return
+        }
         entry.answer = (decide(entry.job, entry.body, &engine, &reaction), engine.lastOwnEntry)
         decidedAt = reaction.now
     }
@@ -101,7 +103,7 @@ extension Dispatcher {
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
             counters.forwardTimeouts += 1
-            if entry.coordinator.fallsBack, entry.answer == nil, engine.canDecide {
+            if entry.coordinator.fallsBack, entry.answer == nil, engine.allows(.coordinate) {
                 resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) in
                     let decision = dispatcher.decide(entry.job, entry.body, &engine, &reaction)
                     guard decision.head.status < 300 else { return nil }
@@ -233,7 +235,7 @@ extension Dispatcher {
             return .decision(number, decision, head: head)
         }
         var decision: Decision?
-        if engine.canServe, !engine.isStale, engine.cluster.log.hasRead(request.read) {
+        if engine.allows(.coordinate), engine.cluster.log.hasRead(request.read) {
             engine.work(for: request.caller, &reaction) { engine, reaction in
                 decision = decide(request, for: .peer(peer, number: number), &engine, &reaction)
             }

@@ -82,7 +82,7 @@ extension Engine {
         history.archive?.lastTicket = ticket
         history.archive?.jobs[ticket] = purpose
         var context = ArchiveContext(limitBytes: settings.archiveBytes)
-        (context.rules, context.usage, context.secrets) = (history.rules, history.usage, settings.secrets)
+        (context.rules, context.usage, context.secrets) = (enforcedRules, history.usage, settings.secrets)
         context.declarations = declarations
         (context.dropped, context.holdsAtErasure) = (history.archive?.dropped ?? EntrySet(), history.holdsAtErasure)
         (context.holds, context.activeLogs) = (history.hasHolds && !isLeaving ? history.holds : nil, Set(nonEmptyLogs))
@@ -95,7 +95,7 @@ extension Engine {
             history.archive?.duplicates = (index.lateDuplicatesVersion, all)
         }
         context.duplicates = history.archive?.duplicates.all ?? [:]
-        if cluster.trustsClock, !isStale, !isCatchingUp { context.nowMs = nowMs(reaction) }
+        if allows(.deleteByAge) { context.nowMs = nowMs(reaction) }
         reaction.effects.append(.archive(ArchiveJob(ticket: ticket, work, context)))
         return ticket
     }

@@ -4,6 +4,9 @@ import JSON
 
 /// The mechanisms of retention in memory. The service `Retention` makes the decisions.
 extension Engine {
+    /// The retention rules that this node's mode lets it enforce.
+    var enforcedRules: RetentionRules { allows(.delete) ? history.rules : history.rules.withoutLimits }
+
     /// Whether the entry at a position is in memory, and not deleted.
     @inline(__always) func holds(_ position: Int) -> Bool { cluster.log.holds(position) && !index.isDeleted(position) }
 
@@ -40,7 +43,7 @@ extension Engine {
 
     /// The positions of the block that the log must evict now; nil if there is none, or it is not archived yet.
     var evictableBlock: Range<Int>? {
-        guard let block = cluster.log.overdueBlock, !isCatchingUp, block.upperBound <= index.end,
+        guard let block = cluster.log.overdueBlock, allows(.read), block.upperBound <= index.end,
             block.upperBound <= history.archive?.storedThrough ?? .max
         else { return nil }
         return block
@@ -81,6 +84,7 @@ extension Engine {
     /// Archives apply the limits of policies themselves. But they cannot tell which pending events were `dropped`, so the record lists
     /// those a second time.
     mutating func recordDeletion(of positions: [Int], dropped: Set<Int>, _ reaction: inout Reaction) {
+        guard allows(.write) else { return }
         let events = positions.sorted().filter { holds($0) }.map { (entryName(at: $0), dropped.contains($0)) }
         for start in stride(from: 0, to: events.count, by: Self.eventsPerDeletion) {
             var (entries, droppedEntries) = (EntrySet(), EntrySet())

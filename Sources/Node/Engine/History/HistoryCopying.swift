@@ -58,7 +58,7 @@ extension Engine {
         let now = reaction.now
         if copying.peer.take() != nil { copying.failures += 1 }
         copying.due = now.advanced(milliseconds: 100)
-        guard !isCatchingUp, history.archive?.contents?.needsRepair == false,
+        guard allows(.read), history.archive?.contents?.needsRepair == false,
             history.archive?.storedThrough ?? 0 >= cluster.log.unorderedEnd
         else { return }
         let missing = missingHistory

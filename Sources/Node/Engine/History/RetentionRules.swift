@@ -57,6 +57,18 @@ package struct RetentionRules: Sendable {
 
     init() { read(DocumentMap()) }
 
+    /// The same rules with policies that delete nothing, and that refuse publishers when the memory is full. Purges and
+    /// erasures still apply, because clients have asked for them.
+    var withoutLimits: RetentionRules {
+        var rules = self
+        rules.all = all.map {
+            Rule(
+                topic: $0.topic, pattern: $0.pattern, policy: RetentionPolicy(), isStored: $0.isStored,
+                isProtected: $0.isProtected)
+        }
+        return rules
+    }
+
     /// Updates the rules from the documents. A policy that cannot be read is replaced by one without limits.
     mutating func read(_ documents: borrowing DocumentMap) {
         var policies = Self.fallbacks.merging(Self.protected) { $1 }

@@ -22,7 +22,7 @@ extension Engine {
 
     /// Compacts one batch. Returns whether more work is due.
     mutating func compact(now: Instant) -> Bool {
-        guard !isCatchingUp else { return false }
+        guard allows(.read), allows(.delete) else { return false }
         let isWaiting = cluster.awaitsAbsent
         let keptBytes = isWaiting ? bytesForAbsent : 0
         let folds = signals.count > 0 && signals.byteCount > keptBytes

@@ -121,13 +121,13 @@ extension Engine {
 
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
     package var problem: HealthProblem? {
-        if isLeaving { return .leaving }
-        if isRemoved { return .removed }
-        if cluster.isLockedOut { return .lockedOut }
-        if recovering != nil { return .recovering }
-        if journal?.hasCapacity == false { return .diskFull }
+        if isIn(.leaving) { return .leaving }
+        if isIn(.removed) { return .removed }
+        if isIn(.lockedOut) { return .lockedOut }
+        if isIn(.recovering) { return .recovering }
+        if isIn(.diskFull) { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
-        if isCatchingUp, !postponesClients { return .catchingUp }
+        if isIn(.catchingUp), !postponesClients { return .catchingUp }
         // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster
         // has a key, because clients of other clusters rarely use tokens.
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
@@ -135,17 +135,6 @@ extension Engine {
 
     /// Whether an operator has removed this node from the roster.
     var isRemoved: Bool { !cluster.removed.isEmpty && cluster.removed.contains(replica) }
-
-    /// Throws 503 if this node must not serve reads: it is still catching up, or a full disk prevents it from applying
-    /// its peers' writes, which may include revocations.
-    package func checkReadable() throws(NodeError) {
-        guard !isCatchingUp else { throw .catchingUp }
-        guard journal?.hasCapacity == false, cluster.replication.isBehindPeer else { return }
-        throw NodeError(
-            .unavailable,
-            "the disk of this node is full, so it cannot apply the writes of its peers; free some space, or use "
-                + "another node")
-    }
 
     /// Writes an entry that removes a node from the roster at all nodes.
     mutating func removeFromRoster(_ member: Member, _ reaction: inout Reaction) throws(NodeError) {

@@ -5,6 +5,7 @@ import JSON
 /// The engine's part of the response to `/health`.
 package struct EngineHealth: JSONView {
     let problem: HealthProblem?
+    let mode: NodeMode
     let settings: NodeSettings
     let cluster: Cluster
     let nowMs: UInt64, uptimeMs: UInt64, hasJoined: Bool, unsyncedBytes: Int?
@@ -15,7 +16,7 @@ package struct EngineHealth: JSONView {
     package init(_ engine: borrowing Engine, now: Instant, problem: HealthProblem?) {
         (self.problem, settings, cluster) = (engine.problem ?? problem, engine.settings, engine.cluster)
         (nowMs, uptimeMs) = (cluster.nowMs(now), now.milliseconds(since: engine.startedAt))
-        (hasJoined, unsyncedBytes) = (engine.hasJoined, engine.journal?.unsyncedBytes)
+        (mode, hasJoined, unsyncedBytes) = (engine.mode, engine.hasJoined, engine.journal?.unsyncedBytes)
         (events, signals, quarantined) = (engine.index.eventCount, engine.signals.count, engine.quarantinedNames)
         (sessions, remoteSessions) = (engine.sessions.count, engine.presence.remoteCount)
     }
@@ -40,6 +41,7 @@ package struct EngineHealth: JSONView {
             "status", { $0.problem?.rawValue ?? "ok" }, .text,
             "`ok`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
         .computed("reason", \.problem?.reason, .optional(.text), "The problem and how to fix it.").omittingNull,
+        .computed("mode", \.mode, .choice, "The state that decides what the node may do; usually `active`."),
         .computed("version", { _ in Engine.version }, .text), .computed("name", \.settings.name, .text),
         .computed("replica", \.settings.replica, .replica), .computed("cluster", \.settings.cluster, .text),
         .computed("uptime_ms", \.uptimeMs, .count),

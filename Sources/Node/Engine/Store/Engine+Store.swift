@@ -18,7 +18,7 @@ extension Engine {
         // All records have been submitted, so a new segment can begin here. Do not save a snapshot while one from a
         // peer is being received or merged. Recovery replays only the records after the saved snapshot, so it would
         // miss the peer's parts that were journaled before it.
-        let isComplete = !isCatchingUp && transfers.incoming == nil
+        let isComplete = allows(.read) && transfers.incoming == nil
         let isSnapshotDue =
             journal.isSnapshotDue && store.saving == nil && journal.hasCapacity && isComplete && !isLeaving
         guard isSnapshotDue || journal.isSegmentLong else { return }
@@ -155,24 +155,13 @@ extension Engine {
                     "the disk is full: this node is read-only; free some space, and writes resume automatically"))
     }
 
-    /// Refuses writes while the disk is full or too far behind.
-    func checkDisk() throws(NodeError) {
-        guard settings.isDurable else { return }
-        if isArchiveBehind {
-            throw .unavailable(
-                "this node cannot write its history to the disk fast enough; retry in a moment or at another node")
-        }
-        guard journal?.takesMore == false, let journal else { return }
-        if !journal.hasCapacity {
-            throw NodeError(
-                .diskFull,
-                "the disk of this node is full, so it is read-only; free some space, or send the request to another "
-                    + "node")
-        }
-        throw NodeError(
-            .unavailable,
-            "the disk of this node cannot keep up, and \(journal.unsyncedBytes) bytes are waiting for it; retry in a "
-                + "moment or at another node")
+    /// The error for a write in the mode `throttled`.
+    var throttling: NodeError {
+        let cause =
+            isArchiveBehind
+            ? "this node cannot write its history to the disk fast enough"
+            : "the disk of this node cannot keep up, and \(journal?.unsyncedBytes ?? 0) bytes are waiting for it"
+        return .unavailable("\(cause); retry in a moment or at another node")
     }
 
     // MARK: - Time

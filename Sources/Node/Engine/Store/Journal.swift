@@ -119,7 +119,9 @@ struct Journal: Sendable {
     /// Whether the disk is idle and there is a job to submit.
     var canLaunch: Bool { flight == nil && (isDirty || opening != nil) }
     /// Whether the journal accepts more writes.
-    var takesMore: Bool { hasCapacity && unsyncedBytes < limits.unsyncedBytes }
+    var takesMore: Bool { hasCapacity && !isBehind }
+    /// Whether too many bytes wait for the disk.
+    var isBehind: Bool { unsyncedBytes >= limits.unsyncedBytes }
 
     /// Appends one record, whose body is written by `body`.
     mutating func note(_ kind: Record.Kind, _ body: (inout [UInt8]) -> Void) {

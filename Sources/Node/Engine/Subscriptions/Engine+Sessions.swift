@@ -58,7 +58,7 @@ extension Engine {
         try checkChatSubscription(filters, sessions[session]?.agent)
         // Refuse cursors while this node catches up. Events that arrive as part of a snapshot are not delivered to
         // subscribers, so the client's cursor would silently skip them.
-        guard cursor == .none || !isCatchingUp else { throw .catchingUp }
+        guard cursor == .none || allows(.read) else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {
             guard sessions[session]?.filters?.isEmpty ?? true else {

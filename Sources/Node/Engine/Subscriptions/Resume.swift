@@ -100,7 +100,7 @@ extension Engine {
 
     /// Starts a replay from a cursor. A nil cursor requests all retained events, and has no gaps.
     mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
-        guard !isCatchingUp else { throw .catchingUp }
+        guard allows(.read) else { throw .catchingUp }
         counters.resumes += 1
         // Right after this node's start, refuse a cursor that names an unknown log instead of reporting that log as
         // lost. It may belong to a peer that this node has not found yet.

@@ -13,7 +13,7 @@ import Gossip
 extension Engine {
     /// Sends the hashes of this node's state to a peer whose logs are equal.
     mutating func compareState(with link: LinkID, _ reaction: inout Reaction) {
-        guard !isCatchingUp else { return }
+        guard allows(.read) else { return }
         applyNewEntries(&reaction)
         let digest = cluster.log.digest
         var folded = signals.foldedThrough
@@ -43,7 +43,7 @@ extension Engine {
         var cursor = ByteCursor(bytes)
         guard try cursor.u8(bytes) == 0 else { return requestState(on: link, reaction) }
         // If the logs have diverged since, the states are expected to differ.
-        guard try cursor.u64(bytes) == cluster.log.digest, !isCatchingUp else { return }
+        guard try cursor.u64(bytes) == cluster.log.digest, allows(.read) else { return }
         let isSame = try cursor.u64(bytes) == documents.hash
         let minutes = try differingMinutes(&cursor, bytes)
         counters.comparisons += 1

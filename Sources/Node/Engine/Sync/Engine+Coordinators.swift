@@ -22,10 +22,6 @@ extension Engine {
         return best.replica
     }
 
-    /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
-    /// or in safe mode.
-    package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
-
     /// The name of a node, or its id if no known member has it.
     package func shownName(_ node: ReplicaID) -> String {
         let member = cluster.membership.member(node) ?? cluster.membership.absentMembers.first { $0.replica == node }

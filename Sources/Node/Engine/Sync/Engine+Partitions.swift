@@ -112,7 +112,7 @@ extension Engine {
                 read: { replication.lastRead(by: $0) ?? (replication.isRelaying ? log.vector : VersionVector()) })
         }
         guard partitions.isWatching, !partitions.returned.isEmpty else { return }
-        guard !isCatchingUp, !isLeaving, journal?.takesMore ?? true else {
+        guard allows(.write) else {
             return partitions.postpone()
         }
         let present = cluster.membership.members.filter(\.isPresent).map(\.replica).sorted()

@@ -150,12 +150,6 @@ extension Engine {
         var parts: [SnapshotPart] = []
     }
 
-    /// Whether this node cannot serve its state now: it has none yet, it is merging another one, it lacks entries
-    /// that its disk has lost, or it has just started after a long absence.
-    package var isCatchingUp: Bool {
-        transfers.merge != nil || transfers.incoming?.isFirst == true || recovering != nil || staleness.refusesReads
-    }
-
     /// Whether requests wait for a merge to end. They are refused instead if a full disk has stopped it.
     package var postponesClients: Bool { transfers.isMergingIntoState && journal?.hasCapacity ?? true }
 

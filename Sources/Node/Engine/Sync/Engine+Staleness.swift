@@ -22,9 +22,6 @@ struct Staleness: Sendable {
 }
 
 extension Engine {
-    /// Whether this node still lacks the entries written during its absence.
-    package var isStale: Bool { staleness.isStale }
-
     /// Whether this node has returned from a long absence and is still catching up. The missing entries may revoke any
     /// token.
     var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }

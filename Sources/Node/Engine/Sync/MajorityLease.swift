@@ -117,7 +117,7 @@ extension Engine {
         var cursor = ByteCursor(bytes)
         let (isGrant, requestedAt) = (try cursor.u8(bytes) != 0, Instant(microseconds: try cursor.u64(bytes)))
         guard isGrant else {
-            guard cluster.membership.member(peer)?.state == .alive else { return }
+            guard allows(.vote), cluster.membership.member(peer)?.state == .alive else { return }
             return sendLease(isGrant: true, requestedAt: requestedAt, to: peer, &reaction)
         }
         // Ignore a grant for an earlier run of this node. In a large cluster, frames can be queued until a link opens.

@@ -20,26 +20,15 @@ package struct ClusterState: ~Copyable, EngineView {
     /// When this node last started, or resumed after it was suspended.
     package var awakeSince: Instant { engine.awakeSince }
 
-    /// Whether this node lacks state that its peers have, and must not show its own.
-    package var isCatchingUp: Bool { engine.isCatchingUp }
+    /// Whether this node's mode allows an activity (`NodeMode`). It is for the requests of clients and peers. Background
+    /// work never asks: the core runs it only when it is allowed (`BackgroundWork`).
+    package func allows(_ activity: NodeMode.Activity) -> Bool { engine.allows(activity) }
 
-    /// Whether this node has been away, and may still lack the entries written meanwhile.
-    package var isStale: Bool { engine.isStale }
+    /// For `Reconciler`, which the core runs.
+    package var backgroundLevel: BackgroundLevel { engine.backgroundLevel }
 
-    /// Whether this node is leaving the cluster.
-    package var isLeaving: Bool { engine.isLeaving }
-
-    /// Whether the disk is so far behind that optional writes should wait.
-    package var isDiskBehind: Bool { engine.journal?.takesMore == false }
-
-    /// Whether this node is up to date, is not leaving, and its journal accepts writes.
-    package var canServe: Bool { engine.canServe }
-
-    /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
-    /// or in safe mode.
-    package var canDecide: Bool { engine.canDecide }
-
-    /// Refuses writes while the node leaves, merges a snapshot, or has a full disk. The core checks this for routes.
+    /// Refuse a request in a mode that forbids it. The core checks these for routes.
+    package func checkReadable() throws(NodeError) { try engine.checkReadable() }
     package func checkWritable() throws(NodeError) { try engine.checkWritable() }
 
     // MARK: - Members
@@ -214,9 +203,9 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Deleting by age
 
-    /// Nil if this node trusts its clock. Otherwise the time at which to check again, in milliseconds since the Unix
-    /// epoch. Deletion by age reaches every node and cannot be undone, so one wrong clock must not cause it.
-    package var clockDoubtMs: UInt64? { engine.cluster.trustsClock ? nil : engine.nowMs(reaction) + 10_000 }
+    /// Nil if this node's mode lets it delete by age. Otherwise the time at which to check again, in milliseconds since
+    /// the Unix epoch.
+    package var clockDoubtMs: UInt64? { engine.allows(.deleteByAge) ? nil : engine.nowMs(reaction) + 10_000 }
 
     /// The point up to which all members of the roster have applied all writes. Data from before it can be deleted
     /// safely.

@@ -8,6 +8,9 @@ package struct RetentionView: ~Copyable, EngineView {
 
     package var rules: RetentionRules { _read { yield engine.history.rules } }
 
+    /// The policy to enforce for each rule. In a mode that forbids deleting, they have no limits.
+    package var enforcedPolicies: [RetentionPolicy] { engine.enforcedRules.all.map(\.policy) }
+
     package func policy(_ kind: EventKind, _ address: RawSpan) -> RetentionPolicy {
         engine.history.rules.all[engine.history.rules.index(kind, address)].policy
     }
@@ -48,7 +51,8 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Deletes events at this node. Their ids stay known, so that a retry is still a duplicate.
     package func delete(_ positions: [Int]) { engine.delete(positions, freesIDs: false) }
 
-    /// Deletes events at every node, and the `dropped` ones among them also in the archives. Call it only if the node may write.
+    /// Deletes events at every node, and the `dropped` ones among them also in the archives. It does nothing in a mode that
+    /// forbids writes.
     package func recordDeletion(of positions: [Int], dropped: Set<Int>) {
         engine.recordDeletion(of: positions, dropped: dropped, &reaction)
     }

@@ -9,7 +9,8 @@ import JSON
 /// everything before its first write, or uses `staged`. All writes of one request reach the peers together.
 ///
 /// A transaction borrows the engine for the duration of one call. It cannot be copied or created outside this module,
-/// so it cannot outlive that call. Code that takes it as `borrowing` can only read.
+/// so it cannot outlive that call. Code that takes it as `borrowing` can only read, write log lines and traces, and
+/// wake waiting requests.
 package struct Transaction: ~Copyable {
     let scope: Scope
     /// The request that is being handled.
@@ -37,10 +38,10 @@ package struct Transaction: ~Copyable {
     /// Limits the work of one request and of one event loop iteration.
     package var meter: Meter { engine.meter }
 
-    package mutating func log(_ level: LogLevel, _ text: String) { reaction.log(level, text) }
+    package func log(_ level: LogLevel, _ text: String) { reaction.log(level, text) }
 
     /// See `Effect.spans`.
-    package mutating func export(spans: [UInt8]) { reaction.effects.append(.spans(spans)) }
+    package func export(spans: [UInt8]) { reaction.effects.append(.spans(spans)) }
 
     /// Logs an error that no client receives, and counts it if it is about an unreadable stored value.
     package func report(_ error: NodeError, while activity: @autoclosure () -> String) {

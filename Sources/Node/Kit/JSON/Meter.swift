@@ -50,6 +50,14 @@ package final class Meter: @unchecked Sendable {
         return total &- mark.total
     }
 
+    /// Runs work that must not affect the node, such as a check of its invariants, and forgets its steps.
+    package func unmetered(_ work: () -> Void) {
+        let before = (total, unitStart, yieldAt)
+        begin(allowing: .max / 2)
+        work()
+        (total, unitStart, yieldAt) = before
+    }
+
     /// Begins another unit of work, such as the next document. This restarts the count that `require` checks, but does
     /// not postpone `isExhausted`.
     package func beginUnit() { unitStart = total }

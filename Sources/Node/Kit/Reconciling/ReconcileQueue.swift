@@ -19,8 +19,8 @@ package struct ReconcileQueue: Sendable {
     private var isLiveStale = false
     /// The documents to reconcile now, with the next one last.
     private var queue: [Name] = []
-    /// When to retry after this node was unable to decide.
-    private var retryAt: Instant?
+    /// The documents that wait for a mode in which this node may decide.
+    private var undecided: Set<Name> = []
     private static let retryMs: UInt64 = 1_000
     /// The last document whose timer fired.
     private var due: (key: Name, dueMs: UInt64)?
@@ -49,7 +49,9 @@ package struct ReconcileQueue: Sendable {
     }
 
     /// When `next` will return a document even if nothing changes.
-    var wake: Instant? { resumeAt ?? retryAt ?? .earliest(timers.wake, releaseAt) }
+    func wake(at level: BackgroundLevel) -> Instant? {
+        resumeAt ?? (level == .decide ? .earliest(timers.wake, releaseAt) : nil)
+    }
     var backlog: Int? { resumeAt == nil ? nil : round }
 
     /// Whether every change has been reconciled.
@@ -70,7 +72,7 @@ package struct ReconcileQueue: Sendable {
     }
 
     mutating func note(_ occurrence: Occurrence) {
-        if case .membersChanged = occurrence { (isLiveStale, retryAt) = (true, nil) }
+        if case .membersChanged = occurrence { isLiveStale = true }
         if case .stored(kind, let key) = occurrence { stale.note(key) }
     }
 
@@ -85,6 +87,9 @@ package struct ReconcileQueue: Sendable {
         schedule(key, NextCheck(atMs: tx.nowMs + Self.retryMs, isLive: true), tx)
     }
 
+    /// Queues a document for the time when this node may decide.
+    mutating func postpone(_ key: Name) { undecided.insert(key) }
+
     /// Queues all live documents because state that they depend on has changed.
     package mutating func recheckLive() { isLiveStale = true }
 
@@ -92,8 +97,8 @@ package struct ReconcileQueue: Sendable {
 
     /// The next document to reconcile; nil if there is none for now. `dueMs` is its deadline, if that has fired.
     ///
-    /// While this node may not make decisions (`ClusterState.canDecide`), changed documents are still returned, so that
-    /// the service can update its indexes. Those with work in progress are returned again once it may decide.
+    /// While this node may not decide, no timer fires. Changed documents are still returned, so that the service can
+    /// update its indexes.
     mutating func next(
         _ tx: borrowing Transaction
     ) -> (key: Name, dueMs: UInt64?)? {
@@ -103,7 +108,7 @@ package struct ReconcileQueue: Sendable {
             tx.settings.marker?.end()
             guard !tx.meter.isExhausted else {
                 let isDue = timers.wake.map { $0 <= tx.now } ?? false
-                let hasMore = wasInterrupted || !queue.isEmpty || !stale.isEmpty || isLiveStale || isDue
+                let hasMore = wasInterrupted || !isIdle || isLiveStale || !undecided.isEmpty || isDue
                 if hasMore { resumeAt = tx.now.advanced(milliseconds: 1) }
                 return nil
             }
@@ -128,26 +133,26 @@ package struct ReconcileQueue: Sendable {
     private mutating func take(
         _ tx: borrowing Transaction
     ) -> (key: Name, dueMs: UInt64?)? {
-        if let key = queue.popLast() { return (key, nil) }
         let now = tx.now
-        let isRetryDue = retryAt.map { $0 <= now } ?? true
-        guard !stale.isEmpty || isRetryDue && (isLiveStale || timers.wake.map { $0 <= now } ?? false) else {
-            if isRetryDue { retryAt = nil }
+        guard !isIdle || isLiveStale || !undecided.isEmpty || timers.wake.map({ $0 <= now }) ?? false else {
             return nil
         }
-        let canDecide = tx.cluster.canDecide
-        if canDecide { retryAt = nil } else if isRetryDue { retryAt = now.advanced(milliseconds: Self.retryMs) }
-        guard !tx.cluster.isCatchingUp else { return nil }
+        let level = tx.cluster.backgroundLevel
+        guard level >= .read else { return nil }
+        if let key = queue.popLast() { return (key, nil) }
+        guard level == .decide || !stale.isEmpty else { return nil }
         let (changed, isEverything) = stale.take()
         var keys = Set(changed)
         // Include deleted documents that still have a timer.
-        if isEverything { keys.formUnion(tx.keys(of: kind) + timers.keys) }
-        if isEverything || isLiveStale && canDecide { keys.formUnion(live) }
-        isLiveStale = !canDecide
+        if isEverything { keys.formUnion(tx.keys(of: kind) + timers.keys + live) }
+        if level == .decide {
+            if exchange(&isLiveStale, with: false) { keys.formUnion(live) }
+            if !undecided.isEmpty { keys.formUnion(exchange(&undecided, with: [])) }
+        }
         round += 1
         queue = keys.sorted(by: >)
         if let key = queue.popLast() { return (key, nil) }
-        due = canDecide ? timers.pop(now) : nil
+        due = level == .decide ? timers.pop(now) : nil
         return due
     }
 

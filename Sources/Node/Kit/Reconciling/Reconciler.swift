@@ -4,26 +4,60 @@ import JSON
 
 /// Background work on the documents of one kind, such as ending leases, counting votes or updating an index.
 ///
-/// The core calls `reconcile` for a document when it has changed, when the membership changes while it has work in
-/// progress, and at the time that the previous call returned. The call's own writes cause another call. `reconcile`
-/// runs on every node, and must check for itself whether this node is the coordinator and `canDecide`.
+/// The core reconciles a document when it has changed, when the membership changes while it has work in progress, and
+/// at the time that the previous call returned. The call's own writes cause another call. There are two parts. `index`
+/// can only read. `decide` can write, and runs only in a `NodeMode` that allows it; until then the core remembers the
+/// document. Both run on every node, so they must check whether this node is the document's coordinator.
 ///
-/// The core limits the work per event loop iteration and skips quarantined documents. If `reconcile` throws, the error
-/// is logged and the document is not retried until it changes.
+/// The core limits the work per event loop iteration and skips quarantined documents. If a part throws, the error is
+/// logged and the document is not retried until it changes.
 package struct Reconciler<Owner: Sendable>: Sendable {
     package typealias Queue = any WritableKeyPath<Owner, ReconcileQueue> & Sendable
-    /// `dueMs` is the document's deadline, if that is the reason for the call.
-    package typealias Reconcile =
-        @Sendable (inout Owner, _ key: Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
+
+    /// The result of `index`.
+    package enum Finding<Work> {
+        /// This node has nothing to decide.
+        case settled(NextCheck)
+        /// `decide` is needed, and gets this value. If it has to wait, `index` runs again first.
+        case undecided(Work)
+    }
 
     private let queue: Queue
-    private let reconcile: Reconcile
+    /// Returns nil if the document needs a decision that the mode does not allow.
+    private let reconcile: @Sendable (inout Owner, Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck?
     private let feedsLists: Bool
 
-    /// Pass `feedsLists` if `reconcile` maintains the index behind the service's lists. List requests then wait until
-    /// it has processed all earlier writes.
-    package init(_ queue: Queue, feedsLists: Bool = false, reconcile: @escaping Reconcile) {
-        (self.queue, self.reconcile, self.feedsLists) = (queue, reconcile, feedsLists)
+    /// `dueMs` is the document's deadline, if that is the reason for the call. Pass `feedsLists` if `index` maintains
+    /// the index behind the service's lists. List requests then wait until it has processed all earlier writes.
+    package init<Work>(
+        _ queue: Queue, feedsLists: Bool = false,
+        index: @escaping @Sendable (inout Owner, _ key: Name, borrowing Transaction) throws -> Finding<Work>,
+        decide: @escaping @Sendable (inout Owner, Work, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
+    ) {
+        (self.queue, self.feedsLists) = (queue, feedsLists)
+        reconcile = { owner, key, dueMs, tx in
+            switch try index(&owner, key, tx) {
+            case .settled(let next): next
+            case .undecided(let work): tx.cluster.allows(.decide) ? try decide(&owner, work, dueMs, &tx) : nil
+            }
+        }
+    }
+
+    /// A reconciler that keeps no index.
+    package init(
+        _ queue: Queue,
+        decide: @escaping @Sendable (inout Owner, _ key: Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
+    ) { self.init(queue, index: { _, key, _ in .undecided(key) }, decide: decide) }
+
+    /// A reconciler that decides nothing.
+    package init(
+        _ queue: Queue, index: @escaping @Sendable (inout Owner, _ key: Name, borrowing Transaction) throws -> Void
+    ) {
+        (self.queue, feedsLists) = (queue, false)
+        reconcile = { owner, key, _, tx in
+            try index(&owner, key, tx)
+            return .onChange
+        }
     }
 
     // MARK: - For the core
@@ -32,7 +66,7 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     package func follow(_ occurrence: Occurrence, _ owner: inout Owner) { owner[keyPath: queue].note(occurrence) }
 
-    package func wake(_ owner: Owner) -> Instant? { owner[keyPath: queue].wake }
+    package func wake(_ owner: Owner, at level: BackgroundLevel) -> Instant? { owner[keyPath: queue].wake(at: level) }
 
     /// Nil if list requests may read this reconciler's index now. Otherwise the reconciler has a backlog, and this is
     /// the number of times that its work queue has been refilled. A list request waits until the number has risen by
@@ -41,9 +75,13 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     package func run(_ owner: inout Owner, _ tx: inout Transaction) {
         while let (key, dueMs) = owner[keyPath: queue].next(tx) {
-            var next = NextCheck.onChange
+            var next: NextCheck? = .onChange
             do { next = try reconcile(&owner, key, dueMs, &tx) } catch {
                 tx.report(NodeError(error), while: "\(owner[keyPath: queue].kind.rawValue) \(key.shown)")
+            }
+            guard let next else {
+                owner[keyPath: queue].postpone(key)
+                continue
             }
             if !next.isUnchanged { owner[keyPath: queue].schedule(key, next, tx) }
         }

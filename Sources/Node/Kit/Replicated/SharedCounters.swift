@@ -115,7 +115,7 @@ package struct ShareRequest: Sendable {
 
     /// Gives a peer the requested part of this node's share, and half of the rest, so that it need not ask again soon.
     package func give(to peer: ReplicaID, _ tx: inout Transaction) throws(NodeError) {
-        guard tx.cluster.canDecide else { return }
+        guard tx.cluster.allows(.coordinate) else { return }
         var changes: [DocumentMap.Change] = []
         for (name, amount) in amounts where amount > 0 {
             guard var counter = try BoundedCounter(name, of: document, tx) else { return }

@@ -95,7 +95,7 @@ package struct Access: Service {
             // cannot know yet, respond with 503: the server starts tenants only after the node has loaded its main
             // state.
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
-            if exists || tx.cluster.isCatchingUp {
+            if exists || !tx.cluster.allows(.read) {
                 throw .unavailable("this node has not started the tenant \(name.shown); retry, or use another node")
             }
             throw refusal(
@@ -190,7 +190,7 @@ package struct Access: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         if case .keysChanged = occurrence { forgetRights() }
-        if case .membersChanged = occurrence, !tenants.isEmpty, !tx.cluster.isCatchingUp { announceTenants(&tx) }
+        if case .membersChanged = occurrence, !tenants.isEmpty, tx.cluster.allows(.read) { announceTenants(&tx) }
     }
 
     /// Replaces the trusted signing keys from one source, and schedules a check of all open connections.
@@ -211,11 +211,15 @@ package struct Access: Service {
         isStale = true
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [
+        .record(wake: { $0.refusals.wake }) { $0.auditRefusals(&$1) },
+        .record { $0.signers.write(&$1) },
+    ]
+
+    private mutating func auditRefusals(_ tx: inout Transaction) {
         for (type, fields) in refusals.takeDue(tx.now) {
             Self.audit(type, by: tx.settings.name, fields, &tx)
         }
-        signers.write(&tx)
     }
 
     /// Verifies all sessions and waiting requests again if a credential may have ended or changed. Returns true if it
@@ -278,7 +282,8 @@ package struct Access: Service {
         return due != before
     }
 
-    package var wake: Instant? { .earliest(due, refusals.wake) }
+    /// When `checkConnections` is due.
+    package var connectionsDue: Instant? { due }
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("tenants", "Tenants that this node serves.", tenants.count)

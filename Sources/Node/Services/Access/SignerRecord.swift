@@ -56,7 +56,7 @@ struct SignerRecord: Sendable {
     }
 
     mutating func write(_ tx: inout Transaction) {
-        guard isStale, !tx.cluster.isCatchingUp, (try? tx.cluster.checkWritable()) != nil else { return }
+        guard isStale else { return }
         defer { (removed, isStale) = ([], false) }
         do throws(NodeError) {
             let (field, trusted) = (Self.nodes[Name(tx.settings.name)], Self.trusted(tx.settings))

@@ -19,8 +19,8 @@ extension DocumentKind {
 package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
     package static let reconcilers = [
-        Reconciler<Self>(\.documents) { try $0.checkBalance(of: $1, &$3) },
-        Reconciler<Self>(\.payments) { try $0.expirePayment($1, &$3) },
+        Reconciler<Self>(\.documents, index: { try $0.checkBalance(of: $1, $2) }),
+        Reconciler<Self>(\.payments, decide: { try $0.expirePayment($1, &$3) }),
     ]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "hypha.accounts"
@@ -275,7 +275,7 @@ package struct Accounts: Service {
         let dueMs = field.wallMs + Self.paymentKeptMs
         let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
         // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
-        guard untilMs == nil, tx.cluster.canDecide, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
+        guard untilMs == nil, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
         else { return NextCheck(atMs: untilMs ?? dueMs, isLive: false) }
         try tx.cluster.forgetFinished(name)
         return .onChange
@@ -316,7 +316,7 @@ package struct Accounts: Service {
     }
 
     /// Logs an account that has fallen below zero.
-    private mutating func checkBalance(of agent: Name, _ tx: inout Transaction) throws -> NextCheck {
+    private mutating func checkBalance(of agent: Name, _ tx: borrowing Transaction) throws {
         let name = DocumentKind.account.name(agent)
         let balance = try tx.documents.counter("credits", of: name).map { try Self.balance($0, of: name, tx) } ?? 0
         if balance >= 0 {
@@ -327,7 +327,6 @@ package struct Accounts: Service {
                 "the account of \(agent.shown) is overdrawn by \(-balance) credits: a disk image, or a node that was "
                     + "removed or replaced, has spent them a second time")
         }
-        return .onChange
     }
 
     package func measure(into out: inout MetricsWriter) {

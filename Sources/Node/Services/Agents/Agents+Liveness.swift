@@ -78,7 +78,7 @@ extension Agents {
     /// Names the agents that are gone: they have had a connection or sent a heartbeat, and have now done neither for five
     /// minutes. An agent that has retired or set its status to `offline` has left on purpose, and is not gone.
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
-        if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
+        if tx.cluster.allows(.read) { index.refresh(tx.documents) }
         let offline = index.term(.status, "offline")
         let online = Set(
             tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })

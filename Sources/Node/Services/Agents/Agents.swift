@@ -26,6 +26,8 @@ package struct Agents: Service {
     private var refused = 0
     /// Retired agents whose sessions at this node must be closed.
     private var retired: [Name] = []
+    /// When registered agents closed their last session, until that is written.
+    private var lastSeenMs: [Name: UInt64] = [:]
 
     package init() {}
 
@@ -43,16 +45,21 @@ package struct Agents: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .closed(_, let agent?): writeLastSeen(agent, &tx)
+        case .closed(_, let agent?): noteLastSeen(agent, tx)
         // Every node sees the departure, but only one records it.
         case .departed(let agent) where tx.cluster.coordinator(of: agent.text, preferred: nil) == tx.cluster.me:
-            writeLastSeen(agent, &tx)
+            noteLastSeen(agent, tx)
         default: break
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
+    package static let background: [BackgroundWork<Self>] = [
+        .index { $0.index.refresh($1.documents) },
+        .serve { $0.disconnectRetired(&$1) },
+        .record { $0.writeLastSeen(&$1) },
+    ]
+
+    private mutating func disconnectRetired(_ tx: inout Transaction) {
         for agent in retired where !tx.agents.exists(agent) {
             // Close the retired agent's sessions, except event streams of a protocol adapter. Their clients deregister
             // before closing the stream, and would reconnect if the node closed it first.
@@ -75,16 +82,19 @@ package struct Agents: Service {
         out.counter("agents_refused_total", "Registrations refused at the limit of agents.", refused)
     }
 
-    /// Writes when an agent was last seen, if it has no other session at any node.
-    private func writeLastSeen(_ agent: Name, _ tx: inout Transaction) {
-        let name = DocumentKind.agent.name(agent)
-        guard !tx.cluster.isCatchingUp, !tx.clients.presence.isOnline(agent, now: tx.now), tx.documents.exists(name),
-            (try? tx.cluster.checkWritable()) != nil
-        else { return }
-        let (field, nowMs) = (AgentField.lastSeen.name(), tx.nowMs)
-        let last = tx.documents.value(of: field, in: name).flatMap { $0.span.bytes.jsonNumber } ?? 0
-        guard nowMs >= last + Self.heartbeatIntervalMs else { return }
-        _ = try? tx.put(name, [.set(field: field, value: JSONValue.number(Int(nowMs)).encoded())])
+    /// Notes when an agent was last seen, if it has no other session at any node.
+    private mutating func noteLastSeen(_ agent: Name, _ tx: borrowing Transaction) {
+        if tx.agents.exists(agent), !tx.clients.presence.isOnline(agent, now: tx.now) { lastSeenMs[agent] = tx.nowMs }
+    }
+
+    private mutating func writeLastSeen(_ tx: inout Transaction) {
+        guard !lastSeenMs.isEmpty else { return }
+        for (agent, seenMs) in exchange(&lastSeenMs, with: [:]).sorted(by: { $0.key < $1.key }) {
+            let (name, field) = (DocumentKind.agent.name(agent), AgentField.lastSeen.name())
+            let last = tx.documents.value(of: field, in: name).flatMap { $0.span.bytes.jsonNumber } ?? 0
+            guard tx.documents.exists(name), seenMs >= last + Self.heartbeatIntervalMs else { continue }
+            _ = try? tx.put(name, [.set(field: field, value: JSONValue.number(Int(seenMs)).encoded())])
+        }
     }
 
     // MARK: - Writing

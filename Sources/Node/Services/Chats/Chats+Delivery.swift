@@ -156,8 +156,8 @@ extension Chats {
     }
 
     mutating func writeDeliveryReceipts(_ tx: inout Transaction) {
+        guard let due = receiptsDue, due <= tx.now else { return }
         let later = tx.now.advanced(milliseconds: Self.receiptsEveryMs)
-        guard tx.cluster.canDecide else { return receiptsDue = tx.cluster.isLeaving ? nil : later }
         refresh(tx)
         var written = 0
         for chat in index.pendingReceipts.keys.sorted() where written < Self.receiptsPerPut {

@@ -98,12 +98,16 @@ package struct Chats: Service {
         return stamp
     }
 
-    package var wake: Instant? { .earliest(receiptsDue, processing.wake) }
+    package static let background: [BackgroundWork<Self>] = [
+        .serve { $0.refreshChats(&$1) },
+        .record(wake: { $0.receiptsDue }) { $0.writeDeliveryReceipts(&$1) },
+        .index(wake: { $0.processing.wake }) { $0.processing.removeOverdue($1.now) },
+    ]
 
-    package mutating func advance(_ tx: inout Transaction) {
+    private mutating func refreshChats(_ tx: inout Transaction) {
         // Reload the chats that have changed. After a snapshot, all chats must be reloaded, which is put off until a
         // request needs them, unless there is a partition whose conflicts must be detected.
-        if !stale.isEverything || tx.cluster.partitionedSinceMs != nil && !tx.cluster.isCatchingUp { refresh(tx) }
+        if !stale.isEverything || tx.cluster.partitionedSinceMs != nil { refresh(tx) }
         for event in suspects where !stale.isEverything && tx.events.holds(event.position) {
             guard let (chat, entry) = index.find(event.position, event.view, tx), index[chat].exists,
                 !entry.isCopy, index[chat].isAfterRemoval(entry)
@@ -113,8 +117,6 @@ package struct Chats: Service {
         suspects.removeAll()
         for conflict in conflicts { tx.cluster.noteConflict(conflict) }
         conflicts.removeAll()
-        if let due = receiptsDue, due <= tx.now { writeDeliveryReceipts(&tx) }
-        processing.removeOverdue(tx.now)
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {

@@ -28,8 +28,6 @@ package struct Console: Service {
 
     package init() {}
 
-    package var wake: Instant? { deadline }
-
     mutating func ask(_ tx: inout Transaction) -> Response<Views> {
         let round = rounds
         if deadline == nil {
@@ -74,7 +72,9 @@ package struct Console: Service {
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [.index(wake: { $0.deadline }) { $0.endRoundIfDue($1) }]
+
+    private mutating func endRoundIfDue(_ tx: borrowing Transaction) {
         guard let deadline, silent.isEmpty || deadline <= tx.now else { return }
         endRound(tx)
     }

@@ -21,8 +21,7 @@ extension Contexts {
         guard !fields.isEmpty else { return .onChange }
         tx.meter.charge(steps: 4 * fields.count)
         let (nowMs, doubtMs) = (tx.nowMs, tx.cluster.clockDoubtMs)
-        let decides =
-            tx.cluster.coordinator(of: namespace.text, preferred: nil) == tx.cluster.me && tx.cluster.canDecide
+        let decides = tx.cluster.coordinator(of: namespace.text, preferred: nil) == tx.cluster.me
         var next = UInt64.max
         var due: [DocumentMap.Field] = []
         for field in fields {

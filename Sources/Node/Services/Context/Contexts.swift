@@ -11,7 +11,7 @@ import Kit
 package struct Contexts: Service {
     var expiries = ReconcileQueue(.contextExpiry)
 
-    package static let reconcilers = [Reconciler<Self>(\.expiries) { try $0.expire($1, &$3) }]
+    package static let reconcilers = [Reconciler<Self>(\.expiries, decide: { try $0.expire($1, &$3) })]
     package static let declarations = Declarations(
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)])
 

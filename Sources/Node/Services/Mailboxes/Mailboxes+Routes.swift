@@ -119,7 +119,7 @@ private struct TakeCommand: TakeInput {
     ]
 
     func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name {
-        guard !tx.cluster.isCatchingUp else { throw .catchingUp }
+        guard tx.cluster.allows(.read) else { throw .catchingUp }
         guard let agent = tx.call.session.flatMap({ tx.clients.sessions[$0]?.agent }) else {
             throw NodeError(
                 .invalidRequest,

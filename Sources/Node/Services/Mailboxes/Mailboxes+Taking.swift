@@ -69,7 +69,7 @@ extension Mailboxes {
         if let known = try Context.of(tx) { context.agent = known.agent } else { context.agent = try input.mailbox(tx) }
         let (agent, subject) = (context.agent, "the mailbox of \(context.agent.shown)")
         if case .peer = tx.call.client {
-            guard tx.cluster.canDecide, index.mailbox(of: agent, tx) != nil else { return nil }
+            guard tx.cluster.allows(.coordinate), index.mailbox(of: agent, tx) != nil else { return nil }
             return Coordinator(coordinator(of: agent, tx), of: subject)
         }
         // Open the mailbox only on the first run of the request, so that one that is closed during a long poll stays
@@ -82,7 +82,7 @@ extension Mailboxes {
                 "the limit of agents in this node's mailbox index is reached; use another node, or restart this one")
         }
         let node = coordinator(of: agent, tx)
-        guard node != tx.cluster.me || tx.cluster.isStale else {
+        guard node != tx.cluster.me || !tx.cluster.allows(.coordinate) else {
             return Coordinator(node, of: subject, attachment: context.json)
         }
         // Before it decides, the coordinator must have replicated this node's writes and the messages that are waiting
@@ -144,7 +144,7 @@ extension Mailboxes {
         _ input: some TakeInput, _ proposal: JSONValue, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Messages>? {
         let reserved = Set(try Self.entryNames.read(proposal))
-        guard let agent = try Context.of(tx)?.agent, tx.cluster.canDecide,
+        guard let agent = try Context.of(tx)?.agent, tx.cluster.allows(.coordinate),
             reserved.allSatisfy({ tx.events.hasRead($0) })
         else { return nil }
         // Go back to waiting if nothing was reserved, or if the client of a long poll is disconnecting and would lose

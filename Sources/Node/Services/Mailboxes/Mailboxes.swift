@@ -115,14 +115,10 @@ package struct Mailboxes: Service {
                     + "/api/bus/mailbox/{agent_id}")
         }
         let time = tx.cluster.uniqueStamp().time
-        var changes: [DocumentMap.Change] = [
+        let changes: [DocumentMap.Change] = [
             .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: time) },
+            Self.setCoordinator(tx.cluster.coordinator(of: agent.text, preferred: nil)),
         ]
-        // Name a coordinator, unless this node is still catching up: it might then overwrite a coordinator that it has
-        // not learned of yet.
-        if !tx.cluster.isCatchingUp {
-            changes.append(Self.setCoordinator(tx.cluster.coordinator(of: agent.text, preferred: nil)))
-        }
         put(agent, changes, &tx)
     }
 
@@ -156,7 +152,7 @@ package struct Mailboxes: Service {
         case .opened(let session, let name?):
             // Open an agent's mailbox when it connects. Skip the event streams of protocol adapters, which carry no
             // direct messages.
-            guard let form = tx.clients.sessions[session]?.form, form != .adapterStream, !tx.cluster.isCatchingUp,
+            guard let form = tx.clients.sessions[session]?.form, form != .adapterStream,
                 let agent = try? Self.key(of: name)
             else { return }
             try? open(agent, &tx)
@@ -166,17 +162,19 @@ package struct Mailboxes: Service {
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        if !tx.cluster.isCatchingUp { index.rebuild(tx) }
-        reservations.sweep(tx.now)
+    package static let background: [BackgroundWork<Self>] = [
+        .index { $0.index.rebuild($1) },
+        .index(wake: { $0.reservations.wake }) { $0.reservations.sweep($1.now) },
+        .decide(wake: { $0.dropDue }) { $0.trim(&$1) },
+    ]
+
+    private mutating func trim(_ tx: inout Transaction) {
         if let due = dropDue, due <= tx.now {
             dropDue = nil
-            if tx.cluster.canDecide { dropExcess(&tx) }
+            dropExcess(&tx)
         }
         if index.hasOverfull, dropDue == nil { dropDue = tx.now.advanced(milliseconds: Self.dropEveryMs) }
     }
-
-    package var wake: Instant? { .earliest(reservations.wake, dropDue) }
 
     // MARK: - Live delivery
 

@@ -167,33 +167,38 @@ struct Limits: Sendable {
 
     // MARK: - At every node
 
-    /// Updates the index, and deletes a permit that no longer counts.
-    mutating func check(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
-        let document = DocumentKind.modelPermit.name(id)
-        let fields = tx.documents.fields(of: document)
+    /// Reads a permit. Returns whether it may need `end`, because no call at this node uses it.
+    mutating func load(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        let fields = tx.documents.fields(of: DocumentKind.modelPermit.name(id))
         (permits[id], hasChanged) = (nil, true)
         undecided.remove(id)
         guard let terms = try Terms.stored.value(in: fields),
             let field = fields.first(where: { $0.name == Terms.stored.name })
-        else { return .onChange }
+        else { return false }
         let permit = Permit(
             terms: terms, stamp: field.stamp, node: tx.cluster.node(of: field.stamp.replica),
             verdict: try Verdict.stored.value(in: fields), used: try Permit.used.value(in: fields))
         permits[id] = permit
         if permit.verdict == nil { undecided.insert(id) }
-        guard !own.contains(id) else { return .onChange }
+        return !own.contains(id)
+    }
+
+    /// Removes a permit that no longer counts towards a limit.
+    func end(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        guard let permit = permits[id] else { return .onChange }
         let (isMine, nowMs) = (permit.node == tx.cluster.me, tx.nowMs)
         // The call of this permit was lost in a restart.
-        if isMine, permit.used == nil, permit.grantedMs != nil, tx.cluster.canDecide {
-            try tx.set(Permit.used, in: id, to: terms.tokens)
+        if isMine, permit.used == nil, permit.grantedMs != nil {
+            try tx.set(Permit.used, in: id, to: permit.terms.tokens)
             return .unchanged
         }
-        let dueMs = isMine ? permit.grantedMs.map { $0 + Self.windowMs } ?? 0 : field.wallMs + Self.orphanMs
+        let dueMs =
+            isMine ? permit.grantedMs.map { $0 + Self.windowMs } ?? 0 : tx.wallMs(of: permit.stamp) + Self.orphanMs
         guard dueMs <= nowMs else { return NextCheck(atMs: dueMs, isLive: isMine) }
-        guard tx.cluster.canDecide, isMine || !tx.cluster.isPresent(permit.node) && Self.isCoordinator(tx) else {
+        guard isMine || !tx.cluster.isPresent(permit.node) && Self.isCoordinator(tx) else {
             return NextCheck(atMs: nowMs + Self.windowMs, isLive: true)
         }
-        try tx.put(document, [.remove])
+        try tx.put(DocumentKind.modelPermit.name(id), [.remove])
         return .onChange
     }
 
@@ -205,7 +210,7 @@ struct Limits: Sendable {
 
     /// Grants or refuses the waiting permits, oldest first.
     mutating func decide(_ tx: inout Transaction) throws(NodeError) {
-        guard hasChanged, !undecided.isEmpty, tx.cluster.canDecide else { return }
+        guard hasChanged, !undecided.isEmpty else { return }
         hasChanged = false
         guard Self.isCoordinator(tx) else { return }
         let (present, nowMs) = (tx.cluster.presentNodes, tx.nowMs)

@@ -14,11 +14,13 @@ import Spending
 /// the node only copies bytes.
 package struct Models: Service {
     package static let reconcilers = [
-        Reconciler<Self>(\.permits) { (models, id, _, tx) in
-            models.isDirty = true
-            return try models.limits.check(id, &tx)
-        },
-        Reconciler<Self>(\.recordings) { (_, task, _, tx) in try Recordings.check(task, &tx) },
+        Reconciler<Self>(
+            \.permits,
+            index: { (models, id, tx) in
+                models.isDirty = true
+                return try models.limits.load(id, tx) ? .undecided(id) : .settled(.onChange)
+            }, decide: { (models, id: Name, _, tx) in try models.limits.end(id, &tx) }),
+        Reconciler<Self>(\.recordings, decide: { (_, task, _, tx) in try Recordings.check(task, &tx) }),
     ]
 
     static let maximumCalls = 10_000
@@ -55,7 +57,7 @@ package struct Models: Service {
 
     package init() {}
 
-    package var wake: Instant? { isDirty && !waiting.isEmpty ? Instant(microseconds: 0) : nextTick }
+    private var wake: Instant? { isDirty && !waiting.isEmpty ? Instant(microseconds: 0) : nextTick }
 
     /// Whether a gateway has a route under this very name, as opposed to a wildcard.
     package func serves(_ model: Name) -> Bool {
@@ -190,10 +192,18 @@ package struct Models: Service {
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [
+        .decide { $0.grantPermits(&$1) },
+        .serve(wake: { $0.wake }) { $0.serveCalls(&$1) },
+    ]
+
+    private mutating func grantPermits(_ tx: inout Transaction) {
         do throws(NodeError) { try limits.decide(&tx) } catch {
             tx.report(error, while: "granting permits for model calls")
         }
+    }
+
+    private mutating func serveCalls(_ tx: inout Transaction) {
         if exchange(&haveBudgetsChanged, with: false) { stopCallsWithoutBudget(&tx) }
         if let due = nextTick, due <= tx.now {
             (nextTick, isDirty) = (nil, true)

@@ -59,7 +59,7 @@ struct Recordings: Sendable {
         let size = Stored<Int>(.modelRecordings, "bytes", .count)
         let total = ((try? size.value(of: worker.task, tx)) ?? 0) + body.count
         guard total <= Self.maximumTaskBytes, tx.documents.fieldCount(of: document) < 2 * Self.maximumTaskResponses,
-            tx.cluster.canServe, !tx.cluster.isDiskBehind
+            tx.cluster.allows(.write)
         else { return false }
         let key = Name(request + "\(tx.cluster.uniqueStamp())")
         let response = DocumentMap.Change.set(
@@ -74,7 +74,7 @@ struct Recordings: Sendable {
         let document = DocumentKind.modelRecordings.name(task)
         guard let last = tx.documents.field("bytes", of: document) else { return .onChange }
         let isOver = try tx.with(Tasks.self) { try $0.isOver(task, $1) }
-        guard isOver || last.wallMs + keptMs <= tx.nowMs, tx.cluster.canDecide,
+        guard isOver || last.wallMs + keptMs <= tx.nowMs,
             tx.cluster.coordinator(of: document, preferred: last.stamp.replica) == tx.cluster.me
         else { return NextCheck(atMs: tx.nowMs + 10_000, isLive: true) }
         try tx.put(document, [.remove])

@@ -25,8 +25,9 @@ package struct Quarantine: Service {
     /// Whether the suspects must be checked again. If `isListStale` is also set, `suspects` is reloaded first.
     private var isStale = true
     private var isListStale = true
-    /// When to retry a failed write.
-    package private(set) var wake: Instant?
+    /// Whether the suspects' crashes may have to be written, and when to retry if that has failed.
+    private var isUnrecorded = false
+    private var retryAt: Instant?
     private var count = 0
 
     package init() {}
@@ -56,31 +57,39 @@ package struct Quarantine: Service {
 
     /// Updates `ClusterState.quarantined`. It must run before the services that process documents, so that they skip
     /// quarantined ones.
-    package mutating func advance(_ tx: inout Transaction) {
-        guard isStale || wake.map({ $0 <= tx.now }) ?? false else { return }
+    package static let background: [BackgroundWork<Self>] = [
+        .serve { $0.review(&$1) },
+        .record(wake: { $0.retryAt }) { $0.recordDeaths(&$1) },
+    ]
+
+    private mutating func review(_ tx: inout Transaction) {
+        guard isStale else { return }
         if isListStale { suspects = Set(tx.keys(of: .quarantine) + tx.settings.deaths.map { Name($0.document) }) }
-        (isStale, isListStale, wake) = (false, false, nil)
-        var quarantined: [Name] = []
+        (isStale, isListStale, isUnrecorded) = (false, false, true)
+        let quarantined = suspects.sorted().filter {
+            tx.documents.exists($0.text) && (try? Self.deaths(of: $0, tx).count) ?? 0 >= Self.fatalDeaths
+        }
+        (tx.cluster.quarantined, count) = (quarantined, quarantined.count)
+    }
+
+    private mutating func recordDeaths(_ tx: inout Transaction) {
+        guard isUnrecorded || retryAt.map({ $0 <= tx.now }) ?? false else { return }
+        (isUnrecorded, retryAt) = (false, nil)
         for document in suspects.sorted() {
             do throws(NodeError) {
-                let deaths = tx.documents.exists(document.text) ? try Self.deaths(of: document, tx) : []
-                if deaths.count >= Self.fatalDeaths { quarantined.append(document) }
-                try record(deaths, of: document, &tx)
+                try record(tx.documents.exists(document.text) ? Self.deaths(of: document, tx) : [], of: document, &tx)
             } catch  where error.code == .unreadableValue {
                 tx.report(error, while: "quarantine of \(document.shown)")
             } catch {
-                wake = tx.now.advanced(milliseconds: 1_000)
+                retryAt = tx.now.advanced(milliseconds: 1_000)
             }
         }
-        (tx.cluster.quarantined, count) = (quarantined, quarantined.count)
     }
 
     /// Writes this node's unrecorded deaths, announces a new quarantine, and removes the record of a deleted document.
     private mutating func record(
         _ deaths: [(id: Name, node: String)], of document: Name, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard !tx.cluster.isCatchingUp else { throw .catchingUp }
-        try tx.cluster.checkWritable()
         let name = DocumentKind.quarantine.name(document)
         guard tx.documents.exists(document.text) else {
             if tx.documents.exists(name) { try tx.put(name, [.remove]) }

@@ -4,13 +4,14 @@ import JSON
 
 /// Connects queue groups to clients of another protocol. The adapter sends events in that protocol's
 /// format, and decides when an event is acknowledged (`Queues.ack`).
-package protocol ConsumerAdapter {
+package protocol ConsumerAdapter: Sendable {
     /// Determines which events of a sticky group go to the same consumer.
     func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity
     /// Sends an event to a client that joined the group with `AckMode.byAdapter`.
-    mutating func deliver(
-        _ event: AssignedEvent, _ tx: inout Transaction
-    ) -> DeliveryResult
+    func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult
+
+    /// Groups were deleted, and their consumers have left them.
+    func noteDroppedGroups()
 }
 
 /// An event that a queue group has assigned to one of its consumers.
@@ -40,4 +41,5 @@ struct NoAdapter: ConsumerAdapter {
     }
 
     func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult { .isFull }
+    func noteDroppedGroups() {}
 }

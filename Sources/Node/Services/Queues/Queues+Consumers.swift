@@ -76,7 +76,7 @@ extension Queues {
                 field: "filter.topic",
                 "chat messages are delivered only to members; subscribe without a group")
         }
-        guard !tx.cluster.isCatchingUp else { throw .catchingUp }
+        guard tx.cluster.allows(.read) else { throw .catchingUp }
         // A consumer receives the group's events and takes them away from other consumers, so it needs both grants.
         try tx.check(.write, .group, Name(name))
         try tx.events.checkMayRead(all: filter)

@@ -175,7 +175,6 @@ extension Queues {
     /// consumers there.
     private mutating func delete(_ name: String, _ tx: inout Transaction) {
         guard !tx.cluster.isMemberMissing,
-            (try? tx.cluster.checkWritable()) != nil,
             (try? tx.put(Self.document(name), [.remove])) != nil
         else { return }
         expiredCount += 1
@@ -188,7 +187,6 @@ extension Queues {
     mutating func writeProgress(_ name: String, _ tx: inout Transaction) {
         guard let due = groups[name]?.writeDue, due <= tx.now else { return }
         groups[name]?.mayWrite = tx.now.advanced(milliseconds: QueueGroup.writeMs)
-        guard !tx.cluster.isDiskBehind else { return groups[name]!.decider.isUrgent = false }
         let (document, receipts) = (Self.document(name), Receipts(in: Self.document(name), prefix: "p/"))
         let expired = receipts.expire(&tx)
         for log in expired.logs { groups[name]?.decider.mine[log] = nil }

@@ -51,7 +51,7 @@ extension Queues {
     /// Declares a group's entries up to a vector as spilled. It skips a log for which this node lacks some of them, because it
     /// could not read them back.
     package mutating func spill(_ name: String, through last: VersionVector, _ tx: inout Transaction) {
-        guard let decider = groups[name]?.decider, (try? tx.cluster.checkWritable()) != nil else { return }
+        guard let decider = groups[name]?.decider else { return }
         for entry in last.entries where entry.sequence > decider.spilled[entry.replica] {
             let log = entry.replica
             let ranges = decider.unreached(of: log, after: decider.spilled[log], through: entry.sequence)
@@ -171,7 +171,7 @@ extension Queues {
 
     mutating func receivePage(
         _ page: consuming BacklogPage, filter hash: UInt64, of name: String, from node: ReplicaID,
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) {
         guard let filter = groups[name]?.filter, Self.hash(filter) == hash, groups[name]?.paging?.source == node else {
             return

@@ -12,32 +12,36 @@ extension Queues {
     /// dead letters share a second budget of the same size.
     private static let stepsPerTurn = Meter.stepsPerUnit / 2
 
-    package mutating func advance(_ tx: inout Transaction) {
-        guard !hasAdapter else { return }
-        var adapter = NoAdapter()
-        advance(&adapter, &tx)
+    package static let background: [BackgroundWork<Self>] = [
+        .serve(wake: { $0.serviceDue }) { $0.serveConsumers(&$1) },
+        .decide(wake: { $0.decisionsDue }) { $0.coordinateGroups(&$1) },
+    ]
+
+    private var serviceDue: Instant? { inbox.isEmpty && outbox.isEmpty ? deliveriesDue : Instant(microseconds: 0) }
+
+    private var decisionsDue: Instant? {
+        isDue ? Instant(microseconds: 0) : .earliest(groupsDue, .earliest(nextOrphan, idleDue))
     }
 
-    /// Performs all work that is due. Once a protocol adapter has called this, the overload without an adapter does
-    /// nothing, so the adapter must call this from each of its own `advance` calls.
-    package mutating func advance(_ adapter: inout some ConsumerAdapter, _ tx: inout Transaction) {
-        if !hasAdapter { hasAdapter = type(of: adapter) != NoAdapter.self }
+    /// Follows the groups and the cluster, and delivers the events that coordinators have assigned to local consumers.
+    private mutating func serveConsumers(_ tx: inout Transaction) {
         followNodeID(tx)
-        defer { isDue = false }
-        isPaused = tx.cluster.isCatchingUp || tx.cluster.isStale
-        if !tx.cluster.isCatchingUp {
-            if !stale.isEmpty { readGroups(&tx) }
-            // This must follow `readGroups`, because dropping a group makes its consumers leave.
-            if tx.clients.presence.hasChanges { followPresence(&tx) }
-        }
-        guard !isPaused else {
-            // Events that arrive while paused are found later by scanning the log.
-            if let first = arrived.first {
-                if tx.cluster.isCatchingUp { stale.noteEverything() } else { scanLater(from: first.position) }
-            }
-            return arrived.removeAll()
-        }
+        if !stale.isEmpty { readGroups(&tx) }
+        // This must follow `readGroups`, because dropping a group makes its consumers leave.
+        if tx.clients.presence.hasChanges { followPresence(&tx) }
         if !groups.isEmpty { followCluster(&tx) }
+        slice = tx.meter.slice(steps: Self.stepsPerTurn)
+        let wasPostponed = deliveriesDue.take() != nil
+        if !undelivered.isEmpty, wasPostponed || undeliveredEnd != tx.events.index.end {
+            for name in undelivered.sorted() { deliver(name, &tx) }
+        }
+        if !inbox.isEmpty { receiveMessages(&tx) }
+        finishTurn(&tx)
+    }
+
+    /// Assigns the events that this node coordinates, ends overdue attempts, and writes the progress.
+    private mutating func coordinateGroups(_ tx: inout Transaction) {
+        defer { isDue = false }
         if let idleDue, idleDue <= tx.now { deleteIdleGroups(&tx) }
         if let due = groupsDue, due <= tx.now {
             groupsDue = nil
@@ -47,30 +51,33 @@ extension Queues {
                 if due <= soon { touched.insert(name) } else { groupsDue = .earliest(groupsDue, due) }
             }
         }
-        if !arrived.isEmpty { offerArrived(&adapter, &tx) }
+        if !arrived.isEmpty { offerArrived(&tx) }
         slice = tx.meter.slice(steps: Self.stepsPerTurn)
-        if !undelivered.isEmpty, hasPostponedDeliveries || undeliveredEnd != tx.events.index.end {
-            hasPostponedDeliveries = false
-            for name in undelivered.sorted() { deliver(name, &adapter, &tx) }
+        for name in work(&tx) { groupsDue = .earliest(groupsDue, groups[name]?.wake(now: tx.now)) }
+    }
+
+    /// Sends the collected frames, and tells the adapter about deleted groups.
+    private mutating func finishTurn(_ tx: inout Transaction) {
+        if exchange(&reportedDropCount, with: dropCount) != dropCount { adapter.noteDroppedGroups() }
+        guard !outbox.isEmpty else { return }
+        for (node, frames) in outbox.sorted(by: { $0.key < $1.key }) {
+            for frame in frames where !frame.isEmpty { tx.cluster.send(.groups, to: node) { $0 += frame } }
         }
-        for name in work(&adapter, &tx) {
-            groupsDue = .earliest(groupsDue, groups[name]?.wake(now: tx.now))
-        }
-        if undelivered.isEmpty { hasPostponedDeliveries = false }
-        if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, tx.now.advanced(milliseconds: 1)) }
+        outbox.removeAll(keepingCapacity: true)
     }
 
     /// Processes the groups in `touched`, and returns their names.
     private mutating func work(
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) -> Set<String> {
         let now = tx.now
         var worked: Set<String> = []
         var budget = Self.scannedPerTurn
         // Handing an event to a local consumer may free capacity for more.
-        while !touched.isEmpty || !inbox.isEmpty {
+        while !touched.isEmpty || !inbox.isEmpty || !exhausted.isEmpty {
             // Receive first, so that acknowledged events are not handed out again.
-            receiveMessages(&adapter, &tx)
+            receiveMessages(&tx)
+            if !exhausted.isEmpty { publishDeadLetters(&tx) }
             let names = touched.sorted()
             for name in names {
                 guard beginDeciding(name, tx) else {
@@ -80,31 +87,33 @@ extension Queues {
                 worked.insert(name)
                 decide(name, .tick, &tx)
                 update(name, &tx) { $0.expire(now: now, into: &$1) }
-                scan(name, &budget, &adapter, &tx)
+                scan(name, &budget, &tx)
                 handOut(name, &tx)
                 requestPage(name, &tx)
                 touched.remove(name)
             }
         }
-        for (node, frames) in outbox.sorted(by: { $0.key < $1.key }) {
-            for frame in frames where !frame.isEmpty { tx.cluster.send(.groups, to: node) { $0 += frame } }
-        }
-        outbox.removeAll(keepingCapacity: true)
+        finishTurn(&tx)
         for name in worked.sorted() where beginDeciding(name, tx) { writeProgress(name, &tx) }
         tx.settings.marker?.end()
         return worked
     }
 
     /// Records the group in the `DecisionMarker`, so that a crash can be attributed to it. Returns false if the group
-    /// must be skipped because the node is in safe mode or the group is quarantined.
+    /// must be skipped because it is quarantined.
     private mutating func beginDeciding(_ name: String, _ tx: borrowing Transaction) -> Bool {
-        guard !tx.settings.isSafeMode else { return false }
         guard !tx.cluster.isQuarantined(.group, Name(name)) else {
             quarantined.insert(name)
             return false
         }
         tx.settings.marker?.begin(.group, key: Array(name.utf8))
         return true
+    }
+
+    private mutating func publishDeadLetters(_ tx: inout Transaction) {
+        for (name, key, attempt) in exchange(&exhausted, with: []) where groups[name]?.decider.isSettled(key) == false {
+            deadLetter(key, attempt, of: name, &tx)
+        }
     }
 
     // MARK: - Messages
@@ -124,7 +133,7 @@ extension Queues {
     private static let frameBytes = 64 << 10
 
     private mutating func receiveMessages(
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) {
         let now = tx.now
         var next = 0
@@ -136,7 +145,7 @@ extension Queues {
             switch message {
             case .event(let event): sent = event
             case .read(let entries, let filter): readPage(entries, filter: filter, of: name, for: node, tx)
-            case .page(let page, let filter): receivePage(page, filter: filter, of: name, from: node, &adapter, &tx)
+            case .page(let page, let filter): receivePage(page, filter: filter, of: name, from: node, &tx)
             case .assign(let key, let attempt, let session, let deadlineMs):
                 let event = sent.take()
                 guard groups[name] != nil else {
@@ -164,7 +173,7 @@ extension Queues {
                 if let event, EntryKey(event.name) == key, groups[name]?.undelivered.last == key {
                     received[name, default: [:]][key] = event
                 }
-                deliver(name, &adapter, &tx)
+                deliver(name, &tx)
             case .revoke(let key, let attempt):
                 update(name, &tx) { $0.revoke(key, attempt: attempt, into: &$1) }
             case .reject, .free, .ack, .nack: decide(name, .received(message, from: node), &tx)
@@ -209,7 +218,7 @@ extension Queues {
                 }
                 send(message, of: name, to: node)
             case .look(let key): scheduleRescan(from: key, name, &tx)
-            case .exhausted(let key, let attempt): deadLetter(key, attempt, of: name, &tx)
+            case .exhausted(let key, let attempt): exhausted.append((name, key, attempt))
             }
         }
     }
@@ -249,9 +258,9 @@ extension Queues {
 
     /// Sends assigned events to their local consumers. Events that this node has not replicated yet stay queued.
     private mutating func deliver(
-        _ name: String, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ name: String, _ tx: inout Transaction
     ) {
-        guard !tx.meter.isOver(slice) else { return postponeDeliveries(of: name) }
+        guard !tx.meter.isOver(slice) else { return postponeDeliveries(of: name, tx) }
         let keys = groups[name]?.undelivered ?? []
         groups[name]?.undelivered = []
         undelivered.remove(name)
@@ -260,7 +269,7 @@ extension Queues {
             guard let delivery = groups[name]?.consumers.deliveries[key], delivery.id == nil else { continue }
             guard !tx.meter.isOver(slice) else {
                 groups[name]?.undelivered.append(key)
-                postponeDeliveries(of: name)
+                postponeDeliveries(of: name, tx)
                 continue
             }
             guard let (event, id) = tx.event(key, orCopy: received[name]?[key]) else {
@@ -311,9 +320,9 @@ extension Queues {
         received[name] = events.filter { waiting.contains($0.key) }
     }
 
-    private mutating func postponeDeliveries(of name: String) {
+    private mutating func postponeDeliveries(of name: String, _ tx: borrowing Transaction) {
         undelivered.insert(name)
-        hasPostponedDeliveries = true
+        deliveriesDue = tx.now.advanced(milliseconds: 1)
     }
 
     /// Sets whether a client's connection is applying backpressure.
@@ -327,7 +336,7 @@ extension Queues {
 
     /// Offers newly applied events to the groups whose filters match them.
     private mutating func offerArrived(
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) {
         var names: [String] = []
         let offering = tx.meter.slice(steps: Self.stepsPerTurn)
@@ -347,7 +356,7 @@ extension Queues {
                     touch(name)
                     continue
                 }
-                look(at: event.position, event.view, name, &adapter, &tx)
+                look(at: event.position, event.view, name, &tx)
             }
             names.removeAll(keepingCapacity: true)
         }
@@ -355,7 +364,7 @@ extension Queues {
     }
 
     /// Schedules a scan from this log position for all groups.
-    private mutating func scanLater(from position: Int) {
+    mutating func scanLater(from position: Int) {
         for name in groups.keys.sorted() {
             groups[name]?.scan(from: position)
             touch(name)
@@ -384,7 +393,7 @@ extension Queues {
     }
 
     private mutating func scan(
-        _ name: String, _ budget: inout Int, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ name: String, _ budget: inout Int, _ tx: inout Transaction
     ) {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
         var position = tx.events.nextStored(from: backlog)
@@ -395,7 +404,7 @@ extension Queues {
             }
             budget -= 1
             counters.scanned += 1
-            look(at: position, nil, name, &adapter, &tx)
+            look(at: position, nil, name, &tx)
             position = tx.events.nextStored(from: position + 1)
         }
         groups[name]?.backlog = nil
@@ -404,8 +413,7 @@ extension Queues {
     /// Passes the event at a position to a group, if this node coordinates it and it belongs to the group. `known` is
     /// the event's view if it is already known to match the group's filter.
     private mutating func look(
-        at position: Int, _ known: EventView?, _ name: String, _ adapter: inout some ConsumerAdapter,
-        _ tx: inout Transaction
+        at position: Int, _ known: EventView?, _ name: String, _ tx: inout Transaction
     ) {
         guard tx.events.holds(position), tx.events.index.jsonOffset(at: position) != nil else { return }
         let key = tx.events.entryKey(at: position)

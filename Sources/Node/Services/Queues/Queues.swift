@@ -16,7 +16,7 @@ extension DocumentKind {
 /// state machines per group: a `GroupDecider` assigns the events that the node coordinates, and `LocalConsumers` tracks
 /// the events that its own clients hold. They exchange `GroupMessage`s, within a node and between nodes.
 ///
-/// `apply` and `notice` only record changes; `advance` does all the work.
+/// `apply` and `notice` only record changes; `background` does all the work.
 package struct Queues: Service {
     package static let declarations = Declarations(reportedFields: [.group: .only(["options"])])
     /// If the two sides of a partition together create more groups than this, only the newest are used.
@@ -32,24 +32,28 @@ package struct Queues: Service {
     /// The name prefix of temporary groups, which an adapter creates for short-lived clients. A group named
     /// `<prefix><agent>/…` belongs to that agent, and is deleted after an hour without a consumer.
     package var temporaryPrefix: String?
-    /// Whether an adapter drives `advance`. If so, the core's own call does nothing.
-    var hasAdapter = false
+    /// Delivers events to the clients of another protocol. Its service sets it in `configure`.
+    package var adapter: any ConsumerAdapter = NoAdapter()
     /// When temporary groups are checked next.
     var idleDue: Instant?
     /// The number of temporary groups that this node has deleted. `dropCount` counts groups unloaded for any reason.
     package internal(set) var expiredCount = 0
-    package internal(set) var dropCount = 0
+    var dropCount = 0
+    var reportedDropCount = 0
 
     /// Groups whose documents have changed.
     var stale = StaleDocuments()
-    /// Events applied since the last `advance`.
+    /// Events that were not offered to the groups yet. Beyond `maximumArrived`, a scan of the log finds them instead.
     var arrived: [AppliedEvent] = []
+    private static let maximumArrived = 16_384
+    /// Events that have used up their attempts, and need a dead letter.
+    var exhausted: [(group: String, key: EntryKey, attempt: UInt32)] = []
     /// `inbox` has the group messages that this node has yet to process, and `outbox` the encoded frames that it has
     /// yet to send to each peer.
     var inbox: [(from: ReplicaID, group: String, message: GroupMessage)] = []
     var outbox: [ReplicaID: [[UInt8]]] = [:]
 
-    /// Groups with activity since the last `advance`.
+    /// Groups with activity since their last decisions.
     var touched: Set<String> = []
     /// The groups with events that are assigned to local consumers but not sent yet. `undeliveredEnd` is where the log
     /// ended at the last attempt to send them.
@@ -59,15 +63,12 @@ package struct Queues: Service {
     var received: [String: [EntryKey: ArchivedEvent]] = [:]
     /// The work budget of this loop iteration for deliveries, scans and dead letters.
     var slice = Meter.Slice.empty
-    /// Some deliveries were postponed to the next loop iteration.
-    var hasPostponedDeliveries = false
+    /// When to continue with deliveries that did not fit into a loop iteration.
+    var deliveriesDue: Instant?
     /// No group is due before this moment.
     var groupsDue: Instant?
-    /// State has changed outside of `advance`.
+    /// Whether a group has changed since the last decisions.
     var isDue = true
-    /// This node is catching up with its peers, for example after an absence. It may not know which events were
-    /// acknowledged, so it delivers none.
-    var isPaused = false
 
     private static let noNode = ReplicaID(0)
     var view = ClusterView(me: noNode)
@@ -90,8 +91,8 @@ package struct Queues: Service {
     mutating func followNodeID(_ tx: borrowing Transaction) {
         guard view.me != tx.cluster.me else { return }
         let earlier = exchange(&self, with: Queues())
-        (view.me, temporaryPrefix, hasAdapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.hasAdapter)
-        (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, earlier.dropCount + 1)
+        (view.me, temporaryPrefix, adapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.adapter)
+        (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, 1)
         // If this is the node's first id, keep the messages that arrived before it was assigned.
         if earlier.view.me == Self.noNode { (inbox, dropCount) = (earlier.inbox, 0) }
     }
@@ -144,7 +145,9 @@ package struct Queues: Service {
         case .document(.group, let key): stale.note(key)
         case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
         case .document: break
-        case .event(let event): arrived.append(event)
+        case .event(let event):
+            arrived.append(event)
+            if arrived.count > Self.maximumArrived { scanLater(from: exchange(&arrived, with: [])[0].position) }
         case .everything: stale.noteEverything()
         }
     }
@@ -183,9 +186,4 @@ package struct Queues: Service {
         }
     }
 
-    /// When `advance` is due.
-    package var wake: Instant? {
-        guard !isDue else { return Instant(microseconds: 0) }
-        return isPaused ? nil : .earliest(groupsDue, .earliest(nextOrphan, idleDue))
-    }
 }

@@ -27,7 +27,7 @@ package struct Replies: Service {
     /// The replies that requests are waiting for, by `Pending.key`.
     private var expected: [Name: Expected] = [:]
     /// When to next remove the entries of `expected` for which no request is waiting any more.
-    package private(set) var wake: Instant?
+    private var wake: Instant?
 
     private struct Options: JSONRecord {
         var timeoutMs = 30_000
@@ -245,7 +245,9 @@ package struct Replies: Service {
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [.index(wake: { $0.wake }) { $0.sweep($1) }]
+
+    private mutating func sweep(_ tx: borrowing Transaction) {
         guard let due = wake, due <= tx.now else { return }
         expected = expected.filter { $0.value.arrival != nil }
         wake = expected.isEmpty ? nil : tx.now.advanced(milliseconds: Self.sweepMs)

@@ -48,27 +48,25 @@ struct Overflows: Sendable {
     private static let maximum = 256
 
     var own: [Overflow] = [] { didSet { if own != oldValue { isStale = true } } }
-    /// Set while this node cannot write its overflows. Retrying must not scan all documents in every iteration.
+    /// Whether `write` is due.
     private(set) var isUnwritten = false
     /// The backlogs that are full at present peers.
     private(set) var ofPeers: [FullBacklog] = []
-    /// Whether `exchange` is due.
+    /// Whether `read` is due.
     var isStale = true
+    /// The documents of nodes that are gone for good.
+    private var obsolete: [String] = []
 
-    /// Writes this node's overflows if they have changed, and reads those of its peers.
-    mutating func exchange(_ tx: inout Transaction) {
-        isUnwritten = (try? write(&tx)) == nil
-        guard isStale else { return }
-        isStale = false
+    /// Reads the overflows of this node's peers.
+    mutating func read(_ tx: inout Transaction) {
+        (isStale, isUnwritten, obsolete) = (false, true, [])
         var backlogs: [FullBacklog] = []
         for document in tx.documents.newest(1_024, prefix: DocumentKind.overflow.prefix) {
             guard let node = document.dropping(prefix: DocumentKind.overflow.prefix).flatMap({ ReplicaID(text: $0) }),
                 node != tx.cluster.me, let value = tx.documents.value(of: Self.field, in: document)
             else { continue }
             guard tx.cluster.isPresent(node), let name = tx.cluster.member(node)?.name else {
-                if tx.cluster.isAbsentWithoutEntries(node), (try? tx.cluster.checkWritable()) != nil {
-                    _ = try? tx.put(document, [.remove])
-                }
+                if tx.cluster.isAbsentWithoutEntries(node) { obsolete.append(document) }
                 continue
             }
             let limit = "the space for pending events at the node \(name) (--log-bytes, and half of --history-bytes)"
@@ -83,12 +81,17 @@ struct Overflows: Sendable {
         ofPeers = backlogs
     }
 
-    private func write(_ tx: inout Transaction) throws(NodeError) {
+    /// Writes this node's overflows if they have changed.
+    mutating func write(_ tx: inout Transaction) {
+        for document in exchange(&obsolete, with: []) { _ = try? tx.put(document, [.remove]) }
+        isUnwritten = (try? writeOwn(&tx)) == nil
+    }
+
+    private func writeOwn(_ tx: inout Transaction) throws(NodeError) {
         let document = DocumentKind.overflow.name(Name(tx.cluster.me.description))
         var value: [UInt8] = []
         for overflow in own.prefix(Self.maximum) { overflow.encode(into: &value) }
         guard value != tx.documents.value(of: Self.field, in: document) ?? [] else { return }
-        try tx.cluster.checkWritable()
         if value.isEmpty {
             try tx.put(document, [.remove])
         } else {

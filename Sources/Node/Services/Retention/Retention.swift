@@ -64,7 +64,9 @@ package struct Retention: Service {
     var unreported: [Consumer: Int] = [:]
     private var deleted = 0, spilled = 0
     package private(set) var followedEvents: EventKinds = []
-    package private(set) var wake: Instant?
+    /// When `manageMemory` is due.
+    private var wake: Instant?
+    private var recordsDue: Instant?
 
     package init() {}
 
@@ -95,14 +97,21 @@ package struct Retention: Service {
 
     private mutating func scheduleSweep(at time: Instant) { sweepDue = .earliest(sweepDue, time) }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        wake = nil
-        guard !tx.cluster.isCatchingUp else { return }
+    package static let background: [BackgroundWork<Self>] = [
+        .index { $0.trackNewEvents($1) },
+        .serve(wake: { $0.wake }) { $0.manageMemory(&$1) },
+        .record(wake: { $0.recordsDue }) { $0.record(&$1) },
+    ]
+
+    private mutating func trackNewEvents(_ tx: borrowing Transaction) {
         if policyVersion != tx.retention.rules.policyVersion { reclassify(tx) }
         track(through: min(tx.events.index.end, trackedThrough + Self.eventsPerTurn), tx)
+    }
+
+    /// Evicts and sweeps. The sweep deletes only what the node's mode allows (`RetentionView.enforcedPolicies`).
+    private mutating func manageMemory(_ tx: inout Transaction) {
         if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, $1) } }
         if newBytes > last.bytes / 8 + (64 << 10) { scheduleSweep(at: tx.now) }
-        if spill != nil { continueSpill(&tx) }
         if sweep == nil, let due = sweepDue, due <= tx.now, trackedThrough == tx.events.index.end || newBytes > 0 {
             (sweepDue, newBytes) = (nil, 0)
             if kept.isEmpty, inLog.isEmpty {
@@ -114,17 +123,27 @@ package struct Retention: Service {
         if sweep != nil, Consumers.with(&tx, { continueSweep(&$0, $1) }) == true, let done = sweep.take() {
             finish(done, &tx)
         }
-        if overflows.isStale || overflows.isUnwritten {
-            overflows.exchange(&tx)
+        if overflows.isStale {
+            overflows.read(&tx)
             tx.retention.refuse(ownBacklogs + overflows.ofPeers)
         }
-        if !unreported.isEmpty { reportDrops(&tx) }
         let hasMore =
-            sweep != nil || spill?.isWaiting == false || trackedThrough + Self.eventsPerTurn / 2 < tx.events.index.end
+            sweep != nil || trackedThrough + Self.eventsPerTurn / 2 < tx.events.index.end
             || tx.retention.evictableBlock != nil
         let soon = tx.now.advanced(milliseconds: 1)
         wake = hasMore ? soon : sweepDue.map { max($0, soon) }
-        if !unreported.isEmpty || overflows.isUnwritten { wake = .earliest(wake, tx.now.advanced(milliseconds: 1_000)) }
+    }
+
+    /// Tells the other nodes about spilled and dropped events, and about backlogs that exceed this node's memory.
+    private mutating func record(_ tx: inout Transaction) {
+        if spill != nil {
+            continueSpill(&tx)
+            wake = .earliest(wake, sweepDue.map { max($0, tx.now.advanced(milliseconds: 1)) })
+        }
+        if overflows.isUnwritten { overflows.write(&tx) }
+        if !unreported.isEmpty { reportDrops(&tx) }
+        let pauseMs: UInt64? = spill?.isWaiting == false ? 1 : overflows.isUnwritten ? 1_000 : nil
+        recordsDue = pauseMs.map { tx.now.advanced(milliseconds: $0) }
     }
 
     // MARK: - Tracking
@@ -237,7 +256,7 @@ package struct Retention: Service {
 
     private mutating func finish(_ done: Sweep, _ tx: inout Transaction) {
         tx.retention.release(done.released)
-        if !done.deleted.isEmpty, (try? tx.cluster.checkWritable()) != nil {
+        if !done.deleted.isEmpty {
             tx.retention.recordDeletion(of: done.deletionsToRecord(tx), dropped: done.droppedPositions)
         }
         tx.retention.delete(done.deleted)
@@ -275,7 +294,6 @@ package struct Retention: Service {
     }
 
     mutating func reportDrops(_ tx: inout Transaction) {
-        guard (try? tx.cluster.checkWritable()) != nil else { return }
         let drops = exchange(&unreported, with: [:]).sorted { $0.key < $1.key }
         _ = Consumers.with(&tx) { consumers, tx in
             for (consumer, count) in drops {

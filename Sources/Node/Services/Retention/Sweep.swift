@@ -94,9 +94,9 @@ struct Sweep: Sendable {
         pinnedLimit = tx.settings.replication.retention.bytes
         pinnedEvents = tx.settings.replication.retention.entries
         reserveLimit = pinnedLimit / 4
-        policies = tx.retention.rules.all.map(\.policy)
+        policies = tx.retention.enforcedPolicies
         isReserved = tx.retention.rules.all.map { Retention.isReserved($0, tx) }
-        nowMs = tx.cluster.clockDoubtMs == nil && !tx.cluster.isStale ? tx.nowMs : nil
+        nowMs = tx.cluster.clockDoubtMs == nil ? tx.nowMs : nil
         usage = Array(repeating: RuleUsage(), count: policies.count)
         sizes = Array(repeating: (0, 0, 0), count: policies.count)
     }

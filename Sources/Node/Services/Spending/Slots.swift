@@ -61,7 +61,7 @@ struct Slots: Sendable {
         let roster = availability.roster.sorted()
         guard !roster.isEmpty else { return false }
         let misplaced = all.indices.filter { all[$0].owner != roster[$0 % roster.count] }
-        guard !misplaced.isEmpty, tx.cluster.canDecide else { return !misplaced.isEmpty }
+        guard !misplaced.isEmpty else { return false }
         let owners = Set(all.map(\.owner)).sorted()
         let (gone, removed) = (
             tx.inherited(from: owners, needsRemoval: false), tx.inherited(from: owners, needsRemoval: true)

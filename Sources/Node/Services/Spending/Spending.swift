@@ -15,8 +15,8 @@ package struct Spending: Service {
     package static let topic = "hypha.model_calls"
 
     package static let reconcilers = [
-        Reconciler<Self>(\.slotChecks) { (service, _, _, tx) in try service.checkSlots(&tx) },
-        Reconciler<Self>(\.ledgers) { (service, key, _, tx) in try service.checkLedger(key, &tx) },
+        Reconciler<Self>(\.slotChecks, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
+        Reconciler<Self>(\.ledgers, decide: { (service, key, _, tx) in try service.checkLedger(key, &tx) }),
     ]
 
     /// The pause before peers are asked again for shares of the same ledger.
@@ -204,7 +204,8 @@ package struct Spending: Service {
     }
 
     private mutating func give(_ request: SharesWanted, to peer: ReplicaID, _ tx: inout Transaction) throws(NodeError) {
-        guard tx.cluster.canDecide, let (period, key) = request.ledger.splitAtSlash, let scope = BudgetScope(key: key)
+        guard tx.cluster.allows(.coordinate), let (period, key) = request.ledger.splitAtSlash,
+            let scope = BudgetScope(key: key)
         else { return }
         let execution = period.text.dropping(prefix: "execution ").map {
             ExecutionReference(id: Name($0), workflow: scope.name, createdMs: request.beganMs)
@@ -266,19 +267,19 @@ package struct Spending: Service {
             dueMs = tx.cluster.clockDoubtMs
             isUnused = isUnused || dueMs == nil
         }
-        if isUnused, tx.cluster.canDecide, tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me {
+        if isUnused, tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me {
             try tx.put(document, [.remove])
             return .onChange
         }
         var ledger = try Ledger(key, tx)
         // The calls of this node's earlier process will never be refunded.
-        if running[key] == nil, tx.cluster.canDecide, try Ledger.running(in: key, at: [tx.cluster.me], tx) != Charge() {
+        if running[key] == nil, try Ledger.running(in: key, at: [tx.cluster.me], tx) != Charge() {
             try ledger.write(running: Charge(), &tx)
         }
         let roster = tx.cluster.availability.roster
         let departed = ledger.holders.filter { !roster.contains($0) && tx.cluster.isRemoved($0) }
         guard !departed.isEmpty else { return NextCheck(atMs: dueMs, isLive: true) }
-        let gone = tx.cluster.canDecide ? tx.inherited(from: departed, needsRemoval: true) : []
+        let gone = tx.inherited(from: departed, needsRemoval: true)
         for node in gone { ledger.moveStake(of: node, to: tx.cluster.me) }
         if !gone.isEmpty { try ledger.write(&tx) }
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)

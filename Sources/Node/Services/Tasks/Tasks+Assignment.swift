@@ -30,10 +30,6 @@ extension Tasks {
     /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
     mutating func assignWaiting(_ tx: inout Transaction) {
         guard workers.hasAssignments(at: tx.now) else { return }
-        guard tx.cluster.canDecide else {
-            workers.suspend()
-            return documents.recheckLive()
-        }
         let slice = tx.meter.slice(steps: Meter.backgroundStepsPerTurn / 2)
         while !tx.meter.isOver(slice), let task = workers.next(tx) {
             tx.meter.beginUnit()

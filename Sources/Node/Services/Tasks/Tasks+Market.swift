@@ -28,7 +28,6 @@ extension Tasks {
         else { return nil }
         let (me, share) = (tx.cluster.me, reward.share(of: tx.cluster.me))
         guard share > 0 else { return nowMs + Self.othersPayMs }
-        guard tx.cluster.canDecide else { return nowMs + Self.paysLaterMs }
         // Both sides of a partition may have posted it. Then one share pays, and the other is refunded.
         let payer = reward.slots.filter { $0.value.added > 0 }.keys.min() ?? me
         let pays = payer == me || reward[me].inherited[payer] != nil

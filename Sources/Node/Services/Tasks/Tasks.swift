@@ -24,7 +24,11 @@ package struct Tasks: Service {
             Report(topic, on: .task, .field), Report("hypha.tasks.*.output", on: .task, .field),
             Report("hypha.tasks.*.input", on: .task, .field, isOpen: true),
         ])
-    package static let reconcilers = [Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) }]
+    package static let reconcilers = [
+        Reconciler<Self>(
+            \.documents, feedsLists: true, index: { try $0.load($1, $2) },
+            decide: { try $0.decide($1.task, $1.state, $2, &$3) })
+    ]
     /// The topic of `TaskEvent`s.
     static let topic = "hypha.tasks"
 
@@ -49,6 +53,8 @@ package struct Tasks: Service {
     /// The session id of the latest long poll.
     var lastPoll: SessionID?
     var deliveries: [Name: Delivery] = [:]
+    /// The tasks whose workers at this node may not know their latest state.
+    private var undelivered: Set<Name> = []
     var outputs: [Name: OutputBuffer] = [:]
     /// The positions of input events that were not sent to their agents yet.
     var inputs: [Int] = []
@@ -440,21 +446,31 @@ package struct Tasks: Service {
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [
+        .index(wake: { $0.workers.refreshDue }) { $0.queueChanges($1) },
+        .serve(wake: { $0.inputs.isEmpty ? nil : Instant(microseconds: 0) }) { $0.serveWorkers(&$1) },
+        .decide(wake: { $0.workers.assignmentDue }) { $0.assignWaiting(&$1) },
+        .record(wake: { $0.outputs.values.map(\.due).min() }) { if !$0.outputs.isEmpty { $0.flushOutputs(&$1) } },
+    ]
+
+    /// Queues the tasks that are affected by their source or by their agents.
+    private mutating func queueChanges(_ tx: borrowing Transaction) {
         if let until = followedUntil, until < tx.now { followedUntil = nil }
         refreshWorkers(tx)
-        if let changes = source?.takeChanges() {
-            for task in changes.tasks { documents.recheck(task) }
-            for key in changes.documents { for task in offered[key] ?? [] { documents.recheck(task) } }
-        }
-        Self.reconcilers[0].run(&self, &tx)
-        assignWaiting(&tx)
-        if !inputs.isEmpty { deliverInputs(&tx) }
-        if !outputs.isEmpty { flushOutputs(&tx) }
+        guard let changes = source?.takeChanges() else { return }
+        for task in changes.tasks { documents.recheck(task) }
+        for key in changes.documents { for task in offered[key] ?? [] { documents.recheck(task) } }
     }
 
-    package var wake: Instant? {
-        inputs.isEmpty ? .earliest(workers.wake, outputs.values.map(\.due).min()) : Instant(microseconds: 0)
+    private mutating func serveWorkers(_ tx: inout Transaction) {
+        Self.reconcilers[0].run(&self, &tx)
+        if !undelivered.isEmpty {
+            for task in exchange(&undelivered, with: []).sorted() {
+                tx.meter.beginUnit()
+                deliver(task, (try? find(task, tx)) ?? nil, &tx)
+            }
+        }
+        if !inputs.isEmpty { deliverInputs(&tx) }
     }
 
     /// Rechecks the tasks of agents that have connected or disconnected. Call it before every decision.
@@ -462,20 +478,26 @@ package struct Tasks: Service {
         for task in workers.refresh(tx) { documents.recheck(task) }
     }
 
-    /// Makes the decisions that are due, updates the indexes, serves the task's agent and sets the next timer.
-    private mutating func check(_ task: Name, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
-        -> NextCheck
+    private mutating func load(_ task: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<(task: Name, state: TaskState)>
     {
         refreshWorkers(tx)
-        let state: TaskState?
-        do throws(NodeError) { state = try find(task, tx) } catch {
-            follow(task, nil, isQueued: false, &tx)
-            throw error
-        }
+        undelivered.insert(task)
+        let found = Result { () throws(NodeError) in try find(task, tx) }
+        let state = (try? found.get()) ?? nil
+        note(task, state, tx)
         guard let state else {
-            follow(task, nil, isQueued: false, &tx)
-            return .onChange
+            queue(task, nil, isHere: false, tx)
+            _ = try found.get()
+            return .settled(.onChange)
         }
+        return .undecided((task, state))
+    }
+
+    /// Makes the decisions that are due, serves the task's agent and sets the next timer.
+    private mutating func decide(_ task: Name, _ state: TaskState, _ timerMs: UInt64?, _ tx: inout Transaction)
+        throws(NodeError) -> NextCheck
+    {
         let decides = Self.decidingNode(of: state.address, tx) == tx.cluster.me
         var decider = Self.decider(of: state, decides: decides, &tx)
         var (dueMs, keptUntilMs, superviseMs) = (timerMs, UInt64?.none, UInt64?.none)
@@ -483,21 +505,22 @@ package struct Tasks: Service {
             keptUntilMs = documents.keptUntilMs(task, dueMs: end, keptMs: TaskState.keptMs, tx)
             dueMs = keptUntilMs == nil ? end : nil
         }
-        if tx.cluster.canDecide {
-            do throws(NodeError) {
-                try settleClaims(&decider, dueMs: dueMs, &tx)
-                if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
-            } catch {
-                if error.status != 503 { tx.log(.warning, "task \(task.shown): \(error.message)") }
-                superviseMs = tx.nowMs + Self.retryMs
-            }
+        do throws(NodeError) {
+            try settleClaims(&decider, dueMs: dueMs, &tx)
+            if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
+        } catch {
+            if error.status != 503 { tx.log(.warning, "task \(task.shown): \(error.message)") }
+            superviseMs = tx.nowMs + Self.retryMs
         }
         let (new, status) = (decider.state, decider.state.status)
         if new.demand == .blocked { superviseMs = tx.nowMs + Self.retryMs }
         // The timer is set again when the majority is back.
         let due = dueMs != nil && decider.lacksMajority && (new.offer != nil || !status.isFinal) ? nil : new.dueMs
         let owedMs = status.isFinal ? try settle(new, &tx) : nil
-        follow(task, new, isQueued: decides && new.isAvailable && !decider.lacksMajority, &tx)
+        workers.note(task, heldBy: new.active == nil ? nil : new.worker)
+        queue(task, new, isHere: decides && new.isAvailable && !decider.lacksMajority, tx)
+        undelivered.remove(task)
+        deliver(task, new, &tx)
         // A posted task that has ended is removed by whichever node is its coordinator by then.
         let next = [superviseMs, decides || status.isFinal && new.offer == nil ? due : nil].compactMap { $0 }.min()
         return NextCheck(
@@ -527,8 +550,8 @@ package struct Tasks: Service {
         if let dueMs { try apply(.due(dueMs), to: &decider, &tx) }
     }
 
-    /// Updates everything that this node derives from a task. `state` is nil for a task that no longer exists.
-    private mutating func follow(_ task: Name, _ state: TaskState?, isQueued: Bool, _ tx: inout Transaction) {
+    /// Updates the indexes. `state` is nil for a task that no longer exists.
+    private mutating func note(_ task: Name, _ state: TaskState?, _ tx: borrowing Transaction) {
         if task.isOfferedTask {
             let owner = state.flatMap { !$0.status.isFinal || $0.claimed != nil ? $0.address.key : nil }
             if let old = owners[task], owner == nil {
@@ -542,17 +565,20 @@ package struct Tasks: Service {
         } else {
             index.note(task, state.map(TaskIndex.Entry.init))
         }
-        if !isQueued { workers.dequeue(task) }
-        let rival = state.flatMap { $0.isAvailable && !isQueued && $0.offer?.isDispatched != true ? $0 : nil }
-        workers.note(
-            task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
         if state?.active == nil {
             absent[task] = nil
             unaffirmed.remove(task)
         }
         workers.note(task, heldBy: state?.active == nil ? nil : state?.worker)
-        deliver(task, state, &tx)
         if state?.needsAttention ?? true { tx.wake(Self.attention(task)) }
+    }
+
+    /// Records where an available task waits for an agent: in this node's queue, or in that of another coordinator.
+    private mutating func queue(_ task: Name, _ state: TaskState?, isHere: Bool, _ tx: borrowing Transaction) {
+        if !isHere { workers.dequeue(task) }
+        let rival = state.flatMap { $0.isAvailable && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
+        workers.note(
+            task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
     }
 
     // MARK: - Metrics

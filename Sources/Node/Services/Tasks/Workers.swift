@@ -85,9 +85,10 @@ package struct Workers: Sendable {
     private var isStale = true
     private var nextRefresh = Instant(microseconds: 0)
 
-    var wake: Instant? {
-        !promising.isEmpty ? Instant(microseconds: 0) : .earliest(isStale ? nextRefresh : nil, yieldingUntil)
-    }
+    /// When `refresh` has to be called.
+    var refreshDue: Instant? { isStale ? nextRefresh : nil }
+    /// When `next` may return a task.
+    var assignmentDue: Instant? { promising.isEmpty ? yieldingUntil : Instant(microseconds: 0) }
     var waitingCount: Int { waiting.count }
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask }.map(\.value.sinceMs).min() }
@@ -250,8 +251,6 @@ package struct Workers: Sendable {
         return nil
     }
 
-    /// Stops `next` from returning anything until tasks are queued again or capacity appears.
-    mutating func suspend() { promising.removeAll() }
     /// Whether `next` may return a task.
     mutating func hasAssignments(at now: Instant) -> Bool {
         if let until = yieldingUntil, until <= now { stopYielding() }

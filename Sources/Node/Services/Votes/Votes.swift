@@ -13,7 +13,8 @@ import Kit
 package struct Votes: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .cluster, .fixed("votes"))])
     package static let reconcilers: [Reconciler<Self>] = [
-        Reconciler(\.documents, feedsLists: true) { try $0.reconcile($1, $2, &$3) }
+        Reconciler(
+            \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) })
     ]
 
     private static let topic = "hypha.votes"
@@ -188,27 +189,43 @@ package struct Votes: Service {
         if case .everything = change { all = DocumentsByAge() }
     }
 
-    private mutating func reconcile(_ id: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
+    private mutating func load(_ id: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<VoteState>
+    {
+        guard let state = try VoteState(id, tx.documents) else {
+            _ = all.note(id, nil)
+            return .settled(.onChange)
+        }
+        note(state, tx)
+        let name = DocumentKind.vote.name(id)
+        guard tx.cluster.coordinator(of: name, preferred: state.created.replica) == tx.cluster.me else {
+            return .settled(NextCheck(atMs: keptUntilMs(state, tx), isLive: true))
+        }
+        return .undecided(state)
+    }
+
+    /// Counts or deletes a vote that this node coordinates.
+    private mutating func decide(_ state: VoteState, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
         -> NextCheck
     {
-        guard var state = try VoteState(id, tx.documents) else {
-            _ = all.note(id, nil)
+        var state = state
+        let keptUntilMs = keptUntilMs(state, tx)
+        if dueMs != nil, state.status != .open, keptUntilMs == nil {
+            try tx.cluster.forgetFinished(DocumentKind.vote.name(state.terms.id))
             return .onChange
         }
-        let name = DocumentKind.vote.name(id)
-        let decides = tx.cluster.coordinator(of: name, preferred: state.created.replica) == tx.cluster.me
-        let keptUntilMs =
-            state.status == .open ? nil : documents.keptUntilMs(id, dueMs: state.dueMs, keptMs: VoteState.keptMs, tx)
-        if decides, tx.cluster.canDecide {
-            if dueMs != nil, state.status != .open, keptUntilMs == nil {
-                try tx.cluster.forgetFinished(name)
-                return .onChange
-            }
-            try tx.atomically { try Self.conclude(&state, dueMs, &$0) }
-        }
-        _ = all.note(id, Entry(created: state.created, status: state.status, chat: state.terms.motion.chat))
-        if state.status != .open { tx.wake(Self.end(of: id)) }
-        return NextCheck(atMs: keptUntilMs ?? (decides ? state.dueMs : nil), isLive: true)
+        try tx.atomically { try Self.conclude(&state, dueMs, &$0) }
+        return NextCheck(atMs: keptUntilMs ?? state.dueMs, isLive: true)
+    }
+
+    private mutating func note(_ state: VoteState, _ tx: borrowing Transaction) {
+        _ = all.note(state.terms.id, Entry(created: state.created, status: state.status, chat: state.terms.motion.chat))
+        if state.status != .open { tx.wake(Self.end(of: state.terms.id)) }
+    }
+
+    private mutating func keptUntilMs(_ state: VoteState, _ tx: borrowing Transaction) -> UInt64? {
+        guard state.status != .open else { return nil }
+        return documents.keptUntilMs(state.terms.id, dueMs: state.dueMs, keptMs: VoteState.keptMs, tx)
     }
 
     /// Counts the ballots when the time is up or all voters have voted, and publishes each new count once.

@@ -11,32 +11,70 @@ extension Workflows {
     /// The work of checking one execution, in steps of the `Meter`, besides reading it.
     private static let stepsPerCheck = 300
 
-    mutating func check(_ key: Name, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+    /// What `load` has found out about an execution.
+    struct Loaded {
+        fileprivate let key: Name
+        fileprivate let changes: Execution.Changes
+        fileprivate let agenda: Agenda
+        fileprivate let keptUntilMs: UInt64?
+        /// Whether earlier changes were loaded, but their conflicts were not reported.
+        fileprivate let isUnreported: Bool
+    }
+
+    /// Updates the indexes after an execution has changed.
+    mutating func load(_ key: Name, _ tx: borrowing Transaction) throws(NodeError) -> Reconciler<Self>.Finding<Loaded> {
         index.release(key)
         tx.meter.charge(steps: Self.stepsPerCheck)
-        var agenda = agendas.removeValue(forKey: key) ?? Agenda()
+        let agenda = agendas.removeValue(forKey: key) ?? Agenda()
         do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
-            if let parent = index.all[key]?.parent { wake(parent, &tx) }
+            if let parent = index.all[key]?.parent { wake(parent, tx) }
             index.note(key, nil)
+            unreported.remove(key)
             expiredWaits.note(key, [])
             listeners.remove(key)
             requesters.remove(key)
             taskChanges.documents.append(key)
             guard error.status == 404 else { throw error }
-            return .onChange
+            return .settled(.onChange)
         }
         let changes = cache.takeChanges(of: key)
         let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
-        follow(execution, changes, &tx)
+        follow(execution, changes, tx)
         let keptUntilMs = execution.end.flatMap {
             documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, tx)
         }
-        guard Self.coordinates(name, tx), tx.cluster.canDecide else {
-            // An execution that has ended is removed by whichever node is its coordinator by then.
-            return NextCheck(
-                atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs },
-                isLive: execution.end == nil || isUnneeded(key, execution, tx) != execution.isOrphan)
+        let isPartitioned = tx.cluster.partitionedSinceMs != nil
+        guard isPartitioned || Self.coordinates(name, tx) else {
+            unreported.remove(key)
+            return .settled(nextCheck(elsewhere: execution, keptUntilMs, tx))
         }
+        let isUnreported = isPartitioned && !unreported.insert(key).inserted
+        return .undecided(
+            Loaded(key: key, changes: changes, agenda: agenda, keptUntilMs: keptUntilMs, isUnreported: isUnreported))
+    }
+
+    /// For an execution that another node coordinates. One that has ended is removed by its coordinator at that time.
+    private mutating func nextCheck(elsewhere execution: Execution, _ keptUntilMs: UInt64?, _ tx: borrowing Transaction)
+        -> NextCheck
+    {
+        NextCheck(
+            atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs },
+            isLive: execution.end == nil || isUnneeded(execution.id, execution, tx) != execution.isOrphan)
+    }
+
+    /// Reports an execution's conflicts and, as its coordinator, makes the decisions that are due.
+    mutating func decide(_ loaded: Loaded, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let (key, changes, keptUntilMs) = (loaded.key, loaded.changes, loaded.keptUntilMs)
+        let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
+        unreported.remove(key)
+        if let since = tx.cluster.partitionedSinceMs {
+            let isWide = changes.isWide || changes.parts.isEmpty || loaded.isUnreported
+            for conflict in execution.conflicts(in: isWide ? execution.begunParts : changes.parts, sinceMs: since) {
+                tx.cluster.noteConflict(conflict)
+            }
+        }
+        guard Self.coordinates(name, tx) else { return nextCheck(elsewhere: execution, keptUntilMs, tx) }
+        var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
             guard index.all[key]?.isAwaited != true else { return .onChange }
             _ = try? tx.cluster.forgetFinished(name)
@@ -95,7 +133,7 @@ extension Workflows {
     }
 
     /// Updates everything that this node derives from an execution, and passes the changes of its tasks on to `Tasks`.
-    private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: inout Transaction) {
+    private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: borrowing Transaction) {
         let key = execution.id
         let isAwaited = execution.terms.call != nil && execution.end != nil && isAwaitedByParent(execution.parent, tx)
         let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution, isAwaited: isAwaited))
@@ -125,20 +163,12 @@ extension Workflows {
             default: break
             }
         }
-        if let since = tx.cluster.partitionedSinceMs {
-            let parts = changes.isWide || changes.parts.isEmpty ? execution.begunParts : changes.parts
-            if tx.cluster.canDecide {
-                for conflict in execution.conflicts(in: parts, sinceMs: since) { tx.cluster.noteConflict(conflict) }
-            } else {
-                cache.widenChanges(of: key)
-            }
-        }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
-            if parent.call == nil || entry.isAwaited { wake(parent, &tx) }
+            if parent.call == nil || entry.isAwaited { wake(parent, tx) }
         }
         guard let end = execution.end else { return }
         tx.wake(Self.end(of: key))
-        if before?.status.isFinal == false, end.stamp.replica == tx.cluster.myLog { export(execution, &tx) }
+        if before?.status.isFinal == false, end.stamp.replica == tx.cluster.myLog { export(execution, tx) }
     }
 
     /// Finds the outcomes of children and events, and refuses the parts that the authors may not do. It stops early if
@@ -165,7 +195,7 @@ extension Workflows {
         return found
     }
 
-    private mutating func wake(_ parent: ExecutionIndex.ParentLink, _ tx: inout Transaction) {
+    private mutating func wake(_ parent: ExecutionIndex.ParentLink, _ tx: borrowing Transaction) {
         guard parent.call == nil else {
             taskChanges.tasks.append("\(parent.id):\(parent.part)")
             return tx.wake(Self.callEnded(of: parent.id))

@@ -227,7 +227,7 @@ extension Workflows {
         guard let schedule = try Self.findSchedule(name, tx), schedule.stopped == nil, !schedule.isPaused else {
             return .onChange
         }
-        guard Self.coordinates(document, tx), tx.cluster.canDecide else { return NextCheck(atMs: nil, isLive: true) }
+        guard Self.coordinates(document, tx) else { return NextCheck(atMs: nil, isLive: true) }
         do throws(NodeError) {
             try check(schedule.author, mayRun: schedule.workflow, tx)
             if schedule.zone == nil { throw Self.unknownZone(schedule.zoneName) }

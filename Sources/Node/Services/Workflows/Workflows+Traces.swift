@@ -59,7 +59,7 @@ extension Workflows {
     }
 
     /// Hands the spans of an execution that has just ended to the server. Each child exports its own.
-    mutating func export(_ execution: Execution, _ tx: inout Transaction) {
+    mutating func export(_ execution: Execution, _ tx: borrowing Transaction) {
         guard tx.settings.exportsTraces, execution.terms.trace?.isSampled != false else { return }
         do throws(NodeError) {
             let events = try events(of: execution, below: [], for: nil, tx)

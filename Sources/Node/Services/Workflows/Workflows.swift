@@ -14,9 +14,10 @@ import Tasks
 /// (`StepSource`).
 package struct Workflows: Service {
     package static let reconcilers = [
-        Reconciler<Self>(\.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
-        Reconciler<Self>(\.schedules) { try $0.checkSchedule($1, $2, &$3) },
-        Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) },
+        Reconciler<Self>(\.definitions, decide: { (service, name, _, tx) in try service.collect(name, &tx) }),
+        Reconciler<Self>(\.schedules, decide: { try $0.checkSchedule($1, $2, &$3) }),
+        Reconciler<Self>(
+            \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) }),
     ]
 
     package static let declarations = Declarations(
@@ -60,6 +61,8 @@ package struct Workflows: Service {
     var cache = ExecutionCache()
     /// For the large executions that this node coordinates.
     var agendas: [Name: Agenda] = [:]
+    /// The executions that have changed during a partition, until their conflicts are reported.
+    var unreported: Set<Name> = []
     /// The changes that `Tasks` has not taken yet.
     var taskChanges = SourceChanges()
     var listeners = Listeners()
@@ -189,7 +192,7 @@ package struct Workflows: Service {
             used.contains($0.name.dropping(bytes: 2))
         }
         // After a restart, the index is incomplete until the executions have been read.
-        if !isUsed, documents.isIdle, Self.coordinates(document, tx), tx.cluster.canDecide {
+        if !isUsed, documents.isIdle, Self.coordinates(document, tx) {
             _ = try? tx.cluster.forgetFinished(document)
         }
         return NextCheck(atMs: tx.nowMs + pauseMs, isLive: false)
@@ -453,7 +456,7 @@ package struct Workflows: Service {
     /// Evicts the oldest finished executions when memory is short. Each node evicts those that it coordinates.
     private mutating func forgetOldest(_ tx: inout Transaction) {
         let excess = index.bytes - tx.settings.documentsBytes / Self.documentsShare
-        guard excess > 0, tx.cluster.canDecide else { return }
+        guard excess > 0 else { return }
         // Removing one is a change, which leads here again.
         for key in index.oldestEnded(min(excess, 1 << 20)) {
             let name = DocumentKind.execution.name(key)
@@ -521,7 +524,7 @@ package struct Workflows: Service {
         if case .stored(.execution, let key) = occurrence { tx.wake(Self.callEnded(of: key)) }
     }
 
-    package mutating func advance(_ tx: inout Transaction) { forgetOldest(&tx) }
+    package static let background: [BackgroundWork<Self>] = [.decide { $0.forgetOldest(&$1) }]
 
     // MARK: - Metrics
 

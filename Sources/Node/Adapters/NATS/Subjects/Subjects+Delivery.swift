@@ -264,7 +264,9 @@ extension Subjects {
         news.append(event.position)
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
+    package static let background: [BackgroundWork<Self>] = [.serve(wake: { $0.wake }) { $0.serveClients(&$1) }]
+
+    private mutating func serveClients(_ tx: inout Transaction) {
         deliverPendingEvents(within: tx.meter.slice(steps: Meter.stepsPerUnit / 4), &tx)
         announceInterests(&tx)
     }
@@ -280,7 +282,7 @@ extension Subjects {
         if let next = news.first { silent = silent.filter { $0.key >= next } } else { silent = [:] }
     }
 
-    package var wake: Instant? { news.isEmpty ? nil : Instant(microseconds: 0) }
+    private var wake: Instant? { news.isEmpty ? nil : Instant(microseconds: 0) }
 
     /// Delivers an event to local subscribers. Every node has the event in its log, so it is forwarded only for queue
     /// groups, and only the node that accepted the event serves those.

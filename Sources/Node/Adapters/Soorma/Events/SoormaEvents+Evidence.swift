@@ -150,11 +150,25 @@ extension SoormaEvents {
 
 // MARK: - Delivering
 
-extension SoormaEvents: ConsumerAdapter {
+/// Lets `Queues` deliver to the streams of `SoormaEvents`.
+struct StreamConsumers: ConsumerAdapter {
+    let events: ServiceDirectory.Entry<SoormaEvents>
+
+    func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity {
+        events.service.affinity(of: event, json, in: group, tx)
+    }
+
+    func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
+        events.service.deliver(event, &tx)
+    }
+    func noteDroppedGroups() { events.service.hasDroppedGroups = true }
+}
+
+extension SoormaEvents {
     /// Routes the results of one task's sub-tasks to one client, which collects them sequentially. The node at which
     /// the agent made the request is preferred: an SDK publishes a request before it stores the context for the result,
     /// and only the requesting client is certain not to read the result in between.
-    package func affinity(
+    func affinity(
         of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction
     ) -> Affinity {
         guard !event.correlation.isEmpty else { return .none }
@@ -213,7 +227,7 @@ extension SoormaEvents: ConsumerAdapter {
         return found
     }
 
-    package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
+    mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
         // The duplicate of an in-flight event may have outlived its log entry.
         guard let stored = tx.event(event.key, orCopy: event.copy)?.event else { return .isDone }
         if let stream = streams[event.session],

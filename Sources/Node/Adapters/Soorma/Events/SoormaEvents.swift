@@ -10,8 +10,8 @@ import Soorma
 /// name share events.
 ///
 /// A stream consumes one queue group for each of its topics. SDKs do not acknowledge events, so the service infers
-/// which events they have finished (`InFlightEvents`). `apply` and `notice` only collect changes; `advance` does all
-/// the work, including that of the queue groups.
+/// which events they have finished (`InFlightEvents`). `apply` and `notice` only collect changes; `background` does
+/// all the work.
 package struct SoormaEvents: Service {
     static let groupPrefix = "soorma/"
     /// Delivery to a client pauses while it has this many unread bytes.
@@ -61,12 +61,13 @@ package struct SoormaEvents: Service {
     /// By queue group.
     var recentIDs: [String: RecentIDs] = [:]
 
-    /// The events and occurrences since the last `advance`.
+    /// The events and occurrences that are not processed yet.
     var published: [Publication] = []
     private var noticed: [Occurrence] = []
     /// Whether any queue group exists, including those of other services.
     private var areGroupsUsed = false
-    private var seenDrops = 0
+    /// Whether groups were deleted, which streams may have to create again.
+    var hasDroppedGroups = false
     /// The earliest time at which an in-flight event can time out.
     private var presumeDue: Instant?
     private var heartbeatDue: Instant?
@@ -172,7 +173,7 @@ package struct SoormaEvents: Service {
         taskContexts.follow(areGroupsUsed ? change : .everything)
         switch change {
         case .event(let event) where event.isLive:
-            if !streams.isEmpty, !tx.cluster.isCatchingUp { taskContexts.refresh(tx) }
+            if !streams.isEmpty, tx.cluster.allows(.read) { taskContexts.refresh(tx) }
             if let publication = publication(event, tx) { published.append(publication) }
         case .document(.agent, let agent) where !streams.isEmpty:
             for session in tx.clients.sessions.ids(of: agent) where tx.clients.sessions[session]?.agent == agent {
@@ -186,18 +187,18 @@ package struct SoormaEvents: Service {
         if !streams.isEmpty { noticed.append(occurrence) }
     }
 
-    /// Does all pending work. It also advances the queue groups, so that their events are delivered to SDKs here.
-    package mutating func advance(_ tx: inout Transaction) {
-        try? tx.with(Queues.self) { advance(&$0, &$1) }
-    }
+    package static let background: [BackgroundWork<Self>] = [
+        .serve(wake: { $0.wake }) { service, tx in try? tx.with(Queues.self) { service.serveStreams(&$0, &$1) } }
+    ]
 
     package static func configure(_ services: ServiceDirectory) {
         services[Queues.self].service.temporaryPrefix = groupPrefix
+        services[Queues.self].service.adapter = StreamConsumers(events: services[Self.self])
     }
 
-    private mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
+    private mutating func serveStreams(_ queues: inout Queues, _ tx: inout Transaction) {
         areGroupsUsed = queues.count > 0
-        if areGroupsUsed, !tx.cluster.isCatchingUp { taskContexts.refresh(tx) }
+        if areGroupsUsed { taskContexts.refresh(tx) }
         for publication in published { follow(publication, &queues, &tx) }
         published.removeAll(keepingCapacity: true)
         for occurrence in noticed { follow(occurrence, &queues, &tx) }
@@ -207,13 +208,10 @@ package struct SoormaEvents: Service {
             heartbeatDue = streams.isEmpty ? nil : tx.now.advanced(milliseconds: Self.heartbeatMs)
         }
         if let due = presumeDue, due <= tx.now { presume(&queues, &tx) }
-        queues.advance(&self, &tx)
-        if seenDrops != queues.dropCount {
-            seenDrops = queues.dropCount
+        if exchange(&hasDroppedGroups, with: false) {
             counters.idleGroups = queues.expiredCount
             recentIDs = recentIDs.filter { queues.exists($0.key) }
             rejoin(&queues, &tx)
-            queues.advance(&self, &tx)
         }
         if isLeaving, !hasEventsInFlight { tx.clients.postponeLeaving(to: tx.now) }
     }
@@ -320,8 +318,8 @@ package struct SoormaEvents: Service {
         tx.clients.send(frame, to: session)
     }
 
-    package var wake: Instant? {
-        published.isEmpty ? .earliest(heartbeatDue, presumeDue) : Instant(microseconds: 0)
+    private var wake: Instant? {
+        published.isEmpty && !hasDroppedGroups ? .earliest(heartbeatDue, presumeDue) : Instant(microseconds: 0)
     }
 
     package func measure(into out: inout MetricsWriter) {

@@ -46,13 +46,11 @@ package struct SoormaMemory: Service {
         embeddings.notice(occurrence, tx)
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        if !tx.cluster.isCatchingUp { index.advance(tx) }
-        searchable.advance(tx)
-        embeddings.advance(&tx)
-    }
-
-    package var wake: Instant? { .earliest(searchable.wake, embeddings.wake) }
+    package static let background: [BackgroundWork<Self>] = [
+        .index { $0.index.advance($1) },
+        .index(wake: { $0.searchable.wake }) { $0.searchable.advance($1) },
+        .record(wake: { $0.embeddings.wake }) { $0.embeddings.advance(&$1) },
+    ]
 
     /// Brings the indexes of plans, sessions and contexts up to date for a request.
     package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) { try index.prepare(tx) }

@@ -26,8 +26,10 @@ package struct SoormaRegistry: Service {
         if !eventTypes.stale.isEmpty || !schemas.stale.isEmpty { areRulesStale = true }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        guard areRulesStale, !tx.cluster.isCatchingUp else { return }
+    package static let background: [BackgroundWork<Self>] = [.serve { $0.enforceRules(&$1) }]
+
+    private mutating func enforceRules(_ tx: inout Transaction) {
+        guard areRulesStale else { return }
         refresh(tx)
         let rules = rules(tx)
         tx.posting.enforce(rules)

@@ -33,8 +33,10 @@ package struct SoormaTracker: Service {
         tasks.follow(change)
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        guard plans.isRefreshDue || tasks.isRefreshDue, !tx.cluster.isCatchingUp else { return }
+    package static let background: [BackgroundWork<Self>] = [.index { $0.refreshIndexes($1) }]
+
+    private mutating func refreshIndexes(_ tx: borrowing Transaction) {
+        guard plans.isRefreshDue || tasks.isRefreshDue else { return }
         plans.refresh(tx, within: tx.meter)
         tasks.refresh(tx, within: tx.meter)
     }

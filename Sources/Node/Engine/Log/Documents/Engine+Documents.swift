@@ -78,7 +78,7 @@ extension Engine {
     ) throws(NodeError) -> HybridTimestamp {
         // Delete the leftover fields first, except while catching up. A snapshot can deliver valid fields before the
         // creation of their document, and deleting those would lose them on all nodes.
-        if !isCatchingUp, documents.hasOrphanedFields(document) { try put(document, [.remove], &reaction) }
+        if allows(.read), documents.hasOrphanedFields(document) { try put(document, [.remove], &reaction) }
         return try put(document, [.create] + changes, &reaction)
     }
 

@@ -14,7 +14,9 @@ package struct Turns: Service {
     package static let declarations = Declarations(
         reportedFields: [.turn: .except([grantPrefix, TurnState.coordinatorField])])
 
-    package static let reconcilers: [Reconciler<Self>] = [Reconciler(\.documents) { try $0.reconcile($1, $2, &$3) }]
+    package static let reconcilers: [Reconciler<Self>] = [
+        Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.chat, $1.state, $2, &$3) })
+    ]
 
     private var documents = ReconcileQueue(.turn)
     /// For each agent, the chats in which it holds or awaits the turn.
@@ -253,46 +255,50 @@ package struct Turns: Service {
 
     package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }
 
-    /// Loads the turns of a chat and makes the decisions that are due.
-    private mutating func reconcile(_ chat: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
-        -> NextCheck
+    private mutating func load(_ chat: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<(chat: Name, state: TurnState)>
     {
-        let name = DocumentKind.turn.name(chat)
-        guard tx.documents.exists(name) else {
+        guard tx.documents.exists(DocumentKind.turn.name(chat)) else {
             note(chat, TurnState())
-            return .onChange
+            return .settled(.onChange)
         }
         let state = try TurnState(of: chat, tx)
+        note(chat, state)
+        return .undecided((chat, state))
+    }
+
+    /// Makes the decisions about a chat's turns that are due.
+    private mutating func decide(_ chat: Name, _ state: TurnState, _ dueMs: UInt64?, _ tx: inout Transaction)
+        throws(NodeError) -> NextCheck
+    {
+        let name = DocumentKind.turn.name(chat)
         let decides = Self.coordinator(of: chat, state, tx) == tx.cluster.me
         var decider = TurnDecider(chat: chat, state, ClusterView(&tx, decides: decides, isStrict: state.rules.strict))
-        if tx.cluster.canDecide {
-            for conflict in tx.cluster.partitionedSinceMs.map(decider.conflicts) ?? [] {
-                tx.cluster.noteConflict(conflict)
-            }
-            guard !decides || tx.documents.exists(DocumentKind.chat.name(chat)) else {
-                // The chat was deleted, so delete its turns. That write triggers another reconciliation, which cleans
-                // up the indexes.
-                try tx.put(name, [.remove])
-                return .onChange
-            }
-            var effects: [TurnDecider.Effect] = []
-            if decides, let proposal = state.proposal {
-                var isConfirmed = !state.rules.strict
-                if !isConfirmed, decider.cluster.majority.isHere {
-                    isConfirmed = try TurnState.grantTable.isStoredByMajority(decisionOf: proposal.node, in: chat, &tx)
-                }
-                if isConfirmed { try decider.handle(.confirm, into: &effects) }
-            }
-            if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
-            let gone = decides ? decider.state.agents.filter { !Chats.isMember($0, of: chat, tx) } : []
-            try decider.handle(.look(gone: gone), into: &effects)
-            if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, granted.writtenMs > 0
-            {
-                let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, tx)
-                try decider.handle(.spoke(count), into: &effects)
-            }
-            _ = try tx.atomically { try carryOut(effects, of: decider, &$0) }
+        for conflict in tx.cluster.partitionedSinceMs.map(decider.conflicts) ?? [] {
+            tx.cluster.noteConflict(conflict)
         }
+        guard !decides || tx.documents.exists(DocumentKind.chat.name(chat)) else {
+            // The chat was deleted, so delete its turns. That write triggers another reconciliation, which cleans
+            // up the indexes.
+            try tx.put(name, [.remove])
+            return .onChange
+        }
+        var effects: [TurnDecider.Effect] = []
+        if decides, let proposal = state.proposal {
+            var isConfirmed = !state.rules.strict
+            if !isConfirmed, decider.cluster.majority.isHere {
+                isConfirmed = try TurnState.grantTable.isStoredByMajority(decisionOf: proposal.node, in: chat, &tx)
+            }
+            if isConfirmed { try decider.handle(.confirm, into: &effects) }
+        }
+        if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
+        let gone = decides ? decider.state.agents.filter { !Chats.isMember($0, of: chat, tx) } : []
+        try decider.handle(.look(gone: gone), into: &effects)
+        if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, granted.writtenMs > 0 {
+            let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, tx)
+            try decider.handle(.spoke(count), into: &effects)
+        }
+        _ = try tx.atomically { try carryOut(effects, of: decider, &$0) }
         note(chat, decider.state)
         // Schedule a check for the turn's expiry, unless that timer has just fired and the turn could not be expired
         // for lack of a majority. In that case, it is set again when the majority returns.

@@ -159,7 +159,7 @@ struct Embeddings: Sendable {
             retryAt = nil
             stale.formUnion(failed)
         }
-        guard let gateway = gateway(tx), tx.cluster.canServe else { return }
+        guard let gateway = gateway(tx) else { return }
         if exchange(&isEverythingStale, with: false) { stale.formUnion(tx.keys(of: .knowledge) + lacking.keys) }
         while !tx.meter.isExhausted, let key = stale.popFirst() {
             guard let (_, writer) = textWithoutVector(key, tx) else {

@@ -54,7 +54,6 @@ struct SearchableMemory: Sendable {
     mutating func advance(_ tx: borrowing Transaction) {
         guard isRefreshDue, nextTurn <= tx.now else { return }
         nextTurn = tx.now.advanced(milliseconds: Self.pauseMs)
-        guard !tx.cluster.isCatchingUp else { return }
         knowledge.refresh(tx, bytes: turnBytes)
         procedures.refresh(tx, bytes: turnBytes)
     }

@@ -1,0 +1,153 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The state of a node that decides what it may do. `/health` shows it as `mode`.
+///
+///     start ──► recovering ──► catchingUp ──► stale ──► clockInDoubt ◄──► active ◄──► throttled ◄──► diskFull
+///                                  ▲            ▲                          │  │
+///                                  │            └──── a long pause ────────┘  │
+///                                  └───────────────── a peer's snapshot ──────┘
+///
+///     any mode ──► leaving, removed or lockedOut
+///
+/// A start skips the modes that do not apply, and `safe` lasts as long as the process. The causes are independent: a node
+/// in safe mode can fill its disk. The node may then do only what each of those modes allows, and shows the first.
+package enum NodeMode: String, CaseIterable, Sendable {
+    /// The node has announced its departure.
+    case leaving
+    /// An operator has removed the node from the roster.
+    case removed
+    /// The cluster has dropped all keys of the node.
+    case lockedOut = "locked_out"
+    /// The disk has lost entries, which a peer may still have.
+    case recovering
+    /// The node's state is incomplete: it merges a snapshot, or has just started after a long absence.
+    case catchingUp = "catching_up"
+    case diskFull = "disk_full"
+    /// The disk is slower than the writes.
+    case throttled
+    /// The node runs with `--safe-mode`.
+    case safe
+    /// The node has just started or resumed, and may lack the entries written meanwhile (`Staleness`).
+    case stale
+    /// The node's clock is far ahead of its peers', or it has no peer to compare it with.
+    case clockInDoubt = "clock_in_doubt"
+    case active
+
+    package enum Activity: CaseIterable, Sendable {
+        /// Serve the state, and update the indexes that are derived from it.
+        case read
+        /// Accept writes, and record what has happened at this node.
+        case write
+        /// Make the exclusive decisions that requests ask for, as their coordinator.
+        case coordinate
+        /// Act without a request: fire timers, assign work, move shares.
+        case decide
+        /// Count towards the majority of another node's strict decisions.
+        case vote
+        /// Enforce retention policies, and compact.
+        case delete
+        /// Delete because of the time. That reaches every node and cannot be undone, so it needs a trusted clock.
+        case deleteByAge
+    }
+
+    /// The table of what each mode allows. docs/reference/nodes.md repeats it, and a test keeps the two equal.
+    @inline(__always) package func allows(_ activity: Activity) -> Bool {
+        switch (self, activity) {
+        case (.leaving, .read), (.leaving, .delete): true
+        case (.removed, .read), (.removed, .delete): true
+        case (.lockedOut, .read), (.lockedOut, .delete): true
+        case (.recovering, .delete): true
+        case (.catchingUp, .vote), (.catchingUp, .delete): true
+        // Deleting is how such a node gets its space back.
+        case (.diskFull, .read), (.diskFull, .vote), (.diskFull, .delete), (.diskFull, .deleteByAge): true
+        case (.throttled, .read), (.throttled, .vote), (.throttled, .delete), (.throttled, .deleteByAge): true
+        // The operator needs requests to cancel or delete what is harmful.
+        case (.safe, .read), (.safe, .write), (.safe, .coordinate), (.safe, .vote): true
+        case (.stale, .read), (.stale, .write), (.stale, .vote), (.stale, .delete): true
+        case (.clockInDoubt, _): activity != .deleteByAge
+        case (.active, _): true
+        default: false
+        }
+    }
+}
+
+/// How much background work a node may do. Each level includes the lower ones.
+package enum BackgroundLevel: Comparable, Sendable {
+    case nothing, read, write, decide
+}
+
+extension Engine {
+    /// The first mode that this node is in.
+    package var mode: NodeMode { NodeMode.allCases.first { isIn($0) } ?? .active }
+
+    /// Whether every mode that this node is in allows the activity.
+    @inline(__always) package func allows(_ activity: NodeMode.Activity) -> Bool { mode(forbidding: activity) == nil }
+
+    package var backgroundLevel: BackgroundLevel {
+        allows(.decide) ? .decide : allows(.write) ? .write : allows(.read) ? .read : .nothing
+    }
+
+    /// Throws 503, or 507 for a full disk, unless this node's mode allows writes.
+    package func checkWritable() throws(NodeError) {
+        if let mode = mode(forbidding: .write) { throw refusal(in: mode) }
+    }
+
+    /// Throws 503 unless this node's mode allows reads. A node with a full disk also refuses once it is behind, because
+    /// the writes that it cannot apply may include revocations.
+    package func checkReadable() throws(NodeError) {
+        if let mode = mode(forbidding: .read) { throw refusal(in: mode) }
+        guard isIn(.diskFull), cluster.replication.isBehindPeer else { return }
+        throw .unavailable(
+            "the disk of this node is full, so it cannot apply the writes of its peers; free some space, or use "
+                + "another node")
+    }
+
+    /// Every post calls this. It is unrolled so that the compiler keeps only the tests that concern the activity.
+    @inline(__always) private func mode(forbidding activity: NodeMode.Activity) -> NodeMode? {
+        @inline(__always) func forbids(_ mode: NodeMode) -> Bool { !mode.allows(activity) && isIn(mode) }
+        if forbids(.leaving) { return .leaving }
+        if forbids(.removed) { return .removed }
+        if forbids(.lockedOut) { return .lockedOut }
+        if forbids(.recovering) { return .recovering }
+        if forbids(.catchingUp) { return .catchingUp }
+        if forbids(.diskFull) { return .diskFull }
+        if forbids(.throttled) { return .throttled }
+        if forbids(.safe) { return .safe }
+        if forbids(.stale) { return .stale }
+        if forbids(.clockInDoubt) { return .clockInDoubt }
+        return nil
+    }
+
+    @inline(__always) func isIn(_ mode: NodeMode) -> Bool {
+        switch mode {
+        case .leaving: isLeaving
+        case .removed: isRemoved
+        case .lockedOut: cluster.isLockedOut
+        case .recovering: recovering != nil
+        case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
+        case .diskFull: settings.isDurable && journal?.hasCapacity == false
+        case .throttled: settings.isDurable && (isArchiveBehind || journal?.isBehind == true)
+        case .safe: settings.isSafeMode
+        case .stale: staleness.isStale
+        case .clockInDoubt: !cluster.trustsClock
+        case .active: true
+        }
+    }
+
+    @inline(never) private func refusal(in mode: NodeMode) -> NodeError {
+        switch mode {
+        case .leaving: .unavailable(HealthProblem.leaving.reason)
+        case .removed: .unavailable(HealthProblem.removed.reason)
+        case .lockedOut: .unavailable(HealthProblem.lockedOut.reason)
+        case .diskFull:
+            NodeError(
+                .diskFull,
+                "the disk of this node is full, so it is read-only; free some space, or send the request to another node"
+            )
+        case .throttled: throttling
+        case .recovering, .catchingUp, .safe, .stale, .clockInDoubt, .active: .catchingUp
+        }
+    }
+}
