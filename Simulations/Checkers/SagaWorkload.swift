@@ -21,8 +21,11 @@ final class SagaWorkload: Workload {
         var attempted: Set<String> = [], finished: [String: Acknowledgement] = [:]
         /// The parts and undos that the agent holds or has ended for good.
         var taken: Set<String> = []
+        var history: EndingInvariants
 
-        init(id: String, _ workflow: RandomWorkflow) { (self.id, self.workflow) = (id, workflow) }
+        init(id: String, _ workflow: RandomWorkflow) {
+            (self.id, self.workflow, history) = (id, workflow, EndingInvariants(id: id))
+        }
 
         func attemptedUndo(_ part: String) -> Bool { attempted.contains("undo " + part) }
     }
@@ -59,7 +62,15 @@ final class SagaWorkload: Workload {
         work()
     }
 
-    private func start(at node: Node) {
+    /// Schedules the cancellation of about half of the executions.
+    func cancelHalf(withinRounds rounds: UInt64) {
+        for run in runs where run.cancelRound == nil && random.oneIn(2) {
+            run.cancelRound = round + 1 + Int(random.below(rounds))
+        }
+    }
+
+    /// Starts an execution, or first defines the child workflow if the node does not have it.
+    func start(at node: Node) {
         guard defined.contains([node.index, node.history]) else {
             return cluster.send(
                 .put("/api/workflows/\(RandomWorkflow.childName)"), RandomWorkflow.childDefinition, to: node
@@ -98,7 +109,9 @@ final class SagaWorkload: Workload {
         let failed = Set(runs.filter { $0.failed.contains(history) }.map(\.id))
         let body = #"{"agent_id":"\#(RandomWorkflow.agent)","max":50,"wait_ms":100}"#
         cluster.send(.post("/api/tasks/claim"), body, to: node) { [self] (response) throws(Violation) in
-            for task in response.json.array ?? [] { try take(task, cancelled: cancelled, failed: failed) }
+            for task in response.json.array ?? [] {
+                try take(task, from: response.source, cancelled: cancelled, failed: failed)
+            }
         }
     }
 
@@ -107,6 +120,7 @@ final class SagaWorkload: Workload {
     /// Answers the approvals and publishes the events that an execution waits for.
     private func respond(to run: Run, _ response: Response) {
         if response.json["completed_at"]?.text != nil { run.hasEnded = true }
+        run.history.noteRead(response.json)
         for waiting in response.json["waiting"]?.array ?? [] {
             guard let id = waiting["step"]?.text, let number = run.workflow.step(of: id), random.oneIn(2) else {
                 continue
@@ -124,7 +138,9 @@ final class SagaWorkload: Workload {
     }
 
     /// The sets have the executions whose end the node had acknowledged before the agent asked.
-    private func take(_ task: JSON, cancelled: Set<String>, failed: Set<String>) throws(Violation) {
+    private func take(
+        _ task: JSON, from source: Acknowledgement, cancelled: Set<String>, failed: Set<String>
+    ) throws(Violation) {
         let (input, isUndo) = (task["input"], task["input"]?["undo"] != nil)
         guard let run = runs.first(where: { $0.id == input?["run"]?.text }), let id = task["id"]?.text,
             let token = task["token"]?.number,
@@ -140,6 +156,7 @@ final class SagaWorkload: Workload {
         try require("no step starts after its guard said no", workflow.outcomes[number].runs)
         if isCalm { try require("without faults, each part is done once", run.taken.insert(work.key).inserted) }
         if isUndo {
+            run.history.noteUndo(of: part, from: source)
             try require("only finished work is undone", run.attempted.contains(part))
             let isRoot = input?["is_root"] != nil
             try require(
@@ -244,6 +261,12 @@ final class SagaWorkload: Workload {
             try require(
                 "an execution ends as the interpreter says",
                 ending == workflow.status || ending == "cancelled" && run.cancelRound != nil)
+            for part in run.history.undoneParts(cluster) {
+                // `book` is undone by the child, whose failure the parent may survive.
+                let step = workflow.step(of: part).flatMap { found["steps"]?.array?[$0] }
+                let status = part.hasSuffix("/book") ? step?["status"]?.text : ending
+                try require("a completed execution has had no undo handed out", status != "completed", "\(part) of")
+            }
             for (number, step) in (found["steps"]?.array ?? []).enumerated() {
                 let (status, expected) = (step["status"]?.text, workflow.outcomes[number])
                 let mayBeUnfinished = ending != "completed" && (status == "pending" || status == "cancelled")
@@ -257,8 +280,15 @@ final class SagaWorkload: Workload {
                 }
             }
             for (part, source) in run.finished.sorted(by: { $0.key < $1.key }) where cluster.survives(source) {
-                // The child's step `pay` has no undo.
-                guard let number = workflow.step(of: part), !part.hasSuffix("/pay") else { continue }
+                guard let number = workflow.step(of: part) else { continue }
+                // The child's step `pay` has no undo. Either the child undoes `book`, or the parent undoes the child.
+                if part.hasSuffix("/pay") {
+                    try require(
+                        "each finished child of a failed execution is undone",
+                        ending == "completed" || !workflow.steps[number].hasUndo || run.attemptedUndo(part)
+                            || run.attemptedUndo("s\(number)/book"), "\(part) of")
+                    continue
+                }
                 // A child that has completed stays so.
                 let isDue =
                     part.contains("/")
@@ -268,6 +298,14 @@ final class SagaWorkload: Workload {
                     "each finished step of a failed execution is undone", !isDue || run.attemptedUndo(part),
                     "\(part) of")
             }
+        }
+    }
+
+    /// See `EndingInvariants.checkReports` for the faults after which this holds.
+    func checkReports() throws(Violation) {
+        for run in runs {
+            let found = try cluster.response(.get("/api/executions/\(run.id)"), at: 0).1
+            try run.history.checkReports(ending: found["status"]?.text, cluster)
         }
     }
 }

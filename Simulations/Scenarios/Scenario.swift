@@ -49,7 +49,7 @@ enum Scenarios {
             ]),
         Group(
             "Random fault schedules",
-            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self]),
+            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, SagasOnBothSides.self]),
         Group(
             "Membership and gossip",
             [
@@ -110,6 +110,7 @@ enum Scenarios {
         Group(
             "Workflows, schedules and votes",
             [
+                UndoOnOneSide.self,
                 ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,

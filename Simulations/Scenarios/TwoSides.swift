@@ -62,10 +62,15 @@ extension Cluster {
         }
     }
 
+    /// The conflicts in all `cluster.healed` events.
+    func reportedConflicts() throws(Violation) -> [JSON] {
+        let (_, events) = try response(.get("/api/events/topic/hypha.cluster?limit=100"), at: 0)
+        return (events.array ?? []).flatMap { $0["data"]?["conflicts"]?.array ?? [] }
+    }
+
     /// Checks that a `cluster.healed` event reports a conflict of this kind.
     func expectConflict(_ kind: String, of subject: String) throws(Violation) {
-        let (_, events) = try response(.get("/api/events/topic/hypha.cluster?limit=100"), at: 0)
-        let conflicts = (events.array ?? []).flatMap { $0["data"]?["conflicts"]?.array ?? [] }
+        let conflicts = try reportedConflicts()
         let isThere = conflicts.contains {
             $0["kind"]?.text == kind && ($0["subject"]?.text ?? "").hasSuffix(subject)
         }

@@ -1,0 +1,199 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import NodeCore
+
+/// Each order reserves stock and then charges a card. During a partition the majority gives up on the orders, each for a
+/// different reason, and releases the stock. The agent reports its charges to the minority, which completes the orders.
+struct UndoOnOneSide: Scenario {
+    static let name = "undo-on-one-side"
+    static let invariant =
+        "An execution does not complete after an undo was handed out, and undoes what the other side has finished."
+
+    private struct Order {
+        let id: String
+        let steps: [String]
+        var isCancelled = false
+        /// Further fields of the request that starts it.
+        var fields = ""
+        /// Its status after the heal, and the parts that must have been undone by then, once each.
+        let ending: String
+        var undone = ["charge", "reserve"]
+    }
+
+    private static let agent = "clerk", workflow = "\(RandomWorkflow.name)-order"
+    private static let patient = #""timeout_ms":900000"#, strict = patient + #","strict":true"#
+    /// It expires during the partition, after the minority has accepted the result.
+    private static let hasty = #""timeout_ms":110000,"retry":{"attempts":1}"#
+
+    /// The agent returns the name of a part as its result, and the undo receives that result.
+    private static func step(_ id: String, after: String? = nil, _ fields: String = patient) -> String {
+        let (part, before) = (fields == list ? id + ".{{item}}" : id, after.map { [$0] } ?? [])
+        return #"{"id":"\#(id)","agent_id":"\#(agent)","depends_on":\#(before),\#(fields),"#
+            + #""input":{"run":"{{input.run}}","part":"\#(part)"},"#
+            + #""undo":{"agent_id":"\#(agent)","input":{"run":"{{input.run}}","undo":"{{\#(id).output}}"}}}"#
+    }
+
+    private static let child = #"{"id":"child","workflow":"\#(workflow)","input":"{{input}}"}"#
+    private static let (reserve, charge) = (step("reserve"), step("charge", after: "reserve"))
+    private static let approval = #"{"id":"ask","approve":{}}"#
+    private static let list = patient + #","for_each":"input.list""#
+
+    private static let orders = [
+        Order(
+            id: "strict", steps: [step("reserve", strict), step("charge", after: "reserve", strict)],
+            isCancelled: true, ending: "cancelled"),
+        Order(id: "cancelled", steps: [reserve, charge], isCancelled: true, ending: "cancelled"),
+        // The majority has nothing to undo, and ends it first.
+        Order(id: "late", steps: [step("charge")], isCancelled: true, ending: "cancelled", undone: ["charge"]),
+        Order(id: "deadline", steps: [reserve, charge], fields: #""timeout_ms":110000,"#, ending: "failed"),
+        Order(id: "timeout", steps: [reserve, step("charge", after: "reserve", hasty)], ending: "failed"),
+        Order(
+            id: "list", steps: [step("reserve", list), step("charge", after: "reserve", hasty)],
+            ending: "failed", undone: ["charge", "reserve.0", "reserve.1"]),
+        Order(id: "parent", steps: [child], isCancelled: true, ending: "cancelled"),
+        // The majority rejects it first, so the work that the minority does after its own approval is void.
+        Order(
+            id: "rejected", steps: [approval, step("ship", after: "ask", list), step("bill", after: "ship")],
+            ending: "failed", undone: ["bill", "ship.0", "ship.1"]),
+    ]
+
+    /// The agent and the client.
+    private final class Shop {
+        let cluster: Cluster
+        var histories = Dictionary(uniqueKeysWithValues: orders.map { ($0.id, EndingInvariants(id: $0.id)) })
+        /// By order: the parts whose undo the agent has done.
+        var undone: [String: [String]] = [:]
+        /// The charges that the agent has received and not reported yet.
+        var charges: [JSON] = []
+
+        init(_ cluster: Cluster) { self.cluster = cluster }
+
+        func post(_ request: Request, _ body: String, at node: Int) throws(Violation) {
+            try cluster.expect(200..<300, "a request succeeds", request, Array(body.utf8), at: node)
+        }
+
+        func complete(_ task: JSON, at node: Int) throws(Violation) {
+            let (token, part) = (Int(task["token"]?.number ?? 0), task["input"]?["part"]?.text ?? "")
+            try post(
+                .post("/api/tasks/\(task["id"]?.text ?? "")/complete"),
+                #"{"agent_id":"\#(agent)","token":\#(token),"result":"\#(part)"}"#, at: node)
+        }
+
+        /// Does all work that a node offers, except the charges.
+        func work(at node: Int) throws(Violation) {
+            for _ in 0..<4 {
+                var tasks: [JSON] = []
+                let claim = #"{"agent_id":"\#(agent)","max":50,"wait_ms":500}"#
+                for _ in 0..<3 {
+                    cluster.send(.post("/api/tasks/claim"), claim, to: cluster.nodes[node]) {
+                        tasks += $0.json.array ?? []
+                    }
+                    try cluster.run(milliseconds: 600)
+                }
+                for task in tasks {
+                    if let part = task["input"]?["undo"]?.text, let run = task["input"]?["run"]?.text {
+                        undone[run, default: []].append(part)
+                    }
+                    if task["input"]?["part"]?.text == "charge" {
+                        charges.append(task)
+                    } else {
+                        try complete(task, at: node)
+                    }
+                }
+            }
+        }
+
+        func read(at node: Int) throws(Violation) {
+            for order in orders {
+                let execution = try cluster.response(.get("/api/executions/\(order.id)"), at: node).1
+                histories[order.id]?.noteRead(execution)
+            }
+        }
+    }
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        let (shop, answer) = (Shop(cluster), Request.post("/api/executions/rejected/steps/ask/answer"))
+        try shop.post(.put("/api/workflows/\(Self.workflow)"), #"{"steps":[\#(Self.reserve),\#(Self.charge)]}"#, at: 0)
+        for order in Self.orders {
+            let body =
+                #"{"id":"\#(order.id)","name":"\#(Self.workflow)","input":{"run":"\#(order.id)","list":[0,1]},"#
+                + #"\#(order.fields)"steps":[\#(order.steps.joined(separator: ","))]}"#
+            try shop.post(.post("/api/executions?wait_ms=0"), body, at: 0)
+        }
+        try shop.work(at: 0)
+        guard shop.charges.count == Self.orders.count - 1 else {
+            throw Violation("each order without an approval reaches its charge", "\(shop.charges)")
+        }
+
+        try cluster.isolate([2])
+        for order in Self.orders where order.isCancelled {
+            try shop.post(.post("/api/executions/\(order.id)/cancel"), "{}", at: 0)
+        }
+        try shop.post(answer, #"{"approved":false}"#, at: 0)
+        try cluster.run(milliseconds: 15_000)
+        for task in shop.charges { try shop.complete(task, at: 2) }
+        try shop.post(answer, #"{"approved":true}"#, at: 2)
+        try shop.work(at: 2)
+        try cluster.run(milliseconds: 45_000)
+        try shop.work(at: 0)
+        for node in [0, 2] { try shop.read(at: node) }
+
+        cluster.heal()
+        try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 10_000)
+        try cluster.run(milliseconds: 10_000)
+        try shop.work(at: 1)
+        try cluster.run(milliseconds: 2_000)
+        for order in Self.orders {
+            let undone = shop.undone[order.id]?.sorted() ?? []
+            try cluster.everywhere(
+                "\(order.id) is \(order.ending) after the undos \(undone)", .get("/api/executions/\(order.id)")
+            ) { $1["status"]?.text == order.ending }
+            guard undone == order.undone else {
+                throw Violation("each finished step is undone once", "\(order.id) has undone \(undone)")
+            }
+            try shop.histories[order.id]?.checkReports(ending: order.ending, cluster)
+            try cluster.expectConflict("overruled_ending", of: order.id)
+        }
+    }
+}
+
+/// Runs `SagaWorkload` through a partition that lasts long enough for both sides to continue every execution. Half of the
+/// executions are cancelled on one side.
+struct SagasOnBothSides: Scenario {
+    static let name = "sagas-on-both-sides"
+    static let invariant = "After a partition, endings agree with the undos that ran, and changed endings are reported."
+
+    func options(_ rng: inout SeededRandom) -> Options { RandomWorkflows().options(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.startAll()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        let workload = SagaWorkload(cluster, SeededRandom(seed: cluster.faults.next()), count: 16)
+        func play(rounds: Int, ms: UInt64) throws(Violation) {
+            for _ in 0..<rounds {
+                workload.step()
+                try cluster.run(milliseconds: ms)
+            }
+        }
+        for _ in 0..<16 {
+            workload.start(at: cluster.nodes[0])
+            try cluster.run(milliseconds: 50)
+        }
+        try play(rounds: 3, ms: 200)
+        try cluster.isolate([Int(cluster.faults.below(3))])
+        workload.cancelHalf(withinRounds: 30)
+        try play(rounds: 60, ms: 2_000)
+        cluster.heal()
+        try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 30_000)
+        try workload.settle()
+        try cluster.run(milliseconds: 10_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
+        try workload.check()
+        try workload.checkReports()
+    }
+}
