@@ -120,6 +120,34 @@ extension Cluster {
         return poor.isEmpty ? nil : Violation("no account falls below zero", "\(poor) at node \(node.index)")
     }
 
+    /// Checks the agents' credits against the grants that clients have requested. Each acknowledged grant must be in a
+    /// balance or a reward. A repeated one may count twice, because its agent may have spent the duplicate.
+    func checkGrantedCredits(_ shown: [String: JSON], _ survives: (Acknowledgement) -> Bool) throws(Violation) {
+        guard !hadHoles, setBackDisks == 0, collaboration.grantRequests > 0 else { return }
+        let names = Collaboration.agents.map(AgentAction.name)
+        let accounts = (shown["accounts"]?.array ?? []).filter { names.contains($0["agent_id"]?.text ?? "") }
+        let balances = accounts.reduce(0) { $0 + Int($1["balance"]?.number ?? 0) }
+        let grants = Set(done(survives) { if case .grant = $0 { true } else { false } }.map(\.done.place))
+        // Each request for a paid task may have reserved a reward, and only a repeated one can have done so twice.
+        let posts = collaboration.firstRequestedAt.keys.filter {
+            if case .post(let task) = collaboration.acts[$0].operation {
+                task.hasPrefix(Collaboration.paid)
+            } else {
+                false
+            }
+        }
+        let reserved =
+            Collaboration.reward * (posts.count + posts.count(where: collaboration.twins.contains) * nodes.count)
+        guard balances <= Collaboration.grant * collaboration.grantRequests,
+            balances + reserved >= Collaboration.grant * grants.count
+        else {
+            throw Violation(
+                "the credits of all agents match the requested grants",
+                "\(balances) and at most \(reserved) in rewards, after \(grants.count) to "
+                    + "\(collaboration.grantRequests) grants of \(Collaboration.grant)")
+        }
+    }
+
     /// The value of a key in a list of context entries.
     static func value(of key: String, in entries: JSON?) -> JSON? {
         entries?.array?.first { $0["key"]?.text == key }?["value"]

@@ -130,6 +130,7 @@ extension Cluster {
         try checkLastWrites(shown, survives)
         try checkParticipants(shown, survives)
         try checkTasks(shown, survives)
+        try checkGrantedCredits(shown, survives)
         guard !hadHoles else { return }
         try checkChatMessages(shown, survives)
         for view in Cluster.collaborationViews where view.name == Cluster.allMail && shown[view.name] == nil {

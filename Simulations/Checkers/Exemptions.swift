@@ -71,6 +71,17 @@ extension Cluster {
     /// disk that has lost a file. After each such start, the node may spend its share of a budget a second time.
     var setBackDisks: Int { statistics[.clones] + statistics[.staleDisks] + statistics[.lostFiles] }
 
+    /// Whether a payment that was made twice under one id may stay unreversed. The credits of a node whose disk was
+    /// damaged or replaced wait for an operator. And ids are kept beyond 30 days only for known members.
+    var mayKeepDuplicatePayments: Bool {
+        nodes.contains { $0.diskDamage.wasEverDamaged } || jumped.ms >= 30 * 86_400_000 && hadLateWrites
+    }
+
+    /// Whether an acknowledged write must still exist, if any machine may have made it on behalf of the responding one.
+    func survivesForwarding(_ given: Acknowledgement) -> Bool {
+        survives(given) && !losses.contains { $0.at >= given.at }
+    }
+
     /// Whether a node may be unable to tell that an event was published after a queue group was created, and so may not
     /// deliver it. That is the case if some clock was wrong by days, unless every node that accepted the event had
     /// itself confirmed one of the group's subscriptions (`foundings`) before.

@@ -193,6 +193,8 @@ struct Collaboration: Sendable {
     private(set) var firstRequestedAt: [Int: UInt64] = [:]
     /// The actions that were sent more than once.
     private(set) var twins: Set<Int> = []
+    /// The number of requests for grants that nodes have received, including repeated ones.
+    private(set) var grantRequests = 0
     /// The actions that got a 5xx response, and may nevertheless have taken effect.
     private var doubtful: Set<Int> = []
     /// The actions with an unknown outcome.
@@ -270,6 +272,7 @@ struct Collaboration: Sendable {
     /// Records that a node has received an action.
     mutating func ask(_ place: Int, at now: UInt64) -> AgentAction {
         open[place, default: 0] += 1
+        if case .grant = acts[place].operation { grantRequests += 1 }
         if firstRequestedAt[place] == nil { firstRequestedAt[place] = now } else { twins.insert(place) }
         return acts[place]
     }

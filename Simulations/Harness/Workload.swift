@@ -25,6 +25,7 @@ extension Workload {
 /// The workloads that a plan can enable. The raw value is the name in the plan's text.
 enum WorkloadKind: String, CaseIterable, Sendable {
     case tokens, budgets, votes, strict, workflows, sagas
+    case schedules, payments
     /// Its check injects a fault, so it comes last.
     case progress
 
@@ -36,6 +37,8 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .strict: "clients also work on strict tasks"
         case .workflows: "clients also run workflows"
         case .sagas: "clients also run workflows whose steps are undone after a failure"
+        case .schedules: "clients also change a schedule and perform its runs"
+        case .payments: "clients also repeat grants and transfers at other nodes"
         case .progress: "a client also checks that every node keeps accepting writes"
         }
     }
@@ -48,6 +51,8 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .votes: VoteWorkload(cluster, random)
         case .strict: StrictWorkload(cluster, random)
         case .workflows: WorkflowWorkload(cluster, random)
+        case .schedules: ScheduleWorkload(cluster, random)
+        case .payments: PaymentWorkload(cluster, random)
         case .progress: ProgressWorkload(cluster, random)
         case .sagas: SagaWorkload(cluster, random)
         }

@@ -1,4 +1,5 @@
 import Accounts
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -136,7 +137,74 @@ struct ClonedReward: Scenario {
     }
 }
 
+/// A node is cut off, makes a grant and a transfer, and is killed. The client repeats both at the other nodes.
+struct PaidTwice: Scenario {
+    static let name = "paid-twice"
+    static let invariant = "A payment that both sides made under one id is reported, and reversed once."
+
+    func options(_ rng: inout SeededRandom) -> Options { .credits(size: 3, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let (grant, transfer) = (EventKey(&cluster.faults).text, EventKey(&cluster.faults).text)
+        try cluster.setUpShares()
+        try cluster.isolate([2])
+        for node in [2, 0] {
+            try cluster.act(.pay(0, 1, amount: 5, id: transfer), at: node)
+            try cluster.act(.grant(2, id: grant), at: node)
+            try cluster.run(milliseconds: 1_000)
+            if node == 2 { cluster.crash(2) }
+        }
+        cluster.start(2)
+        try cluster.healAndConverge()
+        try cluster.expectBalances([3 * Collaboration.grant - 5, 5, Collaboration.grant], Self.invariant)
+        for id in [grant, transfer] { try cluster.expectConflict("double_payment", of: id) }
+        for (agent, amounts) in [(1, [-5, 5, 5]), (2, [-20, 20, 20])] {
+            try cluster.everywhere(Self.invariant, .get("/api/accounts/\(AgentAction.name(agent))/statement")) {
+                $1.array?.map { Int($0["amount"]?.number ?? 0) } == amounts
+            }
+        }
+    }
+}
+
+/// Three sides make the same transfer. While they merge, links fail again and nodes are killed.
+struct InterruptedReversal: Scenario {
+    static let name = "interrupted-reversal"
+    static let invariant = "Partitions and crashes neither repeat nor prevent the reversal of a duplicate payment."
+
+    func options(_ rng: inout SeededRandom) -> Options { .credits(size: 3, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let transfer = EventKey(&cluster.faults).text
+        try cluster.setUpShares()
+        // The payee has credits at every node, so that any of them could reverse a payment.
+        for node in 0..<3 { try cluster.grant(1, at: node) }
+        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
+        try cluster.run(milliseconds: 60_000)
+        for node in 0..<3 { try cluster.act(.pay(0, 1, amount: 5, id: transfer), at: node) }
+        func reads() -> [VersionVector] { cluster.nodes.map(\.read) }
+        for _ in 0..<4 {
+            cluster.heal()
+            let before = reads()
+            for _ in 0..<10_000 where reads() == before { try cluster.run(milliseconds: 1) }
+            try cluster.run(milliseconds: cluster.faults.below(5))
+            let node = Int(cluster.faults.below(3))
+            cluster.cut(Cut.between([node], [0, 1, 2].filter { $0 != node }))
+            if cluster.faults.oneIn(2) { try cluster.restartNow(node) }
+            try cluster.run(milliseconds: 20_000)
+        }
+        try cluster.healAndConverge()
+        try cluster.expectBalances([3 * Collaboration.grant - 5, 3 * Collaboration.grant + 5], Self.invariant)
+    }
+}
+
 extension Cluster {
+    /// Starts the nodes, and gives the first agent a share at each.
+    fileprivate func setUpShares() throws(Violation) {
+        try setUpAgents()
+        for node in nodes.indices { try grant(0, at: node) }
+        try awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+    }
+
     /// Adds credits to the share of this node. A request with an id would run at its coordinator instead.
     fileprivate func grant(_ agent: Int, at node: Int) throws(Violation) {
         let body = #"{"amount":\#(Collaboration.grant)}"#

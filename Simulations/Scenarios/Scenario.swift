@@ -114,13 +114,14 @@ enum Scenarios {
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,
                 FinishedWhileOff.self, FinishedAtTheLimit.self, DeletedSchedule.self, OverlappingRuns.self,
+                PausedSchedule.self, ChangedSchedule.self, ScheduleChangedOnIdleSide.self,
             ]),
         Group(
             "Credits and budgets",
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
                 LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, ModelLimits.self,
+                BudgetThroughRestarts.self, ModelLimits.self, PaidTwice.self, InterruptedReversal.self,
             ]),
         Group(
             "Keys and tokens",
