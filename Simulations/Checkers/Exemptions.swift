@@ -96,6 +96,37 @@ extension Cluster {
         statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
     }
 
+    /// Whether the faults exceed the guarantee of strict leases: a node without a disk has stopped, a majority of the
+    /// disks has lost data, or a clock was wrong. Without `--cluster-size`, strangers may also found a second cluster.
+    var mayBreakStrictLeases: Bool {
+        let durable = nodes.filter { $0.disk != nil }
+        let hasLostMajority = 2 * durable.count(where: \.diskDamage.wasEverDamaged) > durable.count
+        return losses.contains { nodes[$0.node].disk == nil } || hasLostMajority || hadWrongClocks
+            || !options.statesSize && hadStrangers
+    }
+
+    /// The number of faults so far that can keep a coordinator's last write from its successor. Such a fault separates
+    /// nodes, stops one without warning, keeps its disk from storing the write, or destroys data. A jump stalls all
+    /// nodes, as a pause does.
+    var interruptions: Int {
+        let kinds: [Statistic] = [
+            .partitions, .oneWayCuts, .bridges, .bursts, .crashes, .powerLosses, .pauses, .jumps, .stuckDisks,
+            .fullDisks, .diskFailures,
+        ]
+        let damage = losses.count { nodes[$0.node].disk != nil }
+        return kinds.reduce(damage + leavesWithoutSuccessor) { $0 + statistics[$1] }
+    }
+
+    /// Whether one of the `interruptions` still lasts. Heavy packet loss counts as a cut, because it can make nodes
+    /// declare each other dead.
+    var isInterrupted: Bool {
+        if !network.cuts.isEmpty || network.burst != nil || network.lossRate >= 0.1 { return true }
+        return nodes.contains { node in
+            let hasCrashed = node.state == .down && node.life > 0
+            return hasCrashed || node.isPaused || node.disk?.capacity != nil || node.disk?.stuckUntil ?? 0 > now
+        }
+    }
+
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { statistics[.clockSteps] > 0 || options.brokenClockMs != 0 }
 

@@ -19,24 +19,15 @@ final class RivalClaims {
 
     init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
 
-    /// Whether a fault may have destroyed a stored claim, split the voters, or moved a clock.
-    private var isExcused: Bool {
-        let (statistics, nodes) = (cluster.statistics, cluster.nodes)
-        let hasLostState =
-            statistics[.crashes] + statistics[.powerLosses] > 0 || cluster.startedImages
-            || nodes.contains { $0.diskDamage.wasEverDamaged }
-            || statistics[.leaves] > 0 && nodes.contains { $0.disk == nil }
-        return hasLostState || cluster.hadWrongClocks || statistics[.jumps] + statistics[.farClocks] > 0
-            || !cluster.options.statesSize && cluster.hadLateWrites
-    }
+    var leaseCount: Int { leases.count }
 
     func step() {
-        guard !isExcused, let node = cluster.anyNode(&random) else { return }
+        guard !cluster.mayBreakStrictLeases, let node = cluster.anyNode(&random) else { return }
         guard isPosted else { return post(at: node) }
         guard let agent = random.pick(Self.agents) else { return }
         cluster.send(.post("/api/tasks/\(Self.task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: node) {
             [self] (response) throws(Violation) in
-            guard response.isSuccess, !isExcused,
+            guard response.isSuccess, !cluster.mayBreakStrictLeases,
                 let untilMs = response.json["lease_expires_at"]?.text.flatMap(ISOTime.milliseconds)
             else { return }
             let slackMs = cluster.clockSpreadMs + 500

@@ -111,6 +111,9 @@ extension Cluster {
         guard nodes[index].state == .up else { return }
         statistics.add(.leaves)
         nodes[index].state = .leaving
+        if !nodes.contains(where: { $0.state == .up && $0.startedAt + 1_000_000 <= now }) {
+            leavesWithoutSuccessor += 1
+        }
         recorder?.note(.leaving(index), at: now)
         feed(nodes[index], .leave)
     }

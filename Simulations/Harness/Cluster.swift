@@ -38,6 +38,8 @@ final class Cluster {
     var statistics = Statistics()
     /// Whether a node has left while it could not reach all peers. Its last entries may then be lost.
     var hasLeftWhileCutOff = false
+    /// The number of nodes that began to leave while no other node had been running for a second.
+    var leavesWithoutSuccessor = 0
     /// Whether a node may have been cut off before its peers knew of it. The two sides may then be separate clusters.
     var startedAmongStrangers = false
     /// Whether a node without state has founded a second cluster while the first was running or survived on disks.
@@ -268,7 +270,7 @@ final class Cluster {
         switch effect {
         case .relay: break
         case .reply(let id, let reply, let body):
-            if id.rawValue == 1 << 42 || respondToWorkload(id, reply.status, bytes[body]) { return }
+            if id.rawValue == 1 << 42 || respondToWorkload(id, reply, bytes[body]) { return }
             if id.rawValue == queries {
                 queryResponse = (reply.status, Array(bytes[body]))
             } else if id.rawValue > Session.streams {

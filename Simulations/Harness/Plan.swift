@@ -84,9 +84,11 @@ extension Plan {
         var mesh = SeededRandom(seed: (seed, 0x6d_6573_68, 0, 0))
         if mesh.below(3) == 0 { options.meshLimit = 1 + mesh.below(4) }
         var load = SeededRandom(seed: (seed, 0x6c_6f61_64, 0, 0))
-        options.workloads = Set(WorkloadKind.allCases.filter { $0 != .sagas && load.oneIn(2) })
+        options.workloads = Set(WorkloadKind.allCases.filter { $0 != .sagas && $0 != .counters && load.oneIn(2) })
         options.statesSize = !options.workloads.contains(.strict) || load.oneIn(2)
         options[runs: .sagas] = load.oneIn(2)
+        var counters = SeededRandom(seed: (seed, 0x63_6f75_6e74, 0, 0))
+        options[runs: .counters] = counters.oneIn(2)
         quietMs = 100 + rng.below(4_000)
         let strikes = 4 + Int(rng.below(14))
         var at: UInt64 = 0

@@ -110,7 +110,7 @@ extension Cluster {
         switch effect {
         case .relay(let relayed):
             if case .response(let status, _) = relayed.kind {
-                _ = respondToWorkload(RequestID(relayed.connection), status, relayed.bytes[...])
+                _ = respondToWorkload(RequestID(relayed.connection), Reply(status: status), relayed.bytes[...])
             } else if gateway.links[node.index]?.session.rawValue == relayed.connection {
                 for (attempt, frame) in (try? GatewayFrame.decode(relayed.bytes.span.bytes)) ?? [] {
                     gatewayReceives(frame, attempt, node)

@@ -25,6 +25,8 @@ extension Workload {
 /// The workloads that a plan can enable. The raw value is the name in the plan's text.
 enum WorkloadKind: String, CaseIterable, Sendable {
     case tokens, budgets, votes, strict, workflows, sagas
+    /// Its check restarts a node.
+    case counters
     /// Its check injects a fault, so it comes last.
     case progress
 
@@ -33,6 +35,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .tokens: "clients also create and revoke tokens"
         case .budgets: "clients also call models under budgets"
         case .votes: "clients also vote"
+        case .counters: "clients also raise counters with conditional writes"
         case .strict: "clients also work on strict tasks"
         case .workflows: "clients also run workflows"
         case .sagas: "clients also run workflows whose steps are undone after a failure"
@@ -46,6 +49,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .tokens: TokenWorkload(cluster, random)
         case .budgets: BudgetWorkload(cluster, random)
         case .votes: VoteWorkload(cluster, random)
+        case .counters: CounterWorkload(cluster, random)
         case .strict: StrictWorkload(cluster, random)
         case .workflows: WorkflowWorkload(cluster, random)
         case .progress: ProgressWorkload(cluster, random)
@@ -78,6 +82,8 @@ struct Response {
     /// The node that responded, with its count of state losses. `Cluster.survives` uses it to decide whether the write
     /// must still exist.
     let source: Acknowledgement
+    /// The `ETag`, without its quotes.
+    var tag: String?
 
     var isSuccess: Bool { status < 300 }
     /// The responding node's index and its count of state losses. Two responses with equal values come from a node that
@@ -122,13 +128,14 @@ extension Cluster {
     }
 
     /// Passes a response to its workload. Returns false if no workload has sent the request.
-    func respondToWorkload(_ id: RequestID, _ status: UInt16, _ body: ArraySlice<UInt8>) -> Bool {
+    func respondToWorkload(_ id: RequestID, _ reply: Reply, _ body: ArraySlice<UInt8>) -> Bool {
         guard let pending = workloads.pending.removeValue(forKey: id.rawValue) else { return false }
         statistics.add(.workloadResponses)
         let json = (try? JSONReader.parse(Array(body))) ?? .null
         do throws(Violation) {
-            guard status != 400 else { throw Violation("a valid request is accepted", "\(json)") }
-            try pending.handle(Response(status: Int(status), json: json, source: pending.source))
+            guard reply.status != 400 else { throw Violation("a valid request is accepted", "\(json)") }
+            try pending.handle(
+                Response(status: Int(reply.status), json: json, source: pending.source, tag: reply.tag?.description))
         } catch { fail(error.invariant, error.detail) }
         return true
     }

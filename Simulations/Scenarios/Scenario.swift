@@ -105,7 +105,7 @@ enum Scenarios {
                 TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
-                ClonedGrants.self, ReusedTaskID.self,
+                ClonedGrants.self, ReusedTaskID.self, CountersThroughRestarts.self, StrictThroughCrashes.self,
             ]),
         Group(
             "Workflows, schedules and votes",

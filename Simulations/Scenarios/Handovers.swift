@@ -1,0 +1,73 @@
+import Gossip
+
+/// Clients raise counters with `If-Match` while a node joins and each node in turn restarts gracefully. The links are
+/// slow and unequal, so that news of a member often overtakes the last writes of a coordinator.
+struct CountersThroughRestarts: Scenario {
+    static let name = "counters-through-restarts"
+    static let invariant = "No conditional write is lost when nodes join, leave and return."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3 + Int(rng.below(2)), hasDisks: !rng.oneIn(4), &rng)
+        (options.latencyUs, options.jitterUs) = (2_000, 6_000)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let counters = CounterWorkload(cluster, cluster.faults)
+        for node in cluster.nodes.dropLast() { cluster.start(node.index) }
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.run(milliseconds: 5_000)
+        try counters.run(steps: 50, everyMs: 3)
+        cluster.start(cluster.nodes.count - 1)
+        try counters.run(steps: 100, everyMs: 3)
+        for node in cluster.nodes {
+            try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+            try cluster.run(milliseconds: 1_000)
+            try counters.restart(node, everyMs: 3)
+            try counters.run(steps: 50, everyMs: 3)
+        }
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        guard counters.acceptedCount >= 100, cluster.interruptions == 0 else {
+            throw Violation(
+                "conditional writes succeed during a rolling restart",
+                "\(counters.acceptedCount) writes, \(cluster.interruptions) faults")
+        }
+    }
+}
+
+/// Two agents compete for a strict task while durable nodes are killed or lose power, one at a time and all at once.
+struct StrictThroughCrashes: Scenario {
+    static let name = "strict-through-crashes"
+    static let invariant = "The leases of a strict task never overlap, however often nodes with disks crash."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
+        (options.profile, options.statesSize) = (.fast, true)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let rivals = RivalClaims(cluster, cluster.faults)
+        func compete(forMs ms: UInt64) throws(Violation) {
+            for _ in 0..<ms / 100 {
+                rivals.step()
+                try cluster.run(milliseconds: 100)
+            }
+        }
+        try cluster.startTogether()
+        try compete(forMs: 5_000)
+        for victims in [[0], [1], [2], [0, 1, 2]] {
+            let downMs = 100 + cluster.faults.below(4_000)
+            if cluster.faults.oneIn(2) {
+                cluster.inject(.power(victims, downMs: downMs))
+            } else {
+                for node in victims { cluster.inject(.crash(node, downMs: downMs)) }
+            }
+            try compete(forMs: downMs + 2_000)
+        }
+        let before = rivals.leaseCount
+        try compete(forMs: 8_000)
+        guard rivals.leaseCount > before else { throw Violation("strict claims succeed after the crashes") }
+        try rivals.settle()
+    }
+}
