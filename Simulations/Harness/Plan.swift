@@ -91,6 +91,8 @@ extension Plan {
         var ledger = SeededRandom(seed: (seed, 0x6c65_6467_6572, 0, 0))
         options[runs: .schedules] = ledger.oneIn(2)
         options[runs: .payments] = ledger.oneIn(2)
+        var counters = SeededRandom(seed: (seed, 0x63_6f75_6e74, 0, 0))
+        options[runs: .counters] = counters.oneIn(2)
         quietMs = 100 + rng.below(4_000)
         let strikes = 4 + Int(rng.below(14))
         var at: UInt64 = 0
