@@ -63,13 +63,14 @@ enum Message {
 }
 
 extension Client.Gap {
-    /// Parses `{"replica","from","to"}`. The gap of an unknown log has only a prefix of the id, and no end.
+    /// Parses `{"replica","from","to"}`. The gap of a lost log has no end, and names the log by the prefix that the
+    /// client's cursor used. That prefix can be the whole id.
     fileprivate init?(_ json: JSON) {
         guard let digits = json["replica"]?.text, let replica = UInt64(digits, radix: 16), digits.utf8.count <= 16,
             let from = json["from"]?.number.flatMap({ UInt64(exactly: $0) }), let end = json["to"]
         else { return nil }
         let to = end.number.flatMap { UInt64(exactly: $0) }
-        guard to != nil || digits.utf8.count < 16 else { return nil }
+        guard end == .null || to != nil && digits.utf8.count == 16 else { return nil }
         let unnamed = UInt64(64 - digits.utf8.count * 4)
         self.init(replica: replica << unnamed, unnamedBits: unnamed, from: from, to: to ?? .max)
     }
