@@ -103,20 +103,34 @@ extension Cluster {
 
     private func differenceAfterRebuilding(_ node: Node, _ views: [View]) throws(Violation) -> String? {
         let before = views.map { response(of: node, $0.request) }
+        let end = node.core?.engine.cluster.log.end
+        // A cursor names the end of the log, so it moves if the rebuild finds work to do. For example, a queue group
+        // that scans the log again settles a duplicate at once, instead of at its next delivery attempt.
+        func isSame(_ a: [UInt8], _ b: [UInt8]) -> Bool {
+            a == b || node.core?.engine.cluster.log.end != end && Self.withoutCursor(a) == Self.withoutCursor(b)
+        }
         rebuild(node)
         for (view, before) in zip(views, before) {
             var after = response(of: node, view.request)
             // A rebuild may need several loop iterations.
-            for _ in 0..<100 where after != before {
+            for _ in 0..<100 where !isSame(before, after) {
                 feed(node, .tick)
                 after = response(of: node, view.request)
             }
             if let violation { throw violation }
-            if after != before {
+            if !isSame(before, after) {
                 return "\(view.name) at node \(node.index): \(FinalStateInvariants.firstDifference(before, after))"
             }
         }
         return nil
+    }
+
+    /// Removes the value of the last field `cursor` from a response.
+    private static func withoutCursor(_ response: [UInt8]) -> [UInt8] {
+        let field = Array(#""cursor":""#.utf8)
+        guard let at = response.indices.last(where: { response[$0...].starts(with: field) }) else { return response }
+        let value = at + field.count
+        return Array(response[..<value]) + response[value...].drop { $0 != UInt8(ascii: "\"") }
     }
 
     private func response(of node: Node, _ request: Request) -> [UInt8] {
