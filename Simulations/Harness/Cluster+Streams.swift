@@ -119,7 +119,9 @@ extension Cluster {
         let end = wires[wire].ends[side]
         guard end.head < end.queue.count else { return }
         let to = wires[wire].ends[1 - side].node
-        if end.isStalled || network.isCut(end.node, to) {
+        if end.isStalled || network.isCut(end.node, to)
+            || network.dropsFrame(bytes: end.queue[end.head].count, end.node, to)
+        {
             withEnd(wire, side) { end in
                 end.held += 1
                 end.isStalled = true

@@ -84,6 +84,14 @@ struct Network {
     /// Whether packets from `a` to `b` are dropped. A machine always reaches itself.
     func isCut(_ a: Int, _ b: Int) -> Bool { a != b && blockedFrom[a] >> UInt64(b) & 1 == 1 }
 
+    /// Paths on which TCP frames above a size are lost, as with a wrong MTU. Datagrams are not affected.
+    var blackHole: (paths: [Cut], aboveBytes: Int) = ([], 0)
+
+    func dropsFrame(bytes: Int, _ a: Int, _ b: Int) -> Bool {
+        bytes > blackHole.aboveBytes
+            && blackHole.paths.contains { $0.from.contains(node: a) && $0.to.contains(node: b) }
+    }
+
     var currentLoss: Double { max(lossRate, burst?.lossRate ?? 0) }
     var currentDuplicates: Double { max(duplicateRate, burst?.duplicateRate ?? 0) }
 

@@ -58,6 +58,9 @@ enum Scenarios {
                 RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
             ]),
         Group(
+            "Health",
+            [InboundBlackHole.self, OutboundBlackHole.self, BlockedLinks.self, BlackHoleEverywhere.self]),
+        Group(
             "Crashes and restarts",
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
