@@ -140,6 +140,51 @@ struct LostSpending: BudgetScenario {
     }
 }
 
+/// A node restarts without its data while it is cut off, so it knows neither its peers nor the budget.
+struct BudgetAtNewcomer: BudgetScenario {
+    static let name = "budget-at-newcomer"
+    static let invariant = "A node that has not met its cluster spends nothing of a budget that is set there again."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.isolate([2])
+        cluster.crash(2)
+        cluster.start(2)
+        try cluster.run(milliseconds: 10_000)
+        try set(600, at: 2, cluster)
+        try expect(0, then: 503, at: 2, cluster)
+        try expect(400, then: 503, at: 0, cluster)
+        try cluster.healAndConverge()
+        try cluster.run(milliseconds: 30_000)
+        try expect(0, at: 2, cluster)
+    }
+}
+
+/// Both sides of a partition create the cluster's first budget, after a node has joined one of them.
+struct FirstBudgetInMinority: BudgetScenario {
+    static let name = "first-budget-in-minority"
+    static let invariant = "Two sides that know different rosters do not both divide the first budget."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 4, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) { try play(cluster) }
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        for node in 0..<3 { cluster.start(node) }
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.run(milliseconds: 10_000)
+        cluster.cut(Cut.between([2], [0, 1, 3]))
+        cluster.statistics.add(.partitions)
+        try cluster.run(milliseconds: 40_000)
+        cluster.start(3)
+        try cluster.run(milliseconds: 10_000)
+        for node in [0, 2] { try set(600, at: node, cluster) }
+        try expect(450, then: 503, at: 0, cluster)
+        try expect(0, then: 503, at: 2, cluster)
+        try cluster.healAndConverge()
+        try expect(150, at: 2, cluster)
+    }
+}
+
 struct ModelLimits: Scenario {
     static let name = "model-limits"
     static let invariant = "Limits on concurrency and rate hold for the cluster, and for each side of a partition."

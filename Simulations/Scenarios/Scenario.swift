@@ -123,7 +123,7 @@ enum Scenarios {
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
                 LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, ModelLimits.self,
+                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, ModelLimits.self,
             ]),
         Group(
             "Keys and tokens",
