@@ -58,6 +58,9 @@ enum Scenarios {
                 RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
             ]),
         Group(
+            "Health",
+            [InboundBlackHole.self, OutboundBlackHole.self, BlockedLinks.self, BlackHoleEverywhere.self]),
+        Group(
             "Crashes and restarts",
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
@@ -122,7 +125,8 @@ enum Scenarios {
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
                 LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, ModelLimits.self, PaidTwice.self, InterruptedReversal.self,
+                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, ModelLimits.self,
+                PaidTwice.self, InterruptedReversal.self,
             ]),
         Group(
             "Keys and tokens",
