@@ -81,11 +81,31 @@ extension Cluster {
         }
     }
 
-    /// Whether an event may have been evicted before any node knew both it and a queue group. Retention is short, and the
-    /// nodes that accepted the event had not received the group yet. `foundings` has the entries that each node had applied
-    /// when it confirmed a subscription to the group.
+    /// Whether an acknowledgement binds the cluster to keep an event although the logs are short: the faults have spared
+    /// a copy at a node with an archive, and no archive has reached its size limit since.
+    func isArchived(_ posting: PostedEvent, by given: Acknowledgement) -> Bool {
+        guard !mayExceedArchive(posting) else { return false }
+        let node = nodes[given.node]
+        if hasArchive(node), node.history == given.history { return true }
+        // Assume the worst case: the other copies are on the machines without an archive, or that have lost state.
+        let unsafe = nodes.count { other in
+            !hasArchive(other) || losses.contains { $0.node == other.index && $0.at >= given.at }
+        }
+        return unsafe < given.copies
+    }
+
+    /// Whether the size limit of an archive may have dropped an event.
+    func mayExceedArchive(_ posting: PostedEvent) -> Bool {
+        archiveFullAt.map { posting.requestedAt ?? 0 <= $0 } ?? false
+    }
+
+    /// Whether an event may have been evicted for good before any node knew both it and a queue group. Retention is
+    /// short, no archive has to have the event, and the nodes that accepted it had not received the group yet.
+    /// `foundings` has the entries that each node had applied when it confirmed a subscription to the group.
     func cannotPin(_ posting: PostedEvent, for foundings: [VersionVector]) -> Bool {
-        guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince else { return false }
+        guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince,
+            !posting.acknowledgements.contains(where: { isArchived(posting, by: $0) })
+        else { return false }
         return !posting.readAtAcceptance.contains { read in
             foundings.contains { $0.entries.allSatisfy { read[$0.replica] >= $0.sequence } }
         }

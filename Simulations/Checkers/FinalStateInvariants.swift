@@ -287,7 +287,7 @@ extension Cluster {
 
     /// Reads the state of all nodes. Tries up to three times if the logs change meanwhile, as when a node announces a
     /// heal.
-    private func finalStates(of survivors: [Node]) throws(Violation) -> [FinalState] {
+    func finalStates(of survivors: [Node]) throws(Violation) -> [FinalState] {
         func digests() -> Set<UInt64> { Set(survivors.compactMap { $0.core?.engine.cluster.log.digest }) }
         var attempts = 0
         while true {
@@ -381,6 +381,7 @@ extension Cluster {
             }
         }
         try checkResumingClients()
+        if !keepAll { try checkHistory(finalStates) }
         if let violation { throw violation }
     }
 }

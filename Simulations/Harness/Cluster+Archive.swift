@@ -15,8 +15,10 @@ struct ArchiveRunner {
 
 /// Runs the jobs of the nodes' archives on their virtual disks.
 extension Cluster {
+    func hasArchive(_ node: Node) -> Bool { node.disk != nil && options.archiveBytes > 0 && !node.isArchiveDisabled }
+
     func takeArchiveJob(_ job: ArchiveJob, _ node: Node) {
-        guard node.disk != nil, options.archiveBytes > 0 else {
+        guard hasArchive(node) else {
             return fail("a node without an archive issues no archive jobs", "node \(node.index): \(job.summary)")
         }
         node.archiveRunner.jobs.append(job)
@@ -54,6 +56,7 @@ extension Cluster {
         var files = node.disk!.archive
         files.freeBytes = node.disk!.freeBytes
         files.failurePercent = now < fault.until ? fault.percent : 0
+        if files.usedBytes > options.archiveBytes { archiveFullAt = now }
         let result = node.archiveRunner.archive.perform(job, &files)
         (files.freeBytes, files.failurePercent) = (.max, 0)
         node.disk!.archive = files

@@ -89,7 +89,7 @@ extension Cluster {
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
-        if node.disk != nil { settings.archiveBytes = options.archiveBytes }
+        if hasArchive(node) { settings.archiveBytes = options.archiveBytes }
         if options.statesSize { settings.clusterSize = nodes.count }
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings

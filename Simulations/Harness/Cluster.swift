@@ -72,6 +72,8 @@ final class Cluster {
     var faultFreeSince = UInt64.max
     var isFaultFree: Bool { now > faultFreeSince }
     var losses: [Loss] = []
+    /// The last time at which the files of some archive exceeded `Options.archiveBytes`.
+    var archiveFullAt: UInt64?
     /// The datagrams that the attacker has recorded.
     var recorded: [(from: Int, to: Int, bytes: [UInt8])] = []
     /// Hashes of the datagrams that each machine has accepted.

@@ -64,6 +64,8 @@ final class Node {
     var archiveRunner = ArchiveRunner()
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
+    /// Whether this node runs with `--history-bytes 0`, whatever `Options.archiveBytes` is.
+    var isArchiveDisabled = false
     /// Increases whenever the machine loses state: at each start of an in-memory node, and when a disk is damaged.
     var history = 0
     /// The version vector of the entries that the last process left on the disk.

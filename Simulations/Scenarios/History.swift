@@ -410,13 +410,13 @@ private struct PublishedHistory {
 
 extension Cluster {
     /// Waits until the nodes that lost power are back, and all running nodes have converged.
-    fileprivate func settle() throws(Violation) {
+    func settle() throws(Violation) {
         try run(milliseconds: 2_000)
         try awaitConvergence(trustMs: 30_000, eventsMs: 30_000)
     }
 
     /// Repeats a read while the node responds with 503.
-    fileprivate func readHistory(_ request: Request, at node: Int) throws(Violation) -> (status: Int, json: JSON) {
+    func readHistory(_ request: Request, at node: Int) throws(Violation) -> (status: Int, json: JSON) {
         for _ in 0..<120 {
             let (status, json) = try response(request, at: node)
             if status != 503 { return (status, json) }
@@ -445,7 +445,7 @@ extension Cluster {
 
 extension Options {
     /// Three scripted nodes with short logs. With disks, they have archives that are large enough for all events.
-    fileprivate static func history(hasDisks: Bool = true, _ rng: inout SeededRandom) -> Options {
+    static func history(hasDisks: Bool = true, _ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 3, hasDisks: hasDisks, &rng)
         options.keptEntries = 60
         options.segmentBytes = rng.below(2) == 0 ? 8 << 10 : 1 << 20

@@ -97,7 +97,8 @@ enum Scenarios {
             "Retention and the archive",
             [
                 PinnedBacklog.self, DurablePinnedBacklog.self, SpilledBacklog.self, RetentionPowerCuts.self,
-                ArchiveRepair.self, ErasedEverywhere.self,
+                ArchiveRepair.self, ErasedEverywhere.self, BacklogWithoutArchive.self, BacklogWithoutHistory.self,
+                LateGroup.self, LateGroupTakeover.self, ArchivedWait.self, ReusedEventID.self,
             ]),
         Group(
             "Tasks, leases and coordinators",

@@ -1,0 +1,186 @@
+import Engine
+import Gossip
+import JSON
+import NodeCore
+
+/// Only node 0 has an archive. It moves a backlog there, and is then lost.
+struct BacklogWithoutArchive: Scenario {
+    static let name = "backlog-without-archive"
+    static let invariant =
+        "A node without an archive keeps its pending jobs, and delivers them when the archive is lost."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.history(&rng)
+        options.disks = 1
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        var jobs: [String] = []
+        for _ in 0..<4 { jobs += try cluster.publishEvictedJobs(40, at: 1) }
+        try cluster.settle()
+        if cluster.options.hasDisk(1) {
+            try cluster.restartNow(1)
+            try cluster.settle()
+        }
+        cluster.crash(0)
+        try cluster.run(milliseconds: 30_000)
+        try cluster.drainJobs(jobs, by: cluster.openConsumer(at: 2), "a job outlives the only archive")
+    }
+}
+
+/// `BacklogWithoutArchive` with `--history-bytes 0` on the other two disks, and a restart of the jobs' node.
+struct BacklogWithoutHistory: Scenario {
+    static let name = "backlog-without-history"
+    static let invariant = "A durable node without an archive keeps its pending jobs through a restart."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        for node in 1...2 { cluster.nodes[node].isArchiveDisabled = true }
+        try BacklogWithoutArchive().run(cluster)
+    }
+}
+
+/// A cut-off node accepts and archives jobs before it receives their group.
+struct LateGroup: Scenario {
+    static let name = "late-group"
+    static let invariant = "A queue group gets the jobs that a node had archived before it knew the group."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let jobs = try cluster.publishJobsOfUnknownGroup()
+        try cluster.healAndConverge()
+        try cluster.drainJobs(jobs, by: cluster.openConsumer(at: 0), Self.invariant)
+    }
+}
+
+/// `LateGroup`, but the node dies before its peers have copied its archive. They deliver its newer jobs meanwhile.
+struct LateGroupTakeover: Scenario {
+    static let name = "late-group-takeover"
+    static let invariant = "A takeover does not skip the jobs that only the archive of an absent node has."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let jobs = try cluster.publishJobsOfUnknownGroup()
+        cluster.inject(DiskFault.flakyArchive(percent: 100, ms: 30_000), cluster.nodes[2])
+        try cluster.healAndConverge()
+        cluster.crash(2)
+        try cluster.run(milliseconds: 30_000)
+        let consumer = cluster.openConsumer(at: 0)
+        var rest = Set(jobs)
+        for _ in 0..<50 {
+            try cluster.run(milliseconds: 200)
+            for job in consumer.takeJobs() where rest.remove(job.id) != nil { cluster.settleJob(job.id, by: consumer) }
+        }
+        try check(cluster, "newer jobs are delivered without the older ones") { _ in
+            !rest.contains(jobs[jobs.count - 1])
+        }
+        cluster.closeSocket(consumer)
+        cluster.start(2)
+        try cluster.healAndConverge()
+        try cluster.drainJobs(rest.sorted(), by: cluster.openConsumer(at: 0), Self.invariant)
+    }
+}
+
+/// One payment is archived before its execution starts. Others are archived at a cut-off node that does not know their
+/// executions, of which one runs out of time meanwhile.
+struct ArchivedWait: Scenario {
+    static let name = "archived-wait"
+    static let invariant = "An event ends a wait even if only the archive has it."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func execute(_ id: String, for payment: EventKey?, _ more: String = "") throws(Violation) {
+            let wait = payment.map { #""topic":"news","correlation_id":"\#($0.text)""# } ?? #""topic":"tasks.*""#
+            let steps = #"[{"id":"s","wait":{\#(wait)\#(more)}}]"#
+            let body = Array(#"{"id":"\#(id)","name":"\#(ClientPool.idleWorkflow)","steps":\#(steps)}"#.utf8)
+            try cluster.expect(200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), body, at: 0)
+        }
+        func pay(_ payment: EventKey, at node: Int) {
+            cluster.publish(payment, "news", "done", about: payment, at: node)
+        }
+        func expect(_ status: String, of ids: String...) throws(Violation) {
+            for id in ids {
+                try cluster.everywhere("the execution \(id) is \(status)", .get("/api/executions/\(id)")) {
+                    $1["status"]?.text == status
+                }
+            }
+        }
+        let payments = (0..<4).map { _ in EventKey(&cluster.faults) }
+        try cluster.startTogether()
+        pay(payments[0], at: 0)
+        try cluster.publishEvictedJobs(1, at: 0)
+        try cluster.run(milliseconds: 3_000)
+        try execute("early", for: payments[0], #","within_ms":1"#)
+        try execute("unpaid", for: payments[1], #","within_ms":1"#)
+        try cluster.settle()
+        try expect("completed", of: "early")
+        try expect("failed", of: "unpaid")
+
+        try cluster.isolate([2])
+        try execute("apart", for: payments[2])
+        try execute("timed", for: payments[3], #","within_ms":5000"#)
+        try execute("uncorrelated", for: nil)
+        for payment in payments[2...] { pay(payment, at: 2) }
+        try cluster.publishEvictedJobs(1, at: 2)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.healAndConverge()
+        try expect("completed", of: "apart", "timed", "uncorrelated")
+    }
+}
+
+/// A client uses an id again after the deduplication window, when only the archives have the first event.
+struct ReusedEventID: Scenario {
+    static let name = "reused-event-id"
+    static let invariant = "An event whose id was last used before the deduplication window is stored."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        let key = EventKey(&cluster.faults)
+        let place = cluster.publish(key, "news", "started", at: 0)
+        try cluster.publishEvictedJobs(1, at: 0)
+        try cluster.settle()
+        let body = cluster.ledger[place].body
+        try cluster.expect(200..<201, "a retry is a duplicate", .postEvent, body, at: 1)
+        cluster.jump(milliseconds: 3_600_000)
+        try cluster.settle()
+        try cluster.expect(201..<202, Self.invariant, .postEvent, body, at: 1)
+    }
+}
+
+extension Cluster {
+    /// Publishes jobs between other entries, and then turns the log over.
+    @discardableResult
+    fileprivate func publishEvictedJobs(_ count: Int, at node: Int) throws(Violation) -> [String] {
+        var jobs: [String] = []
+        for number in 0..<count {
+            jobs.append(publishJob(at: node))
+            try run(milliseconds: 10)
+            if number % 2 == 0 { try writeKey("filler", number, at: node) }
+        }
+        try run(milliseconds: 200)
+        for _ in 0..<3 {
+            try overflowLog(at: node)
+            try run(milliseconds: 200)
+        }
+        return jobs
+    }
+
+    /// Cuts node 2 off, creates the group at node 0, and publishes jobs at node 2. Only the last one stays in its log.
+    fileprivate func publishJobsOfUnknownGroup() throws(Violation) -> [String] {
+        try startTogether()
+        try isolate([2])
+        try createGroup()
+        let jobs = try publishEvictedJobs(10, at: 2) + [publishJob(at: 2)]
+        try run(milliseconds: 2_000)
+        return jobs
+    }
+}
