@@ -171,7 +171,8 @@ extension Fault {
         case .bridge(let over, let side): [over] + side
         case .oneWay(let a, let b), .slowLink(let a, let b, _, _), .clone(let a, let b): [a, b]
         case .heal, .burst, .jump: []
-        case .crash(let node, _), .pause(let node, _), .leave(let node, _), .join(let node), .step(let node, _),
+        case .crash(let node, _), .pause(let node, _), .safeMode(let node, _), .leave(let node, _), .join(let node),
+            .step(let node, _),
             .drift(let node, _), .disk(let node, _), .rotate(let node):
             [node]
         }
