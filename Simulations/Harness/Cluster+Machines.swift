@@ -90,7 +90,7 @@ extension Cluster {
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
-        if node.disk != nil { settings.archiveBytes = options.archiveBytes }
+        if hasArchive(node) { settings.archiveBytes = options.archiveBytes }
         if options.statesSize { settings.clusterSize = nodes.count }
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings
@@ -112,6 +112,9 @@ extension Cluster {
         guard nodes[index].state == .up else { return }
         statistics.add(.leaves)
         nodes[index].state = .leaving
+        if !nodes.contains(where: { $0.state == .up && $0.startedAt + 1_000_000 <= now }) {
+            leavesWithoutSuccessor += 1
+        }
         recorder?.note(.leaving(index), at: now)
         feed(nodes[index], .leave)
     }
