@@ -172,7 +172,7 @@ extension Fault {
         case .oneWay(let a, let b), .slowLink(let a, let b, _, _), .clone(let a, let b): [a, b]
         case .heal, .burst, .jump: []
         case .crash(let node, _), .pause(let node, _), .leave(let node, _), .join(let node), .step(let node, _),
-            .drift(let node, _), .disk(let node, _), .rotate(let node):
+            .drift(let node, _), .disk(let node, _), .rotate(let node), .safeMode(let node, _):
             [node]
         }
     }
