@@ -41,8 +41,8 @@ extension Cluster {
     }
 
     /// Whether a client's cursor may no longer record that the client has received an entry, so that a second delivery
-    /// is allowed. If a cursor names a log that a node does not know, the node waits for that log only until it would
-    /// forget a dead member. It then omits the log from the cursors that it issues.
+    /// is allowed. Time alone never allows that: a cursor keeps its position in a log for as long as a member may have
+    /// that log.
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
         // A cursor omits a retired log (one whose writer is gone), and relies on the later entry that records the
         // retirement. If a damaged disk loses that entry, the retired log's events may be delivered again. The client
@@ -61,6 +61,9 @@ extension Cluster {
             client.session.map { nodes[$0.node].diskDamage.wasEverDamaged || nodes[$0.node].wasCloned } == true
             && !client.resumedFrom.missing(from: VersionVector(read)).isEmpty
         if isLost || isSetBack || hadHoles, !client.resumedFrom.names(name) { return true }
+        // A node that finds a log at no member still waits for as long as it would remember a dead one. It then omits
+        // the log from the cursors that it issues.
+        guard mayRegainLostEntries else { return false }
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)
         guard now - since >= rememberedUs || since < jumped.at else { return false }
         return client.readAtConnect[name.replica] ?? 0 < name.sequence || !client.resumedFrom.names(name)
@@ -144,6 +147,7 @@ extension Cluster {
                 && client.unknownAtConnect.contains { gap.covers(EntryName(replica: $0, sequence: gap.from)) }
         }
         for gap in gaps where gap.to == .max && !isNew(gap) {
+            if let broken = client.session.flatMap({ lostLogViolation(gap, at: nodes[$0.node]) }) { return broken }
             guard let node = nodeHolding(of: gap, seenBy: client.session?.node) else { continue }
             return Violation(
                 "no reachable member has a log that is reported as lost", "node \(node): \(gap), \(here())")

@@ -209,6 +209,20 @@ extension Cluster {
         return nodes.contains { $0.life > 0 && !roster.contains($0.replica) }
     }
 
+    /// Whether `node` may report an entry as lost although `holder` has it. An operator has removed the holder, it shares
+    /// its id with a clone, or a late start has kept it off the node's roster so far.
+    func mayOverlook(_ holder: Node, at node: Node) -> Bool {
+        if removedByOperator.contains(holder.replica) || statistics[.clones] > 0 { return true }
+        guard hadStrangers || holder.isUnexpected && holder.startedAt > 0 else { return false }
+        return node.core?.engine.cluster.roster.contains(holder.replica) == false
+    }
+
+    /// Whether an entry may arrive after a node was right to give it up: from a stranger, from a removed member, or from
+    /// a copy of a disk.
+    var mayRegainLostEntries: Bool {
+        hadStrangers || !removedByOperator.isEmpty || startedImages || statistics[.restoredDisks] > 0
+    }
+
     /// Sets `hadLateJoin` if a fault keeps a new node from joining: it stops before it has met a peer, or none of its
     /// seeds is running.
     func noteLateJoins(stopping: Node? = nil) {

@@ -333,7 +333,7 @@ extension Cluster {
     /// Checks that a read with `Hypha-Clock` reflects the write from which the agent got that clock.
     private func reported(_ subject: Memory.Subject, _ response: AgentResponse, _ call: Call) {
         guard response.status == 200 || response.status == 404 else { return refused(response, call) }
-        // Skip the check if entries were lost with their only holder.
+        // Skip the check if the faults have destroyed every copy of an entry, which `checkLostClock` has verified.
         guard response.lost == nil, !hadHoles else { return }
         statistics.add(.clockReads)
         let json = response.status == 200 ? (try? JSONReader.parse(response.body)) ?? .null : nil

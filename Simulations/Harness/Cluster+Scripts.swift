@@ -29,6 +29,16 @@ extension Cluster {
         try run(milliseconds: 10_000)
     }
 
+    /// Asks the node at `index` to remove a member as the operator, and throws unless the response has this status.
+    func removeMember(_ member: Int, at index: Int, force: Bool = false, expecting status: Int = 204) throws(Violation)
+    {
+        try expect(
+            status..<status + 1, "a removal needs a majority, or force",
+            .delete("/api/cluster/members/\("n\(member)")", query: ["force": force ? "true" : nil]),
+            by: nodes[index].operatorClaim, [], at: index)
+        if status == 204 { removedByOperator.insert(nodes[member].replica) }
+    }
+
     /// Opens a WebSocket and sends a first command.
     func openSocket(at index: Int, _ command: String) -> Worker {
         let (worker, id) = addScriptedSession(at: index, firstID: 0)

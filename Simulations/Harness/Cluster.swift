@@ -46,6 +46,8 @@ final class Cluster {
     var wasFoundedAgain = false
     /// Whether a new node was unable to join, so that its peers could not know of its writes.
     var hadLateJoin = false
+    /// The members that an operator has removed at some node.
+    var removedByOperator: Set<ReplicaID> = []
     var trace = Trace()
     /// The first violation of the run.
     var violation: Violation?
@@ -273,6 +275,7 @@ final class Cluster {
         switch effect {
         case .relay: break
         case .reply(let id, let reply, let body):
+            if !reply.tokens.lost.isEmpty { checkLostClock(reply, bytes, at: node) }
             if id.rawValue == 1 << 42 || respondToWorkload(id, reply, bytes[body]) { return }
             if id.rawValue == queries {
                 queryResponse = (reply.status, Array(bytes[body]))
@@ -360,16 +363,17 @@ final class Cluster {
     }
 
     /// Sends a checker's request directly to a node, bypassing the network. The response is normally immediate. If it
-    /// has to wait for a disk or a coordinator, this advances time by up to two seconds.
+    /// has to wait for a disk, a clock or a coordinator, this advances time by up to two seconds.
     func ask(
-        _ node: Node, _ request: Request, by caller: Claim = .local, _ body: [UInt8] = []
+        _ node: Node, _ request: Request, by caller: Claim = .local, after clock: CompactVector? = nil,
+        _ body: [UInt8] = []
     ) throws(Violation) -> (status: UInt16, body: [UInt8]) {
         queries += 1
         queryResponse = nil
-        feed(node, .request(RequestID(queries), request, by: caller), body)
+        feed(node, .request(RequestID(queries), request, by: caller, after: clock), body)
         if let violation { throw violation }
         let timeoutLimit = now + 2_000_000
-        let mayWait = node.disk != nil || request.mayBeForwarded || node.core?.postponesClients == true
+        let mayWait = node.disk != nil || clock != nil || request.mayBeForwarded || node.core?.postponesClients == true
         while queryResponse == nil, node.isRunning, mayWait, now < timeoutLimit {
             try run(until: now + 500)
         }

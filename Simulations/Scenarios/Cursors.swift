@@ -5,7 +5,7 @@ import Gossip
 /// A client resumes at a node that is cut off and has forgotten all other members.
 struct ForgottenHolder: Scenario {
     static let name = "forgotten-holder"
-    static let invariant = "A node waits for a forgotten member before it reports a log as lost."
+    static let invariant = "A node reports a log as lost only once no member of the roster can have it."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.longAbsence(size: 2, &rng)
@@ -23,8 +23,48 @@ struct ForgottenHolder: Scenario {
         let client = cluster.openSubscriber(at: 0, cursor: cursor)
         try cluster.run(milliseconds: 10_000)
         try check(cluster, "a log that a forgotten member may have is not lost") { _ in client.gaps.isEmpty }
-        try cluster.run(milliseconds: 300_000)
-        try check(cluster, "a node that stops waiting for a log reports a gap") { _ in client.gaps.count == 1 }
+        try cluster.passAYear()
+        try check(cluster, "no timer makes a log lost") { _ in client.gaps.isEmpty }
+        try cluster.expectJobs([cluster.publishJob(at: 0)], at: [client], "a client that is ahead gets new events")
+        try cluster.removeMember(1, at: 0, force: true)
+        try cluster.run(milliseconds: 10_000)
+        try check(cluster, "the log of a removed member is reported as a gap") { _ in client.gaps.count == 1 }
+    }
+}
+
+/// A client moves to the other side of a partition, stays there for a year, and reconnects before the heal.
+struct CursorThroughAbsence: Scenario {
+    static let name = "cursor-through-absence"
+    static let invariant = "A cursor keeps its position in the log of an absent member, so no event is repeated."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 2, hasDisks: true, &rng)
+        (options.knowsAll, options.forgetMs) = (false, 20_000)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let client = Client(
+            number: 0, rng: SeededRandom(seed: 0), interests: [.events, .bus], budget: nil, wantsAll: true)
+        cluster.clientPool.clients = [client]
+        func move(to node: Int) throws(Violation) {
+            cluster.drop(client)
+            client.suggestedNodes = [node]
+            cluster.connect(client.number)
+            cluster.publishJob(at: node)
+            try cluster.run(milliseconds: 1_000)
+        }
+        try cluster.startTogether()
+        for node in 0..<2 { cluster.publishJob(at: node) }
+        try cluster.run(milliseconds: 1_000)
+        try cluster.isolate([0])
+        try move(to: 1)
+        try move(to: 0)
+        try cluster.passAYear()
+        try move(to: 0)
+        try cluster.healAndConverge()
+        try cluster.checkResumingClients()
+        try check(cluster, "the client has received the events of both sides") { _ in client.seen.count >= 5 }
     }
 }
 

@@ -56,6 +56,7 @@ enum Scenarios {
                 TwoPeers.self, LonePeer.self, ManyPeers.self, LossyLAN.self, LostSeed.self, LateJoiner.self,
                 QuietNewcomer.self, GracefulLeave.self, LeaveWithBacklog.self, BackloggedPeer.self, RosterChanges.self,
                 RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
+                RemovedByMinority.self, RemovedByBothHalves.self,
             ]),
         Group(
             "Health",
@@ -82,12 +83,13 @@ enum Scenarios {
                 LongAbsence.self, LoneMajority.self, ReplacedWriter.self, LateDisk.self, RetiredWhileAway.self,
                 DistantReturn.self, DistantCopy.self, BatchCatchUp.self, MergedDocuments.self, MergedRemoval.self,
                 RelayedDeletion.self, MergedSignals.self, MergedCopies.self, MergedHistory.self, MergedDates.self,
+                LateWrite.self, CopyOnAbsentDisk.self,
             ]),
         Group(
             "Subscriptions and cursors",
             [
                 HoppingClients.self, ResumeAtNewcomer.self, ForgottenHolder.self, StaleReports.self, PartialSurvey.self,
-                CursorAfterRestore.self,
+                CursorAfterRestore.self, CursorThroughAbsence.self,
             ]),
         Group(
             "Queue groups and mailboxes",

@@ -1,0 +1,38 @@
+import CRDT
+import Engine
+import Gossip
+
+/// Checks the reports of lost entries: the header `Hypha-Clock-Lost`, and a gap without an end.
+///
+/// Such a report ends a guarantee, so the other checkers accept a stale read or a missing event after it. It is
+/// therefore allowed only if the faults have destroyed every copy of the entry. A copy on a machine that is stopped or
+/// cut off counts, however long that lasts.
+extension Cluster {
+    /// Checks the `Hypha-Clock-Lost` header of a response that a node sends now.
+    func checkLostClock(_ reply: Reply, _ bytes: [UInt8], at node: Node) {
+        let lost = (try? CompactVector(text: bytes.span.bytes.extracting(reply.tokens.lost))) ?? CompactVector()
+        for entry in lost.entries {
+            guard let holder = holder(expectedBy: node, where: entry.isRead) else { continue }
+            return fail(
+                "a write is reported as lost only if every copy is destroyed",
+                "\(entry) at node \(node.index); node \(holder.index) has it")
+        }
+    }
+
+    /// Checks a gap without an end. It begins after the last entry that the client's cursor names.
+    func lostLogViolation(_ gap: Client.Gap, at node: Node) -> Violation? {
+        let holder = holder(expectedBy: node) { read in
+            read.entries.contains { gap.covers(EntryName(replica: $0.replica.rawValue, sequence: $0.sequence + 1)) }
+        }
+        return holder.map {
+            Violation(
+                "a log is reported as lost only if every copy is destroyed",
+                "\(gap) at node \(node.index); node \($0.index) has it")
+        }
+    }
+
+    /// A machine for which `node` has to wait, and whose entries satisfy `hasCopy`.
+    private func holder(expectedBy node: Node, where hasCopy: (VersionVector) -> Bool) -> Node? {
+        nodes.first { hasCopy($0.read) && !mayOverlook($0, at: node) }
+    }
+}
