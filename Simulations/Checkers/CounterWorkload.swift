@@ -33,7 +33,7 @@ final class CounterWorkload: Workload {
         noteInterruptions()
         guard let key = random.pick(Self.keys), let reader = cluster.anyNode(&random) else { return }
         guard let known = versions[key] else { return write(key, 0, if: ["If-None-Match": "*"], at: reader) }
-        cluster.send(.get("/api/context/counters/\(key)"), to: reader) { [self] response in
+        cluster.send(.get("/api/context/progress/counter-\(key)"), to: reader) { [self] response in
             if response.status == 404 { versions[key] = nil } else { remember(key, response) }
         }
         // Also send the previous ETag, as a slow client would. Only a coordinator that lacks a write accepts it.
@@ -44,7 +44,7 @@ final class CounterWorkload: Workload {
     }
 
     private func write(_ key: String, _ value: Int, if condition: [String: String], at node: Node) {
-        let request = Request.make(.put, "/api/context/counters/\(key)", headers: condition)
+        let request = Request.make(.put, "/api/context/progress/counter-\(key)", headers: condition)
         cluster.send(request, #"{"value":\#(value)}"#, to: node) { [self] (response) throws(Violation) in
             guard response.isSuccess else { return }
             remember(key, response)

@@ -27,13 +27,14 @@ struct SafeMode: Scenario {
             try topics.map { (topic) throws(Violation) in try send(.get("/api/events/topic/\(topic)")).array?.count ?? 0
             }
         }
-        func status() throws(Violation) -> String? { try send(.get("/api/executions/timer"))["status"]?.text }
+        func status() throws(Violation) -> String? { try send(.get("/api/executions/run0"))["status"]?.text }
 
         cluster.startAll()
         try cluster.run(milliseconds: 1_000)
         for topic in topics { for _ in 0..<20 { _ = cluster.publishJob(at: 0, topic: topic) } }
         try cluster.run(milliseconds: 1_000)
-        _ = try send(.post("/api/executions?wait_ms=0"), #"{"id":"timer","steps":[{"id":"s","wait":{"for_ms":9000}}]}"#)
+        _ = try send(.put("/api/workflows/w"), #"{"steps":[{"id":"s","wait":{"for_ms":9000}}]}"#)
+        _ = try send(.post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"run0"}"#)
         _ = try send(.put("/api/retention/\(topics[0])"), #"{"max_age_ms":10000}"#)
 
         cluster.setSafeMode(true, at: node)
