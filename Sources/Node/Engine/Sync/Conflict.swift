@@ -13,7 +13,9 @@ package struct Conflict: Equatable, Sendable {
         case doubleExecution = "double_execution"
         /// One side timed out a step that the other had completed or reassigned. The timeout is void.
         case overruledTimeout = "overruled_timeout"
-        /// One side ran or compensated a step because of an outcome that was overruled. Its result is void.
+        /// One side ended or cancelled an execution that has a different status after the merge.
+        case overruledEnding = "overruled_ending"
+        /// One side ran a step because of an outcome that was overruled. Its result is void.
         case voidResult = "void_result"
         /// One side removed a member while the other changed its role. The removal wins.
         case roleOfRemoved = "role_of_removed"

@@ -79,7 +79,7 @@ extension ExecutionIndex.ParentLink {
 }
 
 extension Execution {
-    func callKey(_ name: String, of part: String) -> String { Calls.key(name, of: part, resultBasis(part) ?? .start) }
+    func callKey(_ name: String, of part: String) -> String { Calls.key(name, of: part, basis(ofPart: part) ?? .start) }
 
     /// The id of a call's execution; nil if the call is unknown.
     func child(forCall key: String) -> Name? {

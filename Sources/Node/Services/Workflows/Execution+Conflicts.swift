@@ -5,6 +5,27 @@ import Kit
 import Tasks
 
 extension Execution {
+    /// The endings and the cancellation that a merge has overruled. A client may have seen either.
+    struct Overruled: Equatable, Sendable {
+        let status: Status
+        let stamp: HybridTimestamp, atMs: UInt64
+    }
+
+    var overruled: [Overruled] {
+        var all = overruledEnds.map { Overruled(status: $0.status, stamp: $0.stamp, atMs: $0.atMs) }
+        if let cancellation, cancellation.state == .cancelled, end?.status == .completed {
+            all.append(Overruled(status: .cancelled, stamp: cancellation.stamp, atMs: cancellation.atMs))
+        }
+        return all
+    }
+
+    /// The report of `overruled`. Its detail is constant, so that it replaces the report of an earlier stage of the merge.
+    var endingConflict: Conflict {
+        Conflict(
+            kind: .overruledEnding, subject: id.text, detail: "status", kept: expectedStatus.rawValue,
+            lost: Set(overruled.map(\.status.rawValue)).sorted().joined(separator: ", "))
+    }
+
     /// The results and timeouts since a time that a merge has overruled, for the report after a partition.
     func conflicts(in parts: Set<String>, sinceMs: UInt64) -> [Conflict] {
         var found: [Conflict] = []
@@ -32,9 +53,6 @@ extension Execution {
             for other in lost.sorted(by: { ($0.token, $0.agent) < ($1.token, $1.agent) })
             where !other.isLate && other.writtenMs >= sinceMs {
                 note(repeated, lost: describe(other.agent, other.token))
-            }
-            if let kept, kept.atMs >= sinceMs, parse(part)?.isUndo == true, cause == nil, !isCancelled {
-                note(.voidResult, kept: "not needed", lost: describe(kept.agent, kept.token))
             }
             guard failure == nil else { continue }
             for other in decisions[part] ?? []

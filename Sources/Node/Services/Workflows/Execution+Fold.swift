@@ -18,7 +18,8 @@ extension Execution {
         let budget = Budget()
         defer { meter.charge(steps: budget.used + 20 * steps.count + 10 * (tasks.count + decisions.count)) }
         steps = .init(repeating: StepState(), count: workflow.steps.count)
-        (openParts, windows, end, outcome, finalOutput, cause, expiredWaits) = ([:], [:], nil, nil, .null, nil, [])
+        (openParts, windows, end, outcome, finalOutput, expiredWaits) = ([:], [:], nil, nil, .null, [])
+        (suspendedStatus, reversal, voidUndos, repeatedUndos) = (nil, nil, [:], [])
         changes.isWide = true
         var parts = [[String]](repeating: [], count: steps.count)
         var undoParts: [(name: String, step: Int)] = []
@@ -26,11 +27,11 @@ extension Execution {
             guard let (at, isUndo, _) = parse(name) else { continue }
             if isUndo { undoParts.append((name, at)) } else { parts[at].append(name) }
         }
-        var failures: [ExecutionEnd] = []
+        var evidence = Evidence(hasBegunUndo: undoParts.contains { isBegunUndo($0.name) })
         for at in workflow.order {
             let basis = basisFromDependencies(of: at, budget)
             steps[at].basis = basis
-            for name in parts[at] { setAsideVoid(name, ofStep: at, isUndo: false) }
+            for name in parts[at] { setAsideVoid(name, keeping: basis) }
             do throws(NodeError) {
                 steps[at] = try begin(at, budget)
                 if steps[at].hasBegun { sortParts(ofStep: at, budget) }
@@ -43,14 +44,15 @@ extension Execution {
             noteExpiredWaits(parts[at], of: at)
             guard workflow.steps[at].onFailure == .fail else { continue }
             let version = parts[at].reduce(0) { $0 + (failure($1)?.version ?? 0) }
-            failures.append(
+            evidence.failures.append(
                 ExecutionEnd(
                     status: .failed, error: "\(workflow.steps[at].id): \(steps[at].error ?? "failed")",
                     basis: basis.adding(at).adding(version).adding(steps[at].digest)))
         }
-        cause = failures.first?.basis
-        for (name, at) in undoParts { setAsideVoid(name, ofStep: at, isUndo: true) }
-        conclude(failures)
+        reversal = findReversal(evidence)
+        for at in steps.indices where reversal != nil { findVoidWork(in: parts[at], ofStep: at, budget) }
+        for (name, at) in undoParts { setAsideVoid(name, keeping: basis(ofPart: name, step: at)) }
+        conclude(evidence)
     }
 
     /// Follows the changes of parts that leave their steps unfinished: a claim, a heartbeat, or the end of an element.
@@ -59,23 +61,39 @@ extension Execution {
     mutating func advanceWindows(after changed: Set<String>, _ meter: Meter) -> Bool {
         var moved: Set<Int> = []
         for name in changed {
-            guard let part = openParts[name] ?? part(name), !part.isDraining else { return false }
-            setAsideVoid(name, ofStep: part.step, isUndo: part.isUndo)
-            let (isOpen, isOver) = (openParts[name] != nil, isOver(name))
-            if isOpen, !isOver { continue }
-            guard let index = part.index, windows[part.step]?.isUndo == part.isUndo else { return false }
-            guard isOver else {
-                if isPending(part) { continue } else { return false }
+            guard let part = openParts[name] ?? part(name) else { return false }
+            setAsideVoid(name, keeping: basis(part))
+            switch progress(of: part) {
+            case .unfinished: continue
+            case .decisive: return false
+            case .elementEnded(let index):
+                windows[part.step]?.pending.remove(index)
+                if openParts.removeValue(forKey: name) != nil { windows[part.step]?.openCount -= 1 }
+                moved.insert(part.step)
             }
-            if !part.isUndo, workflow.steps[part.step].onFailure == .fail, error(of: part) != nil { return false }
-            windows[part.step]?.pending.remove(index)
-            if openParts.removeValue(forKey: name) != nil { windows[part.step]?.openCount -= 1 }
-            moved.insert(part.step)
         }
         let budget = Budget()
         defer { meter.charge(steps: budget.used + 20 * changed.count) }
         for at in moved { changes.parts.formUnion(fillWindow(ofStep: at, budget)) }
         return moved.allSatisfy { windows[$0]?.openCount != 0 }
+    }
+
+    /// The consequences of a write about one part.
+    private enum Progress {
+        /// It is still open, or still waits for its turn.
+        case unfinished
+        /// It leaves its window, and the rest of its step is unaffected.
+        case elementEnded(index: Int)
+        /// It may change the state of a step or of the execution.
+        case decisive
+    }
+
+    private func progress(of part: Part) -> Progress {
+        if part.isDraining || repeatedUndos.contains(part.name) { return .decisive }
+        guard isOver(part.name) else { return openParts[part.name] != nil || isPending(part) ? .unfinished : .decisive }
+        guard let index = part.index, windows[part.step]?.isUndo == part.isUndo else { return .decisive }
+        let failsStep = !part.isUndo && workflow.steps[part.step].onFailure == .fail && error(of: part) != nil
+        return failsStep ? .decisive : .elementEnded(index: index)
     }
 
     /// Whether a part waits for its turn in a `for_each`.
@@ -85,8 +103,8 @@ extension Execution {
     }
 
     /// Opens the unfinished parts of a step, as far as `max_parallel` allows.
-    private mutating func open(_ parts: [Part], ofStep at: Int, _ budget: Budget) {
-        guard steps[at].items != nil else { return openParts[parts[0].name] = named(parts[0], budget) }
+    mutating func open(_ parts: [Part], ofStep at: Int, _ budget: Budget) {
+        guard parts[0].index != nil else { return openParts[parts[0].name] = named(parts[0], budget) }
         let order = parts.compactMap(\.index)
         windows[at] = Window(isUndo: parts[0].isUndo, pending: Set(order), order: order[...])
         _ = fillWindow(ofStep: at, budget)
@@ -121,11 +139,10 @@ extension Execution {
     }
 
     /// Separates the fields of a part whose basis holds from the void ones.
-    private mutating func setAsideVoid(_ part: String, ofStep at: Int, isUndo: Bool) {
-        let (basis, resultBasis) = (basis(ofStep: at, isUndo: isUndo), steps[at].basis)
-        if let all = tasks[part], all.basis != resultBasis {
+    mutating func setAsideVoid(_ part: String, keeping basis: Basis) {
+        if let all = tasks[part], all.basis != basis {
             tasks[part] = PartTasks(
-                records: all.records, basis: resultBasis, result: all.records[resultBasis]?.result.map(PartResult.init))
+                records: all.records, basis: basis, result: all.records[basis]?.result.map(PartResult.init))
         }
         func separate<Field>(
             _ valid: inout [String: [Field]], _ void: inout [String: [Field]], _ holds: (Field) -> Bool
@@ -135,7 +152,7 @@ extension Execution {
             (valid[part], void[part]) = (all.filter(holds), all.filter { !holds($0) })
         }
         separate(&decisions, &voidDecisions) { $0.basis == basis }
-        separate(&results, &voidResults) { $0.basis ?? resultBasis == resultBasis }
+        separate(&results, &voidResults) { $0.basis ?? basis == basis }
     }
 
     private mutating func noteExpiredWaits(_ names: [String], of at: Int) {
@@ -147,55 +164,6 @@ extension Execution {
             else { continue }
             expiredWaits.append((part, decision.untilMs))
         }
-    }
-
-    /// Finds the ending that counts, or else the open parts and the ending that is due.
-    private mutating func conclude(_ failures: [ExecutionEnd]) {
-        if isCancelled || !failures.isEmpty {
-            (openParts, windows) = (Dictionary(uniqueKeysWithValues: draining().map { ($0.name, $0) }), [:])
-            if openParts.isEmpty, let (at, parts) = undoing() { open(parts, ofStep: at, Budget()) }
-        }
-        let hasExpired = wish?.state == .failed
-        var completion: ExecutionEnd?
-        if failures.isEmpty, steps.allSatisfy(\.isOver) {
-            completion = ExecutionEnd(status: .completed, basis: steps.reduce(Basis.start) { $0.adding($1.course) })
-            finalOutput = lastOutputs
-        }
-        end = ends.values.filter { end in
-            guard end.basis != nil else { return true }
-            if end.isProvisional, let cancellation, cancellation.stamp < end.stamp { return false }
-            switch end.status {
-            case .completed: return end.basis == completion?.basis
-            case .failed:
-                return openParts.isEmpty
-                    && (hasExpired && end.basis == .start || failures.contains { $0.basis == end.basis })
-            case .cancelled: return isCancelled && openParts.isEmpty
-            case .running, .paused: return false
-            }
-        }.min { $0.stamp < $1.stamp }
-        guard end == nil else { return (openParts, windows) = ([:], [:]) }
-        guard openParts.isEmpty else { return }
-        if hasExpired {
-            outcome = ExecutionEnd(
-                status: .failed,
-                error: failures.first?.error ?? "it did not end within its timeout_ms of \(terms.timeoutMs ?? 0)",
-                basis: .start
-            )
-        } else if isCancelled {
-            let reason = cancellation.map { "cancelled by \($0.by)" } ?? "its parent no longer needs it"
-            outcome = ExecutionEnd(status: .cancelled, error: reason, basis: .start)
-        } else if var due = failures.first ?? completion {
-            due.isProvisional = begunParts.contains { result($0)?.isTimeout ?? failure($0)?.isProvisional ?? false }
-            outcome = due
-        }
-    }
-
-    private var lastOutputs: JSONValue {
-        let followed = workflow.steps.reduce(into: Set<Int>()) { $0.formUnion($1.dependsOn) }
-        let last = steps.indices.filter { !followed.contains($0) && steps[$0].status != .skipped }
-        if last.count == 1 { return steps[last[0]].output }
-        if last.isEmpty, let only = steps.last(where: { $0.status == .completed }) { return only.output }
-        return .object(last.map { (workflow.steps[$0].id, steps[$0].output) })
     }
 
     private func handledFailures(before at: Int) -> Set<Int> {
@@ -214,9 +182,9 @@ extension Execution {
         // A failure blocks all later steps, also through skipped ones, until they rejoin the step that has handled it.
         var blockers = before.reduce(into: Set<Int>()) { $0.formUnion($1.view.blockers) }.subtracting(
             handledFailures(before: at))
-        for (number, other) in before
-        where other.status == .failed && !step.rescues.contains(number) && workflow.steps[number].onFailure != .goOn {
-            blockers.insert(number)
+        for (number, other) in before where other.status == .failed {
+            let isTolerated = step.rescues.contains(number) || workflow.steps[number].onFailure == .goOn
+            if !isTolerated { blockers.insert(number) }
         }
         try budget.spend(steps: before.count * blockers.count / 16)
         let isCutOff = !before.isEmpty && before.allSatisfy { $0.view.status == .skipped }
@@ -276,7 +244,7 @@ extension Execution {
         guard steps[at].hasBegun, !steps[at].isOver else { return steps[at].status }
         let names = parts(ofStep: at).map(\.name)
         if names.contains(where: { openParts[$0] != nil && isRunning($0) }) { return .running }
-        guard end == nil, cause == nil, !isCancelled else { return .cancelled }
+        guard end == nil, reversal == nil else { return .cancelled }
         return names.contains { !isOver($0) && (decision($0) != nil || task($0)?.decision != nil) }
             ? .waiting : .pending
     }

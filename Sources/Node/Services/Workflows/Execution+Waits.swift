@@ -38,9 +38,9 @@ extension Execution {
         for (at, view) in steps.enumerated() where !view.isOver {
             let step = workflow.steps[at]
             // The elements beyond `max_parallel` are not open yet.
-            if !view.hasBegun || windows[at]?.pending.isEmpty == false || cause != nil || isCancelled {
-                add(step.work, nil, of: at)
-            }
+            let hasLaterParts = !view.hasBegun || windows[at]?.pending.isEmpty == false
+            // A merge may overrule the reversal, and the step then continues.
+            if hasLaterParts || reversal != nil { add(step.work, nil, of: at) }
         }
         return all
     }

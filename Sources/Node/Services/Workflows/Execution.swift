@@ -106,10 +106,11 @@ struct Execution: Sendable {
     var tasks: [String: PartTasks] = [:]
     var decisions: [String: [PartDecision]] = [:], voidDecisions: [String: [PartDecision]] = [:]
     var results: [String: [PartResult]] = [:], voidResults: [String: [PartResult]] = [:]
-    private var wishes: [ReplicaID: (state: Status, by: Name, stamp: HybridTimestamp, atMs: UInt64)] = [:]
+    private var wishes: [ReplicaID: ExecutionWish] = [:]
     private var orphan = (isSet: false, stamp: HybridTimestamp.none, atMs: UInt64(0))
     var calls = Calls()
-    private(set) var ends: [ReplicaID: ExecutionEnd] = [:]
+    /// By the names of their fields.
+    private(set) var ends: [String: ExecutionEnd] = [:]
     private(set) var hasUsage = false
     /// The time of the last write, or the latest deadline of any wait if that is later.
     private(set) var activeUntilMs: UInt64 = 0
@@ -129,8 +130,14 @@ struct Execution: Sendable {
     var outcome: ExecutionEnd?
     /// The output of its last step, or of each if there are several. Null unless all steps have succeeded.
     var finalOutput = JSONValue.null
-    /// The first failure of a step that fails the execution.
-    var cause: Basis?
+    /// The status of the ending that counts, while that waits for the undo of a late result.
+    var suspendedStatus: Status?
+    /// Nil while it runs forward, and once it has completed.
+    var reversal: Reversal?
+    /// By the name of the undo: the void work that it reverses, instead of the result that counts.
+    var voidUndos: [String: VoidWork] = [:]
+    /// The undos that have to run more than once, because their part was finished on several bases.
+    var repeatedUndos: Set<String> = []
     /// The waits for events that have timed out, with their deadlines.
     var expiredWaits: [(part: Part, untilMs: UInt64)] = []
     var changes = Changes()
@@ -205,43 +212,32 @@ struct Execution: Sendable {
             results[part] = others.filter { $0.writer != writer } + [result]
             return part
         case .wish:
-            let wish = try value(ExecutionWish.jsonType)
-            wishes[writer] = (wish.state, wish.by, field.stamp, field.wallMs)
+            var wish = try value(ExecutionWish.jsonType)
+            (wish.stamp, wish.atMs) = (field.stamp, field.wallMs)
+            wishes[writer] = wish
         case .orphan: if field.stamp > orphan.stamp { orphan = (try value(.bool), field.stamp, field.wallMs) }
         case .end:
             var end = try value(ExecutionEnd.jsonType)
             end.stamp = field.stamp
-            ends[writer] = end
+            ends[field.name] = end
         }
         return nil
     }
 
     // MARK: - The whole execution
 
-    /// The latest request to pause or resume, unless there is a cancellation. The state `failed` means that the
-    /// deadline has passed.
-    var wish: (state: Status, by: Name, stamp: HybridTimestamp, atMs: UInt64)? {
-        wishes.values.max { ($0.state.isFinal ? 1 : 0, $0.stamp) < ($1.state.isFinal ? 1 : 0, $1.stamp) }
+    /// The first request to cancel it. The state `failed` means that its deadline has passed instead.
+    var cancellation: ExecutionWish? { wishes.values.filter(\.state.isFinal).min { $0.stamp < $1.stamp } }
+
+    var status: Status {
+        if let end { return end.status }
+        return !isCancelled && wishes.values.max { $0.stamp < $1.stamp }?.state == .paused ? .paused : .running
     }
 
-    var status: Status { end?.status ?? (wish?.state == .paused && !isOrphan ? .paused : .running) }
-
-    var cancellation: (by: Name, stamp: HybridTimestamp)? {
-        wish.flatMap { $0.state.isFinal ? ($0.by, $0.stamp) : nil }
-    }
-
-    /// When it was cancelled, or its deadline took effect.
-    var cancelledMs: UInt64? { wish.flatMap { $0.state.isFinal ? $0.atMs : nil } ?? (isOrphan ? orphan.atMs : nil) }
-
-    /// The time by which it must end; nil if there is none, or if it only undoes its steps.
-    var deadlineMs: UInt64? {
-        isCancelled || cause != nil && openParts.first?.value.isDraining != true
-            ? nil : terms.timeoutMs.map { createdMs + $0 }
-    }
-
-    /// Its parent started it on a basis that no longer holds. It is cancelled for as long as that is so.
+    /// Its parent has stopped waiting for it, or started it on a basis that no longer holds. It is cancelled for as long
+    /// as that is so, unless it has completed.
     var isOrphan: Bool { orphan.isSet }
-    var isCancelled: Bool { cancellation != nil || isOrphan }
+    var orphanedMs: UInt64? { orphan.isSet ? orphan.atMs : nil }
     var hasEverEnded: Bool { !ends.isEmpty }
 
     /// Null unless it has completed, or is about to.
@@ -277,10 +273,9 @@ struct Execution: Sendable {
 
     func revision(_ part: String) -> Int { decisions[part]?.lazy.map(\.revision).max() ?? 0 }
 
-    /// The result of a part. An answer outranks a timeout, and otherwise the result that was written first counts.
+    /// The result of a part, on the basis that holds.
     func result(_ part: String) -> PartResult? {
-        results[part]?.filter { $0.childEnding == nil || $0.revision >= revision(part) }
-            .min { ($0.isTimeout ? 1 : 0, $0.stamp) < ($1.isTimeout ? 1 : 0, $1.stamp) } ?? tasks[part]?.result
+        results[part]?.counting(revision: revision(part)) ?? tasks[part]?.result
     }
 
     /// Nil unless the part has ended without a result.
@@ -304,18 +299,12 @@ struct Execution: Sendable {
         result(part) == nil && (task(part)?.claimed?.isGranted ?? (decision(part)?.state == .running))
     }
 
-    /// The result that an undo has to reverse, even if it came after the part had failed.
-    func resultToUndo(_ part: String) -> JSONValue? { result(part)?.value ?? task(part)?.lateResult?.output.value }
+    /// The basis of a part's task, decisions, results and child. An undo has that of the work that it reverses.
+    func basis(_ part: Part) -> Basis { basis(ofPart: part.name, step: part.step) }
 
-    /// The basis of the decisions and the child of a part. An undo also depends on the failure that calls for it.
-    func basis(_ part: Part) -> Basis { basis(ofStep: part.step, isUndo: part.isUndo) }
+    func basis(ofPart name: String) -> Basis? { parse(name).map { basis(ofPart: name, step: $0.step) } }
 
-    func basis(ofStep at: Int, isUndo: Bool) -> Basis {
-        isUndo ? cause.map(steps[at].basis.adding) ?? steps[at].basis : steps[at].basis
-    }
-
-    /// The basis of the task and the results of a part. A step that was undone stays so, whichever failure counts.
-    func resultBasis(_ part: String) -> Basis? { parse(part).map { steps[$0.step].basis } }
+    func basis(ofPart name: String, step at: Int) -> Basis { voidUndos[name]?.basis ?? steps[at].basis }
 
     /// Parses `[undo.]STEP[.INDEX]`.
     func parse(_ part: String) -> (step: Int, isUndo: Bool, index: Int?)? {
@@ -333,6 +322,7 @@ struct Execution: Sendable {
 
     /// The part with this name, without its target; nil if the definition or the step's list has none.
     func part(_ name: String) -> Part? {
+        if let void = voidUndos[name] { return part(ofStep: void.step, index: void.index, isUndo: true) }
         guard let (at, isUndo, index) = parse(name), (index == nil) == (workflow.steps[at].forEach == nil),
             index.map({ steps[at].items?.indices.contains($0) == true }) ?? true
         else { return nil }
@@ -342,13 +332,14 @@ struct Execution: Sendable {
 
     func part(ofStep at: Int, index: Int?, isUndo: Bool = false) -> Part {
         let name = (isUndo ? "undo." : "") + workflow.steps[at].id + (index.map { ".\($0)" } ?? "")
-        return Part(name: name, step: at, item: index.flatMap { steps[at].items?[$0] }, index: index, isUndo: isUndo)
+        let item = if let void = voidUndos[name] { void.item } else { index.flatMap { steps[at].items?[$0] } }
+        return Part(name: name, step: at, item: item, index: index, isUndo: isUndo)
     }
 
     /// The parts of a step that has begun.
-    func parts(ofStep at: Int, isUndo: Bool = false) -> [Part] {
-        guard let items = steps[at].items else { return [part(ofStep: at, index: nil, isUndo: isUndo)] }
-        return items.indices.map { part(ofStep: at, index: $0, isUndo: isUndo) }
+    func parts(ofStep at: Int) -> [Part] {
+        guard let items = steps[at].items else { return [part(ofStep: at, index: nil)] }
+        return items.indices.map { part(ofStep: at, index: $0) }
     }
 
     /// Whether the execution still needs a child. A call is needed while the part that has made it is open.
@@ -356,16 +347,21 @@ struct Execution: Sendable {
         guard let key = link.callKey else { return needsChild(for: link.part, basis: link.basis) }
         guard calls.started[key]?.generation == link.generation, let part = openParts[link.part] else { return false }
         // After another step has failed, this one may finish so that it can be undone.
-        return resultBasis(link.part) == link.basis && !(part.isDraining && isCancelled)
+        return basis(part) == link.basis && !(part.isDraining && isCancelled)
     }
 
     /// Whether the execution still leads to a child that it has started.
     func needsChild(for part: String, basis: Basis) -> Bool {
-        guard let (at, isUndo, _) = parse(part), self.basis(ofStep: at, isUndo: isUndo) == basis else { return false }
-        guard !isUndo else { return cause != nil || isCancelled }
+        guard let (at, isUndo, _) = parse(part) else { return false }
+        // An undo that has begun is never taken back.
+        guard !isUndo else { return true }
+        guard steps[at].basis == basis else { return false }
+        switch reversal {
+        case .cancelled, .expired, .orphaned: return false
+        case nil where end?.isAbort != true: return true
         // After a failure, a child that still runs is needed only if its result has to be undone.
-        let hasFailed = cause != nil || end?.status == .failed
-        return !isCancelled && (!hasFailed || workflow.steps[at].undo != nil && isRunning(part) || isOver(part))
+        case .stepFailed, .undoBegun, nil: return isOver(part) || workflow.steps[at].undo != nil && isRunning(part)
+        }
     }
 
     /// The `ending` of the child from which a part has its outcome.
@@ -391,7 +387,9 @@ struct Execution: Sendable {
     /// The names that the expressions of a part can use. In the undo of an element, the step's output is that of the
     /// element.
     func scope(_ part: Part, _ budget: Budget) -> Scope {
-        let undone = part.isUndo ? resultToUndo(part.name.dropping(bytes: "undo.".utf8.count)) : nil
+        let undone =
+            part.isUndo
+            ? voidUndos[part.name]?.value ?? resultToUndo(part.name.dropping(bytes: "undo.".utf8.count)) : nil
         return Scope(budget: budget) { [self] name in
             switch name {
             case "input": return terms.input
@@ -410,7 +408,12 @@ struct Execution: Sendable {
             }
             guard let at = workflow.numbers[name] else { return nil }
             var step = steps[at]
-            if let undone, at == part.step { step.output = undone }
+            if let undone, at == part.step {
+                step.output = undone
+            } else if voidUndos[part.name] != nil, !step.hasOutput {
+                // Void work may have followed other void work.
+                step.output = voidResults(of: name, step: at).first?.value ?? .null
+            }
             var members: [(key: String, value: JSONValue)] = [
                 ("output", step.output), ("status", .string(step.status.rawValue)),
                 ("success", .bool(step.status == .completed)), ("error", .optional(step.error)),

@@ -168,7 +168,7 @@ struct ExecutionDecider: Sendable {
     private func settlement(of part: Execution.Part, _ outcome: PartOutcome, revision: Int? = nil) -> Effect {
         let token = (execution.decision(part.name) ?? new(part.name, .running)).token
         let revision = revision ?? execution.revision(part.name)
-        var result = PartResult(token: token, basis: execution.resultBasis(part.name))
+        var result = PartResult(token: token, basis: execution.basis(part))
         switch outcome {
         case .value(let value): result.value = value
         case .timeout(let value): (result.value, result.isTimeout) = (value, true)

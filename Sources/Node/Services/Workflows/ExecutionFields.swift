@@ -32,7 +32,7 @@ extension HybridTimestamp {
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
 /// | `wish/<log>` | the node that took the request | `ExecutionWish` |
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
-/// | `end/<log>` | a coordinator | `ExecutionEnd` |
+/// | `end/<log>/<status>` | a coordinator | `ExecutionEnd` |
 ///
 /// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions,
 /// results and endings count only while their `Basis` holds.
@@ -228,6 +228,15 @@ struct PartResult: Equatable, JSONRecord {
     }
 }
 
+extension [PartResult] {
+    /// The result that counts among those on one basis. An answer outranks a timeout, and otherwise the result that was
+    /// written first counts. A child's output is ignored if the part has a higher `revision`.
+    func counting(revision: Int) -> PartResult? {
+        filter { $0.childEnding == nil || $0.revision >= revision }
+            .min { ($0.isTimeout ? 1 : 0, $0.stamp) < ($1.isTimeout ? 1 : 0, $1.stamp) }
+    }
+}
+
 extension PartResult {
     init(_ result: TaskResult) {
         self.init(
@@ -240,6 +249,8 @@ extension PartResult {
 struct ExecutionWish: JSONRecord {
     var state = Execution.Status.running
     var by: Name = ""
+    /// The stamp and the wall time of its field.
+    var stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [.required("state", \.state, .choice), .field("by", \.by, .anyName)]
 }
@@ -249,12 +260,15 @@ struct ExecutionEnd: JSONRecord {
     var status = Execution.Status.failed
     var error: String?
     /// The basis of a completion, or of a step's failure. `start` for a cancellation or a deadline. Nil for an ending
-    /// that the node has imposed, which always holds.
+    /// that the node has imposed, which always holds. An imposed cancellation undoes finished steps like any other.
     var basis: Basis?
     /// It rests on a timeout or a pause, so it yields to an earlier cancellation.
     var isProvisional = false
     var atMs: UInt64 = 0
     var stamp = HybridTimestamp.none
+
+    /// The execution could not continue, for example because its author has lost access. It undoes nothing.
+    var isAbort: Bool { basis == nil && status == .failed }
 
     static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),

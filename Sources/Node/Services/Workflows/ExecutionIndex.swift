@@ -36,6 +36,7 @@ struct ExecutionIndex: Sendable {
         let parent: ParentLink?
         /// See `Execution.ending`.
         let ending: Basis?
+        let overruled: [Execution.Overruled]
         /// For a running execution: its last change, or the end of a wait that it is known to have.
         let idleSinceMs: UInt64?
 
@@ -68,7 +69,7 @@ struct ExecutionIndex: Sendable {
             )
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
-            (parent, ending) = (execution.parent, execution.ending)
+            (parent, ending, overruled) = (execution.parent, execution.ending, execution.overruled)
             // The calls of a suspended execution show whether it is stuck.
             idleSinceMs =
                 execution.status == .running && !execution.areAllPartsSuspended || isAwaited

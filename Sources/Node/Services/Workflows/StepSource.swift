@@ -66,7 +66,7 @@ struct StepSource: WorkSource {
     }
 
     private func offer(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Offer {
-        let (step, basis) = (execution.workflow.steps[part.step], execution.steps[part.step].basis)
+        let (step, basis) = (execution.workflow.steps[part.step], execution.basis(part))
         var offer = Offer(
             TaskAddress(.execution, execution.id, prefix: ExecutionField.taskPrefix(part.name, basis)),
             execution: execution.shownID, workflow: execution.terms.workflow, step: step.id)
@@ -76,7 +76,7 @@ struct StepSource: WorkSource {
         // A late result of a step with an undo reopens a failed execution, in order to undo it.
         offer.acceptsLateResult = !part.isUndo && step.undo != nil
         offer.acceptsResult =
-            execution.end.map { offer.acceptsLateResult && $0.status != .completed && $0.basis != nil } ?? true
+            execution.end.map { offer.acceptsLateResult && $0.status != .completed && !$0.isAbort } ?? true
         offer.lastVoidToken = execution.tasks[part.name]?.records.filter { $0.key != basis }.flatMap(\.value.claims)
             .map(\.token).max()
         offer.isWithoutUsage = !execution.hasUsage
@@ -93,17 +93,30 @@ struct StepSource: WorkSource {
 
     private func demand(for part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Offer.Demand {
         guard execution.openParts[part.name] != nil else { return execution.isPending(part) ? .paused : .withdrawn }
-        if part.isDraining { return execution.cancelledMs.map { .cancelled(untilMs: $0 + Self.cancelMs) } ?? .draining }
-        // The cancellation of an ancestor takes effect here before the coordinators have passed it down.
-        var current = execution
-        for _ in 0..<Workflows.maximumDepth where !current.isOrphan {
-            guard let link = current.parent, let parent = try? workflows.service.execution(link.id, for: .node, tx)
-            else { break }
-            guard parent.needs(link) else { return .blocked }
-            current = parent
+        if part.isDraining {
+            return execution.reversal?.cancelledMs.map { .cancelled(untilMs: $0 + Self.cancelMs) } ?? .draining
         }
+        if awaitsAncestors(execution, tx) { return .blocked }
         return execution.status == .paused || workflows.service.isSuspended(part.name, of: execution, tx)
             ? .paused : .wanted
+    }
+
+    /// Whether the coordinators have yet to pass a change down from an ancestor. No step starts below a cancellation, and
+    /// no undo below a cancellation that a merge has overruled, because an undo cannot be taken back.
+    private func awaitsAncestors(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        var (current, isBelowOrphan) = (execution, false)
+        for _ in 0..<Workflows.maximumDepth {
+            guard let link = current.parent, let parent = try? workflows.service.execution(link.id, for: .node, tx)
+            else { break }
+            switch (isOrphan: current.isOrphan, isNeeded: parent.needs(link)) {
+            case (isOrphan: false, isNeeded: true): break
+            case (isOrphan: false, isNeeded: false): if !isBelowOrphan { return true }
+            case (isOrphan: true, isNeeded: true): return current.isCancelled && link.call == nil
+            case (isOrphan: true, isNeeded: false): isBelowOrphan = true
+            }
+            current = parent
+        }
+        return false
     }
 
     func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {

@@ -157,7 +157,7 @@ extension Workflows {
                 definers: parent.definers(adding: Author(tx.caller, tx)), definition: given.definition.json,
                 labels: parent.labels, trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)",
                 depth: parent.depth + 1, call: given.name, generation: call.generation,
-                basis: execution.resultBasis(part.name) ?? .start,
+                basis: execution.basis(part),
                 descendants: parent.descendants)
             new.append((key, call, terms))
         }

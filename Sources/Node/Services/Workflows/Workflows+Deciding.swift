@@ -126,6 +126,11 @@ extension Workflows {
             }
         }
         if let since = tx.cluster.partitionedSinceMs {
+            // Both endings may be older than `since`, because a partition begins before any member is declared dead.
+            let isNews = before.map { $0.overruled != entry.overruled } ?? (execution.activeUntilMs >= since)
+            if entry.overruled.contains(where: { isNews || $0.atMs >= since }) {
+                tx.cluster.noteConflict(execution.endingConflict)
+            }
             let parts = changes.isWide || changes.parts.isEmpty ? execution.begunParts : changes.parts
             if tx.cluster.canDecide {
                 for conflict in execution.conflicts(in: parts, sinceMs: since) { tx.cluster.noteConflict(conflict) }

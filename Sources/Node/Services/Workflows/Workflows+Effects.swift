@@ -93,7 +93,8 @@ extension Workflows {
         case .expire: decided.set(ExecutionField.wish.own(nil, tx), ExecutionWish(state: .failed).encoded())
         case .end(var end):
             end.atMs = decider.nowMs
-            decided.set(ExecutionField.end.own(nil, tx), end.encoded())
+            // An overruled ending stays in the document, from which any node can report it.
+            decided.set(ExecutionField.end.own(end.status.rawValue, tx), end.encoded())
             decided.events.append(
                 ("ended", [("status", .string(end.status.rawValue)), ("error", .optional(end.error))]))
         }

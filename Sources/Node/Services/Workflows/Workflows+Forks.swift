@@ -46,11 +46,8 @@ extension Workflows {
         var results = old.begunParts.sorted().compactMap { part -> (part: String, result: PartResult)? in
             guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step] else { return nil }
             // A step that is undone has to be done again.
-            let isUndone = old.isCancelled || old.cause != nil
-            guard
-                steps[known.step].undo == nil || !isUndone || old.status == .completed
-                    || old.failure("undo.\(part)") != nil
-            else { return nil }
+            let isUndone = old.reversal != nil && steps[known.step].undo != nil && old.failure("undo.\(part)") == nil
+            guard !isUndone else { return nil }
             return old.result(part).map { (part, $0) }
         }
         for (name, value) in request.outputs {

@@ -59,19 +59,20 @@ extension Workflows {
         let execution = decider.execution
         var effects: [ExecutionDecider.Effect] = []
         for part in names.compactMap({ partWithChangedChild($0, execution, tx) }) {
-            effects += decider.revise(part, to: outcome(ofChildFor: part, execution, tx))
+            let changed = outcome(ofChildFor: part, execution, tx)
+            // A child that was undone because its parent was ending is abandoned, and does not fail its step.
+            let isEnding = execution.reversal != nil || execution.cancellation != nil || execution.isOrphan
+            let wasUndone = !part.isUndo && execution.result(part.name) != nil && changed?.isSuccess != true
+            effects += decider.revise(part, to: isEnding && wasUndone ? nil : changed)
         }
-        // A child may fail an undo after its parent has stopped waiting, for example that of a late result.
-        for name in names where execution.isCancelled || execution.cause != nil {
-            guard let decision = execution.decision(name), decision.state == .waiting, decision.undoError == nil,
-                execution.openParts[name] == nil, execution.result(name) == nil,
-                var part = execution.part(name), execution.work(part).isChild, !part.isUndo
-            else { continue }
-            part.isDraining = true
-            guard case .child(let child) = outcome(ofChildFor: part, execution, tx), let error = child.undoError else {
-                continue
+        // After its parent has stopped waiting, a child may fail an undo, or turn out to have completed on another side.
+        for part in names.compactMap(execution.abandonedPart) {
+            guard case .child(let child) = outcome(ofChildFor: part, execution, tx) else { continue }
+            if child.end.status == .completed, execution.workflow.steps[part.step].undo != nil {
+                effects += decider.revise(part, to: .child(child))
+            } else if let error = child.undoError, execution.decision(part.name)?.undoError == nil {
+                effects.append(decider.abandon(part, undoError: error))
             }
-            effects.append(decider.abandon(part, undoError: error))
         }
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
             let mandate = try? mandate(of: execution.terms, tx)
@@ -92,10 +93,10 @@ extension Workflows {
         let id = Self.child(for: part, execution)
         // The index may be stale. A child without any ending was forgotten and started again, which changes nothing.
         guard let entry = index.all[id], entry.parent?.id == execution.id, entry.ending != copied,
-            let child = try? self.execution(id, for: .node, tx), child.hasEverEnded, !child.isOrphan,
-            child.ending != copied
+            let child = try? self.execution(id, for: .node, tx), child.hasEverEnded, child.ending != copied
         else { return nil }
-        return part
+        // An orphan that is needed again may get its old ending back.
+        return child.isOrphan && execution.needsChild(for: name, basis: execution.basis(part)) ? nil : part
     }
 }
 

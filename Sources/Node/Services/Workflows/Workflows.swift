@@ -58,6 +58,8 @@ package struct Workflows: Service {
     var authors = Authors()
     private var parsed = ParsedWorkflows()
     var cache = ExecutionCache()
+    /// The execution that was last updated in the cache, for `checkInvariants`.
+    private(set) var lastUpdate: (id: Name, at: Instant)?
     /// For the large executions that this node coordinates.
     var agendas: [Name: Agenda] = [:]
     /// The changes that `Tasks` has not taken yet.
@@ -348,6 +350,7 @@ package struct Workflows: Service {
         {
             try entry.execution.update(fields, tx.meter)
             entry.version = version
+            lastUpdate = (id, tx.now)
             cache.insert(entry)
         }
         if let known = cache[id] {
@@ -413,7 +416,7 @@ package struct Workflows: Service {
                 throw .conflict("execution \(id.shown) is not waiting for an answer in step \(step.shown)")
             }
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
-            let result = PartResult(token: token, agent: agent, value: value, basis: known.resultBasis(step)).stored
+            let result = PartResult(token: token, agent: agent, value: value, basis: known.basis(part)).stored
             try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
             try ExecutionField.result.put(result, part: step, of: id, &tx)
             Self.announce(step, by: agent, error: nil, known, &tx)
