@@ -120,7 +120,7 @@ struct ExecutionTests {
             let before = updated.openParts.keys
             _ = updated.takeChanges()
             // Most writes are about open parts. The others are as from the other side of a partition.
-            let open = updated.open.map { ($0.name, updated.steps[$0.step].basis) }
+            let open = updated.open.map { ($0.name, updated.basis($0)) }
             let all = updated.steps.indices.flatMap { at in
                 updated.parts(ofStep: at).map { ($0.name, updated.steps[at].basis) }
             }
@@ -144,6 +144,7 @@ struct ExecutionTests {
             try updated.update(try #require(changed), Meter())
             let expected = summary(try read())
             try #require(summary(updated) == expected)
+            updated.checkInvariants()
             #expect(
                 updated.changes.isWide
                     || updated.changes.parts.isSuperset(of: Set(before).symmetricDifference(updated.openParts.keys)))
