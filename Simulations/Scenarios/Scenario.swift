@@ -58,10 +58,13 @@ enum Scenarios {
                 RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
             ]),
         Group(
+            "Health",
+            [InboundBlackHole.self, OutboundBlackHole.self, BlockedLinks.self, BlackHoleEverywhere.self]),
+        Group(
             "Crashes and restarts",
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
-                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, StoppedProcess.self,
+                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, SafeMode.self, StoppedProcess.self,
                 SuspendedMachine.self,
             ]),
         Group(
@@ -97,7 +100,8 @@ enum Scenarios {
             "Retention and the archive",
             [
                 PinnedBacklog.self, DurablePinnedBacklog.self, SpilledBacklog.self, RetentionPowerCuts.self,
-                ArchiveRepair.self, ErasedEverywhere.self,
+                ArchiveRepair.self, ErasedEverywhere.self, BacklogWithoutArchive.self, BacklogWithoutHistory.self,
+                LateGroup.self, LateGroupTakeover.self, ArchivedWait.self, ReusedEventID.self,
             ]),
         Group(
             "Tasks, leases and coordinators",
@@ -105,7 +109,7 @@ enum Scenarios {
                 TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
-                ClonedGrants.self, ReusedTaskID.self,
+                ClonedGrants.self, ReusedTaskID.self, CountersThroughRestarts.self, StrictThroughCrashes.self,
             ]),
         Group(
             "Workflows, schedules and votes",
@@ -115,13 +119,15 @@ enum Scenarios {
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,
                 FinishedWhileOff.self, FinishedAtTheLimit.self, DeletedSchedule.self, OverlappingRuns.self,
+                PausedSchedule.self, ChangedSchedule.self, ScheduleChangedOnIdleSide.self,
             ]),
         Group(
             "Credits and budgets",
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
                 LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, ModelLimits.self,
+                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, ModelLimits.self,
+                PaidTwice.self, InterruptedReversal.self,
             ]),
         Group(
             "Keys and tokens",
