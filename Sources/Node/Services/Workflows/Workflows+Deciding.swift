@@ -30,6 +30,7 @@ extension Workflows {
             if let parent = index.all[key]?.parent { wake(parent, tx) }
             index.note(key, nil)
             unreported.remove(key)
+            unreportedEndings.remove(key)
             expiredWaits.note(key, [])
             listeners.remove(key)
             requesters.remove(key)
@@ -67,6 +68,7 @@ extension Workflows {
         let (key, changes, keptUntilMs) = (loaded.key, loaded.changes, loaded.keptUntilMs)
         let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
         unreported.remove(key)
+        if unreportedEndings.remove(key) != nil { tx.cluster.noteConflict(execution.endingConflict) }
         if let since = tx.cluster.partitionedSinceMs {
             let isWide = changes.isWide || changes.parts.isEmpty || loaded.isUnreported
             for conflict in execution.conflicts(in: isWide ? execution.begunParts : changes.parts, sinceMs: since) {
@@ -162,6 +164,13 @@ extension Workflows {
             case .request: requesters.insert(key)
             default: break
             }
+        }
+        if let since = tx.cluster.partitionedSinceMs, !entry.overruled.isEmpty {
+            // Both endings may be older than `since`, because a partition begins before any member is declared dead.
+            let hasChanged = before.map { $0.overruled != entry.overruled } ?? (execution.activeUntilMs >= since)
+            if hasChanged || entry.overruled.contains(where: { $0.atMs >= since }) { unreportedEndings.insert(key) }
+        } else {
+            unreportedEndings.remove(key)
         }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
             if parent.call == nil || entry.isAwaited { wake(parent, tx) }
