@@ -15,6 +15,8 @@ package struct Conflict: Equatable, Sendable {
         case overruledTimeout = "overruled_timeout"
         /// One side ran or compensated a step because of an outcome that was overruled. Its result is void.
         case voidResult = "void_result"
+        /// Both sides made a grant or transfer under one id. The later one is reversed.
+        case doublePayment = "double_payment"
         /// One side removed a member while the other changed its role. The removal wins.
         case roleOfRemoved = "role_of_removed"
         /// One side removed a member or retired an agent while the other accepted its messages. The messages are kept

@@ -127,10 +127,19 @@ package struct ShareRequest: Sendable {
         if !changes.isEmpty { try tx.put(document, changes) }
     }
 
+    /// Sends this request to the peer with the largest share, for work that has no client to keep waiting.
+    package func askRichestPeer(_ tx: inout Transaction) throws(NodeError) {
+        if let peer = try richest(besides: [], tx) { tx.cluster.send(Self.frame, to: peer) { encode(into: &$0) } }
+    }
+
     /// The peer with the largest share, excluding those in `asked`; nil if none is left.
-    fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) throws -> ReplicaID? {
+    fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) throws(NodeError) -> ReplicaID?
+    {
         let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me && !asked.contains($0) }
-        let counters = try amounts.compactMap { try BoundedCounter($0.name, of: document, tx) }
+        var counters: [BoundedCounter] = []
+        for (name, _) in amounts {
+            if let counter = try BoundedCounter(name, of: document, tx) { counters.append(counter) }
+        }
         guard !counters.isEmpty else { return nil }
         return others.max { a, b in
             (counters.map { $0.share(of: a) }.min() ?? 0, a) < (counters.map { $0.share(of: b) }.min() ?? 0, b)

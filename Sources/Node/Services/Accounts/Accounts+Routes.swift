@@ -104,7 +104,7 @@ extension Accounts {
         init(of agent: Name, showsShare: Bool = true, _ tx: borrowing Transaction) throws(NodeError) {
             let (name, credits) = (DocumentKind.account.name(agent), try Accounts.credits(of: agent, tx))
             (self.agent, balance) = (agent, try Accounts.balance(credits, of: name, tx))
-            granted = try tx.documents.counter(grantedName, of: name)?.value ?? 0
+            granted = max(0, try tx.documents.counter(grantedName, of: name)?.value ?? 0)
             spendable = showsShare ? Int(clamping: credits.share(of: tx.cluster.me)) : nil
             for node in credits.holders where node != tx.cluster.me && !tx.cluster.isPresent(node) {
                 waiting["\(node)"] = Int(clamping: credits.share(of: node))

@@ -7,36 +7,38 @@ import Kit
 extension DocumentKind {
     /// An agent's account, by agent id. It holds the `BoundedCounter` named `credits`.
     static let account = DocumentKind(rawValue: "account")
-    /// An executed grant or transfer, by the id that its client chose. It is deleted after 30 days.
-    static let payment = DocumentKind(rawValue: "payment")
 }
 
 /// Accounts (docs/reference/agents.md): agents earn and spend credits. An account is a `BoundedCounter`, so it never
 /// falls below zero, even if several sides of a partition spend from it.
 ///
 /// The debit and the credit of a transfer are written together, so credits are conserved. Only grants by operators
-/// create credits.
+/// create credits, and only the reversal of a duplicate grant destroys them.
 package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
     package static let reconcilers = [
         Reconciler<Self>(\.documents) { try $0.checkBalance(of: $1, &$3) },
-        Reconciler<Self>(\.payments) { try $0.expirePayment($1, &$3) },
+        Reconciler<Self>(\.payments) { try $0.checkPayment($1, &$3) },
     ]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "hypha.accounts"
-    /// The counter of credits granted by operators. Its total equals all balances plus the rewards reserved for tasks.
+    /// The counter of credits granted by operators, less reversals. Its total equals all balances plus the rewards
+    /// reserved for tasks.
     static let grantedName = "granted"
     /// The counters of the rewards that an agent has reserved, and of those that were paid out or refunded.
-    private static let reservedName = "reserved", releasedName = "released"
+    static let reservedName = "reserved", releasedName = "released"
     /// The valid amounts for one operation.
     package static let amounts = 1...1_000_000_000
     /// The limit on an account's lifetime earnings. JSON parsers keep integers exact only below 2^53.
     private static let maximumEarned: UInt64 = 1 << 52
 
     private var documents = ReconcileQueue(.account)
-    private var payments = ReconcileQueue(.payment)
+    var payments = ReconcileQueue(.payment)
     private var overdrawn: Set<Name> = []
+    /// When this node first tried each reversal that it has yet to make, in milliseconds since the Unix epoch.
+    var reversingSinceMs: [Name: UInt64] = [:]
     private var moved = 0, refused = 0
+    var reversed = 0
 
     package init() {}
 
@@ -57,13 +59,14 @@ package struct Accounts: Service {
         return credits.value - max(0, released - reserved)
     }
 
-    /// Returns the document change that adds `amount` to one of the account's grow-only counters.
+    /// Returns the document change that adds `amount` to one of the account's totals. They have no shares, so any node
+    /// may subtract from them.
     private static func count(
         _ amount: Int, in name: String, of account: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> DocumentMap.Change {
-        var counter = try tx.documents.counter(name, of: account) ?? BoundedCounter()
-        counter.add(UInt64(amount), by: tx.cluster.me)
-        return try counter.change(name, in: account, tx)
+        var slot = try tx.documents.counter(name, of: account)?[tx.cluster.me] ?? BoundedCounter.Slot()
+        if amount < 0 { slot.spent += UInt64(-amount) } else { slot.added += UInt64(amount) }
+        return try BoundedCounter([tx.cluster.me: slot]).change(name, in: account, tx)
     }
 
     /// Records that an agent's reserved credits were paid out or refunded.
@@ -78,23 +81,34 @@ package struct Accounts: Service {
 
     /// Why credits were moved.
     package struct Reason: JSONRecord, Equatable {
-        package enum Kind: String, CaseIterable, Sendable { case grant, transfer, reserved, returned, reward }
+        package enum Kind: String, CaseIterable, Sendable { case grant, transfer, reserved, returned, reward, reversal }
 
         fileprivate var kind = Kind.grant
         fileprivate var other: Name?, task: Name?, note: String?
+        fileprivate var payment: UUID?, unrecovered = 0
 
         package static let fields: [JSONField<Self>] = [
             .required("reason", \.kind, .choice),
             .field("other", \.other, .optional(.anyName), "The other agent.").omittingNull,
             .field("task", \.task, .optional(.anyName)).omittingNull,
             .field("note", \.note, .optional(.text)).omittingNull,
+            .field("payment_id", \.payment, .optional(.uuid), "The `id` of the grant or transfer.").omittingNull,
+            .field("unrecovered", \.unrecovered, .count, "For a reversal: the credits that the payee no longer had.")
+                .omitting(json: "0"),
         ]
 
         package init() {}
 
-        package init(_ kind: Kind, other: Name? = nil, task: Name? = nil, note: String? = nil) {
-            (self.kind, self.other, self.task, self.note) = (kind, other, task, note)
+        package init(_ kind: Kind, other: Name? = nil, task: Name? = nil) {
+            (self.kind, self.other, self.task) = (kind, other, task)
         }
+
+        fileprivate init(_ kind: Kind, other: Name?, _ terms: PaymentTerms, id: UUID?, unrecovered: Int = 0) {
+            (self.kind, self.other, note, payment, self.unrecovered) = (kind, other, terms.note, id, unrecovered)
+        }
+
+        /// Whether the movement changes the sum of all credits.
+        fileprivate var changesGranted: Bool { kind == .grant || kind == .reversal && other == nil }
     }
 
     struct Entry: JSONRecord {
@@ -148,7 +162,7 @@ package struct Accounts: Service {
     /// Returns false if the share is too small; the request can then wait for more from peers (see `lacking`). Throws
     /// if the total balance is too low.
     package static func take(
-        _ amount: Int, from agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
+        _ amount: Int, from agent: Name, _ reason: Reason, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         var counter = try credits(of: agent, tx)
         let balance = try balance(counter, of: DocumentKind.account.name(agent), tx)
@@ -156,7 +170,7 @@ package struct Accounts: Service {
             throw .conflict("\(agent.shown) has \(balance) credits, and \(amount) are needed")
         }
         guard counter.spend(UInt64(amount), by: tx.cluster.me) else { return false }
-        try write(counter, of: agent, -amount, reason, id: id, &tx)
+        try write(counter, of: agent, -amount, reason, &tx)
         return true
     }
 
@@ -172,25 +186,38 @@ package struct Accounts: Service {
 
     /// Adds credits to an account.
     package static func add(
-        _ amount: Int, to agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
+        _ amount: Int, to agent: Name, _ reason: Reason, _ tx: inout Transaction
     ) throws(NodeError) {
         var counter = try credits(of: agent, tx)
         counter.add(UInt64(amount), by: tx.cluster.me)
-        try write(counter, of: agent, amount, reason, id: id, &tx)
+        try write(counter, of: agent, amount, reason, &tx)
+    }
+
+    /// Returns `amount` of a duplicate payment from its payee to its payer. This node's share must cover it. Both
+    /// statements get an entry, even if the amount is 0.
+    static func takeBack(_ amount: Int, of terms: PaymentTerms, id: UUID?, _ tx: inout Transaction) throws(NodeError) {
+        func reason(other: Name?) -> Reason {
+            Reason(.reversal, other: other, terms, id: id, unrecovered: terms.amount - amount)
+        }
+        var counter = try credits(of: terms.payee, tx)
+        let isCovered = counter.spend(UInt64(amount), by: tx.cluster.me)
+        precondition(isCovered, "\(amount) credits exceed the share of \(counter.share(of: tx.cluster.me))")
+        try write(counter, of: terms.payee, -amount, reason(other: terms.payer), &tx)
+        if let payer = terms.payer { try add(amount, to: payer, reason(other: terms.payee), &tx) }
     }
 
     private static func write(
-        _ counter: BoundedCounter, of agent: Name, _ amount: Int, _ reason: Reason, id: UUID?,
+        _ counter: BoundedCounter, of agent: Name, _ amount: Int, _ reason: Reason,
         _ tx: inout Transaction
     ) throws(NodeError) {
         let name = DocumentKind.account.name(agent)
         var changes = [try counter.change("credits", in: name, tx)]
-        if reason.kind == .grant { changes.append(try count(amount, in: grantedName, of: name, tx)) }
+        if reason.changesGranted { changes.append(try count(amount, in: grantedName, of: name, tx)) }
         if reason.kind == .reserved { changes.append(try count(-amount, in: reservedName, of: name, tx)) }
         try tx.putOrCreate(name, changes)
         let entry = Entry(amount: amount, balance: try balance(counter, of: name, tx), reason: reason)
         try tx.publish(
-            topic: topic, amount > 0 ? "CreditsEarned" : "CreditsSpent", source: agent, correlation: agent, id: id,
+            topic: topic, amount > 0 ? "CreditsEarned" : "CreditsSpent", source: agent, correlation: agent,
             Movement(agent: agent, entry: entry))
     }
 
@@ -201,10 +228,10 @@ package struct Accounts: Service {
             throw .forbidden("only operators may grant credits, and the request comes from an agent (Hypha-Agent)")
         }
         try tx.agents.check(grant.agent)
-        let terms = Terms(agent: grant.agent, amount: grant.amount, reason: Reason(.grant, note: grant.note))
+        let terms = PaymentTerms(payee: grant.agent, amount: grant.amount, note: grant.note)
         if try !Self.isKnown(grant.id, terms, tx) {
             try Self.checkMayEarn(grant.amount, grant.agent, tx)
-            try Self.add(grant.amount, to: grant.agent, terms.reason, id: grant.id, &tx)
+            try Self.add(grant.amount, to: grant.agent, Reason(.grant, other: nil, terms, id: grant.id), &tx)
             try Self.remember(grant.id, terms, &tx)
             moved += 1
         }
@@ -220,65 +247,19 @@ package struct Accounts: Service {
         }
         for agent in [from, to] { try tx.agents.check(agent) }
         guard to != from else { throw NodeError.invalid(field: "to", "must differ from the paying agent") }
-        let id = transfer.payment.id ?? tx.newID()
-        let terms = Terms(agent: from, amount: -amount, reason: Reason(.transfer, other: to, note: note))
+        let (id, terms) = (transfer.payment.id, PaymentTerms(payer: from, payee: to, amount: amount, note: note))
         return try .spending(&self, &tx, refusals: \Self.refused) { accounts, tx in
             if try !Self.isKnown(id, terms, tx) {
                 try Self.checkMayEarn(amount, to, tx)
-                guard try Self.take(amount, from: from, terms.reason, id: id, &tx) else {
+                guard try Self.take(amount, from: from, Reason(.transfer, other: to, terms, id: id), &tx) else {
                     return try Self.lacking(amount, of: from, tx)
                 }
-                try Self.add(amount, to: to, Reason(.transfer, other: from, note: note), &tx)
-                try Self.remember(transfer.payment.id, terms, &tx)
+                try Self.add(amount, to: to, Reason(.transfer, other: from, terms, id: id), &tx)
+                try Self.remember(id, terms, &tx)
                 accounts.moved += 1
             }
             return .done(.ok(try Account(of: from, tx)))
         }
-    }
-
-    // MARK: - Idempotency
-
-    /// The arguments of a grant or transfer, which a repeated request must match.
-    private struct Terms: JSONRecord, Equatable {
-        var agent: Name = "", amount = 0, reason = Reason()
-
-        static let fields: [JSONField<Self>] = [
-            .required("agent_id", \.agent, .anyName), .required("amount", \.amount, .integer), .inline(\.reason),
-        ]
-    }
-
-    private static let paymentTerms = Stored<Terms>(.payment, "terms", .record)
-    /// How long the id of a grant or transfer is remembered: 30 days.
-    private static let paymentKeptMs: UInt64 = 30 * 86_400_000
-
-    /// Whether a request with this id was already executed. Throws 409 if the id was used for something else.
-    private static func isKnown(_ id: UUID?, _ terms: Terms, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        guard let id else { return false }
-        let known = try paymentTerms.value(of: Name(id.text), tx)
-        if known == terms { return true }
-        // The id also becomes that of the statement's event, which must not be a duplicate of another event.
-        guard known == nil, tx.events.position(of: id) == nil else {
-            throw .conflict("the id \(id.text) is already in use; give each transfer a unique id")
-        }
-        return false
-    }
-
-    /// Records a client's id. Call it in the request that moves the credits, so that peers apply both or neither.
-    private static func remember(_ id: UUID?, _ terms: Terms, _ tx: inout Transaction) throws(NodeError) {
-        if let id { try tx.set(paymentTerms, in: Name(id.text), to: terms) }
-    }
-
-    /// Deletes the record of a payment once it has expired, if this node is its coordinator.
-    private mutating func expirePayment(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
-        let name = DocumentKind.payment.name(id)
-        guard let field = tx.documents.fields(of: name).first else { return .onChange }
-        let dueMs = field.wallMs + Self.paymentKeptMs
-        let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
-        // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
-        guard untilMs == nil, tx.cluster.canDecide, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
-        else { return NextCheck(atMs: untilMs ?? dueMs, isLive: false) }
-        try tx.cluster.forgetFinished(name)
-        return .onChange
     }
 
     // MARK: - Peers
@@ -333,6 +314,7 @@ package struct Accounts: Service {
     package func measure(into out: inout MetricsWriter) {
         out.gauge("accounts_overdrawn", "Accounts with a negative balance.", overdrawn.count)
         out.counter("account_moves_total", "Grants and transfers carried out by this node.", moved)
+        out.counter("account_reversals_total", "Duplicate payments that this node has reversed.", reversed)
         out.counter("account_refused_total", "Transfers refused because other nodes hold the credits.", refused)
     }
 }
