@@ -35,6 +35,9 @@ enum TaskField {
     static let returned = Table(.task, "back", FencingToken.jsonType)
     /// The name of the shared counter that holds the reserved reward.
     static let reward = "reward"
+    /// By the node that has reserved a reward: the agent whose credits those are. Both sides of a partition may have
+    /// posted the task, for different agents.
+    static let posters = Table<Name>(.task, "poster", .anyName)
 }
 
 extension JSONType<UInt64> {

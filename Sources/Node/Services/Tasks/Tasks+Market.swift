@@ -15,7 +15,7 @@ extension Tasks {
 
     /// Whether some node still holds a part of a task's reward.
     func hasPendingFrames(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        guard state.terms.reward > 0 else { return false }
+        guard state.offer == nil else { return false }
         return try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(state.terms.id), tx)?.value ?? 0 > 0
     }
 
@@ -24,22 +24,35 @@ extension Tasks {
     /// epoch; nil once the whole reward is settled.
     func settle(_ state: TaskState, _ tx: inout Transaction) throws(NodeError) -> UInt64? {
         let (name, nowMs) = (DocumentKind.task.name(state.terms.id), tx.nowMs)
-        guard state.terms.reward > 0, var reward = try BoundedCounter(TaskField.reward, of: name, tx), reward.value > 0
+        // Terms without a reward may have replaced those for which the other side of a partition has reserved one.
+        guard state.offer == nil, var reward = try BoundedCounter(TaskField.reward, of: name, tx), reward.value > 0
         else { return nil }
         let (me, share) = (tx.cluster.me, reward.share(of: tx.cluster.me))
         guard share > 0 else { return nowMs + Self.othersPayMs }
         guard tx.cluster.canDecide else { return nowMs + Self.paysLaterMs }
+        let posters = Dictionary(try TaskField.posters.entries(of: state.terms.id, tx).map { ($0.key, $0.value) }) {
+            $1
+        }
+        func owner(at node: ReplicaID) -> Name { posters["\(node)"] ?? state.terms.createdBy }
         // Both sides of a partition may have posted it. Then one share pays, and the other is refunded.
-        let payer = reward.slots.filter { $0.value.added > 0 }.keys.min() ?? me
-        let pays = payer == me || reward[me].inherited[payer] != nil
+        let reserved = reward.slots.filter { $0.value.added > 0 }
+        let payer = reserved.filter {
+            owner(at: $0.key) == state.terms.createdBy && $0.value.added == state.terms.reward
+        }
+        .keys.min()
+        let origins = (reward[me].spent < reward[me].added ? [me] : []) + reward[me].inherited.keys.sorted()
+        let pays = payer.map(origins.contains) ?? false
         let worker = pays && state.record.paid == nil ? state.result?.agent : nil
-        // An unreachable node may have a result, or may have renewed a claim that has failed here.
-        guard worker != nil || !tx.cluster.mayBePartitioned else { return nowMs + Self.paysLaterMs }
+        // An unreachable node may have a result, may have renewed a claim that has failed here, or may have paid from
+        // its own share.
+        guard worker != nil && reserved.count == 1 || !tx.cluster.mayBePartitioned else {
+            return nowMs + Self.paysLaterMs
+        }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
         var changes = [try reward.change(TaskField.reward, in: name, tx)]
         if let worker { changes.append(TaskField.payments["\(me)"].set(TaskPayment(agent: worker, amount: price))) }
-        let (task, poster) = (state.terms.id, state.terms.createdBy)
+        let (task, poster) = (state.terms.id, pays ? state.terms.createdBy : owner(at: origins.first ?? me))
         do {
             try tx.atomically { tx in
                 try tx.put(name, changes)

@@ -117,6 +117,7 @@ package struct Tasks: Service {
             var reward = BoundedCounter()
             reward.add(UInt64(terms.reward), by: tx.cluster.me)
             changes.append(try reward.change(TaskField.reward, in: name, tx))
+            changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
         }
         let stamp = try tx.put(name, changes)
         try publish("TaskPosted", terms, subject: terms.id, source: terms.createdBy, Posted(terms: terms), &tx)
