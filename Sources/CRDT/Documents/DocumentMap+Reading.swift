@@ -33,14 +33,6 @@ extension DocumentMap {
         return false
     }
 
-    /// Returns the stamp of a document's tombstone, or nil if the document exists or has no tombstone.
-    package func removed(_ document: String) -> HybridTimestamp? {
-        let key = Array(document.utf8)
-        let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
-        guard slot != noSlot, !documents[slot].exists, documents[slot].removed != .never else { return nil }
-        return documents[slot].removed
-    }
-
     /// Returns a hash of the document's stamps, which changes whenever the document does. Nil if it does not exist.
     public func version(of document: String) -> UInt64? { existing(document).map { documents[$0].contribution } }
 

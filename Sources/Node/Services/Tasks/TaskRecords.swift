@@ -116,6 +116,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
 
     /// Whether an agent knows of this claim, or is about to.
     package var isGranted: Bool { state == .claimed && proposal != .claim }
+    /// Whether the agent's node, which did not make this claim, may still return it instead of sending it to the agent.
+    package var mayBeUndelivered: Bool { seat.map { $0.node != node } == true && !hasHeartbeats && startedMs == atMs }
     var namedAgent: Name? { agent.isEmpty ? nil : agent }
     package var isProposal: Bool { proposal != nil }
     package var isFinal: Bool { state == .cancelled || state == .failed && isReported }

@@ -185,14 +185,12 @@ extension Tasks {
                 tx.clients.send("cancel", to: sent.session) { $0.append(member: "task", canonical: task.canonical) }
             }
         }
-        guard let state, let claim, let session = claim.seat?.session, state.demand != .blocked else { return }
-        guard !claim.isProposal else { return extendPoll(session, tx) }
+        guard let state, let claim, let session = claim.seat?.session, !state.isReturned else { return }
+        guard !claim.isProposal else { return state.demand == .blocked ? () : extendPoll(session, tx) }
         if session.isPoll {
-            guard polls[session] != nil else {
+            guard polls[session] != nil, state.demand != .blocked else {
                 // A poll from before a restart may have received the task.
-                guard session.run == lastPoll?.run, !state.isReturned else { return }
-                _ = try? put(
-                    TaskField.returned["\(tx.cluster.me)"].set(claim.firstToken), in: state, isLimited: false, &tx)
+                if session.run == lastPoll?.run { giveBack(claim, of: state, &tx) }
                 return
             }
             let assignment = assignment(state, claim, tx)
@@ -200,6 +198,10 @@ extension Tasks {
             tx.wake(Self.work(for: session))
         } else {
             guard tx.clients.sessions[session]?.agent == claim.agent else { return }
+            guard state.demand != .blocked else {
+                if claim.mayBeUndelivered { giveBack(claim, of: state, &tx) }
+                return
+            }
             let text = assignment(state, claim, tx).encoded()
             tx.clients.send("task", to: session, ref: nil) { out in
                 out.append(key: "data")
@@ -208,6 +210,11 @@ extension Tasks {
             if claim.atMs != claim.startedMs { inputs += unacknowledgedInputs(of: task, tx) }
         }
         deliveries[task] = Delivery(session: session, token: claim.firstToken, subject: state.subject)
+    }
+
+    /// Notifies the coordinator that a claim has not reached its agent, so that it does not count as an attempt.
+    private mutating func giveBack(_ claim: TaskClaim, of state: TaskState, _ tx: inout Transaction) {
+        _ = try? put(TaskField.returned["\(tx.cluster.me)"].set(claim.firstToken), in: state, isLimited: false, &tx)
     }
 
     /// Keeps a long poll open until a majority has had the time to store the claim that was proposed for it.

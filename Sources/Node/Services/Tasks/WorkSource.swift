@@ -70,7 +70,8 @@ package struct Offer: Equatable, Sendable {
         case wanted
         /// No new attempt begins.
         case paused
-        /// Like `paused`, and a claim is not sent to its agent. The source does not announce the end of this state.
+        /// Like `paused`, and a claim is returned instead of being sent to its agent. The source does not announce the
+        /// end of this state.
         case blocked
         /// The running attempt may finish, and is the last one. If it fails, that is not counted.
         case draining

@@ -98,6 +98,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The schedule that started it, and the scheduled time, in milliseconds since the Unix epoch.
     var schedule: Name?
     var scheduledMs: UInt64 = 0
+    var scheduleVersion: ScheduleVersion?
     /// The part of another execution that waits for this one, `ID/PART`, and the nesting depth.
     var parent: String?
     var depth = 0
@@ -144,6 +145,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .field("descendants", \.descendants, .count).omitting(json: "\(Workflows.maximumDescendants)"),
         .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
+        .ifSet("schedule_version", \.scheduleVersion, .record),
         .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .text),
         .field("generation", \.generation, .count).omitting(json: "0"),

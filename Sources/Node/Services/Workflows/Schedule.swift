@@ -5,7 +5,7 @@ import JSON
 
 extension DocumentKind {
     /// A schedule, by name. Its fields are `plan`, `author`, `paused`, `ran/<node>` (the last time that a node has
-    /// handled), `began/<node>` (the last one that it did not skip) and `stopped` (the reason for stopping it).
+    /// handled) and `stopped` (the reason for stopping it).
     static let schedule = DocumentKind(rawValue: "schedule")
 }
 
@@ -33,8 +33,11 @@ struct Schedule: JSONRecord {
     /// The last time for which an execution has begun or was skipped; at least the time when the schedule was last set,
     /// paused or resumed.
     var lastMs: UInt64 = 0
-    /// For each node, the last time for which it has begun an execution.
-    var begunMs: [UInt64] = []
+    /// When it was last set, paused or resumed.
+    var setMs: UInt64 = 0
+    var version = ScheduleVersion()
+    /// For each node and version, the last run that the node has started.
+    var lastRuns: [ScheduledRun] = []
     var author = Author()
     /// Why it starts no more executions; nil while it does.
     var stopped: String?

@@ -102,6 +102,7 @@ struct StepSource: WorkSource {
             guard parent.needs(link) else { return .blocked }
             current = parent
         }
+        guard workflows.service.mayHandOutSteps(of: current, tx) else { return .blocked }
         return execution.status == .paused || workflows.service.isSuspended(part.name, of: execution, tx)
             ? .paused : .wanted
     }

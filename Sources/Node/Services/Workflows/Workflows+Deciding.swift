@@ -82,7 +82,7 @@ extension Workflows {
         let execution = decider.execution
         do throws(NodeError) {
             let mandate = try mandate(of: execution.terms, tx)
-            if let end = Self.cancellation(ofStrayRun: execution, tx) { return try carryOut([end], of: decider, &tx) }
+            if try cancelIfOutdated(execution, &tx) { return true }
             // Claims and attempts count too, and may exceed the limit for results.
             try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
             let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
@@ -104,6 +104,7 @@ extension Workflows {
         }
         if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
         index.note(key, entry)
+        reviewRivals(of: execution, tx)
         // The end of one element of a `for_each` is not a wide change, but ends its calls.
         let endsCalls = changes.parts.contains { execution.openParts[$0] == nil && execution.calls.parts.contains($0) }
         if changes.isWide || endsCalls { reviewChildren(of: execution, tx) }

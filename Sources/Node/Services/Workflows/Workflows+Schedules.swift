@@ -12,7 +12,6 @@ extension Workflows {
     private static let stopped = Stored(.schedule, "stopped", .text)
     private static let paused = Stored(.schedule, "paused", .bool)
     private static let ran = Table<UInt64>(.schedule, "ran", .count)
-    private static let began = Table<UInt64>(.schedule, "began", .count)
 
     private struct NamedSchedule: JSONRecord {
         var name: Name = ""
@@ -38,7 +37,13 @@ extension Workflows {
         var nextMs: UInt64? {
             schedule.stopped == nil && !schedule.isPaused ? schedule.next(after: schedule.lastMs) : nil
         }
-        var lastExecution: Name { Workflows.execution(of: name, at: schedule.begunMs.max() ?? schedule.lastMs) }
+        var lastExecution: Name {
+            let current = schedule.version.id
+            let last = schedule.lastRuns.max {
+                ($0.atMs, $0.version == current ? 1 : 0) < ($1.atMs, $1.version == current ? 1 : 0)
+            }
+            return (last ?? ScheduledRun(version: current, atMs: schedule.lastMs)).execution(of: name)
+        }
     }
 
     private struct TimesQuery: JSONRecord {
@@ -76,8 +81,8 @@ extension Workflows {
         Route(
             .put, "/api/schedules/{name}", "Run a workflow on a schedule",
             about:
-                "Each run has an id derived from the schedule's name and the time, so it starts only once even after a "
-                + "partition.",
+                "Each run has an id derived from the schedule's name, its version and the time, so it starts only once "
+                + "even after a partition.",
             tag: tag, needs: [.write(.task)],
             statuses: [
                 201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
@@ -98,8 +103,9 @@ extension Workflows {
             .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.write(.task)], traits: .end,
             statuses: [404: unknown]
         ) { (_, request: ByName, tx) -> Response<NoContent> in
-            try tx.check(.write, .task, try schedule(request.name, tx).workflow)
-            return .noContent(stamp: try tx.put(DocumentKind.schedule.name(request.name), [.remove]))
+            let old = try schedule(request.name, tx)
+            try tx.check(.write, .task, old.workflow)
+            return .noContent(stamp: try change(request.name, from: old, .deleted, [.remove], &tx))
         },
         Route(
             .get, "/api/schedules/{name}/times", "List the next run times of a schedule",
@@ -128,9 +134,21 @@ extension Workflows {
             try tx.check([.write(.task, old.workflow), .read(.task, old.workflow)])
             let stamp =
                 old.isPaused == isPaused
-                ? nil : try tx.put(DocumentKind.schedule.name(request.name), [paused.set(isPaused)])
+                ? nil : try change(request.name, from: old, isPaused ? .paused : .resumed, [paused.set(isPaused)], &tx)
             return .ok(NamedSchedule(name: request.name, schedule: try schedule(request.name, tx)), stamp: stamp)
         }
+    }
+
+    /// Writes a new version of a schedule, and adds the change to its history.
+    private static func change(
+        _ name: Name, from old: Schedule?, _ kind: ScheduleChange.Kind, _ fields: [DocumentMap.Change],
+        _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        let stamp = try tx.putOrCreate(DocumentKind.schedule.name(name), fields)
+        // A run that this node knows was due before the change, even if this node's clock is behind.
+        let afterMs = max(tx.wallMs(of: stamp), old?.lastRuns.map(\.atMs).max() ?? 0)
+        try ScheduleHistory.record(ScheduleChange(kind: kind, stamp: stamp, afterMs: afterMs), of: name, &tx)
+        return stamp
     }
 
     /// Nil if this node's tz database has no such zone.
@@ -167,14 +185,15 @@ extension Workflows {
                 .limitReached, "the limit of \(Self.maximumWorkflows) schedules is reached; delete some")
         }
         // Writing restarts the schedule's clock, which would skip a run that is due.
-        if let old = try Self.findSchedule(name, tx), old.stopped == nil, old.author == author,
-            old.json == schedule.json
-        {
+        let old = try Self.findSchedule(name, tx)
+        if let old, old.stopped == nil, old.author == author, old.json == schedule.json {
             let stamp = tx.documents.fields(of: document, prefix: Self.plan.name).first?.stamp
             return .with(Reply(status: 200, stamp: stamp), NamedSchedule(name: name, schedule: old))
         }
-        let stamp = try tx.putOrCreate(
-            document, [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset])
+        var fields = [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset]
+        // This write supersedes the pauses of earlier schedules of this name.
+        if isNew { fields.append(Self.paused.set(false)) }
+        let stamp = try Self.change(name, from: old, isNew ? .created : .changed, fields, &tx)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
             NamedSchedule(name: name, schedule: try Self.schedule(name, tx)))
@@ -190,22 +209,30 @@ extension Workflows {
     private static func findSchedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule? {
         let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
         tx.meter.charge(steps: fields.parseSteps)
-        guard var schedule = try plan.value(in: fields),
+        guard var schedule = try plan.value(in: fields), let version = version(ofSchedule: name, tx),
             let setMs = fields.filter({ $0.name == plan.name || $0.name == paused.name }).map(\.wallMs).max()
         else { return nil }
+        (schedule.version, schedule.setMs) = (version, setMs)
         schedule.author = try scheduler.value(in: fields) ?? Author()
         schedule.stopped = try stopped.value(in: fields)
         (schedule.isPaused, schedule.zone) = (try paused.value(in: fields) ?? false, zone(schedule.zoneName, tx))
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
         let latestMs = tx.nowMs + 60_000
         schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)
-        schedule.begunMs = try began.entries(in: fields).map(\.value).filter { $0 <= latestMs }
+        schedule.lastRuns = try ScheduleHistory.runs.entries(of: name, tx)
+            .filter { $0.field.stamp > version.created && $0.value.atMs <= latestMs }.map(\.value)
         return schedule
     }
 
-    /// A scheduled run has a fixed id, so it starts only once even if two nodes trigger it.
-    private static func execution(of schedule: Name, at ms: UInt64) -> Name {
-        id(of: "schedule/\(schedule)/\(ms)")
+    /// Nil if there is no such schedule.
+    static func version(ofSchedule name: Name, _ tx: borrowing Transaction) -> ScheduleVersion? {
+        let document = DocumentKind.schedule.name(name)
+        guard let created = tx.documents.created(document), let plan = tx.documents.field(plan.name, of: document)
+        else {
+            return nil
+        }
+        let pause = tx.documents.field(paused.name, of: document)
+        return ScheduleVersion(created: created, plan: plan.stamp, pause: pause?.stamp ?? created)
     }
 
     /// The terms of a schedule's next execution, and its workflow.
@@ -248,15 +275,15 @@ extension Workflows {
     private mutating func run(
         _ schedule: Schedule, _ name: Name, _ due: (start: [UInt64], lastMs: UInt64), _ tx: inout Transaction
     ) -> UInt64 {
-        let isUnderWay = schedule.begunMs.contains { ms in
-            (try? execution(Self.execution(of: name, at: ms), for: .node, tx)).map { $0.end == nil } ?? false
-        }
+        let isSkipped = schedule.overlap == .skip && schedule.lastRuns.contains { isUnderWay($0, of: name, tx) }
+        let version = schedule.version.id
         var (begunMs, lastMs) = (UInt64?.none, due.lastMs)
         do throws(NodeError) {
             var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
+            terms.scheduleVersion = schedule.version
             let slice = tx.meter.slice()
-            for ms in isUnderWay && schedule.overlap == .skip ? [] : due.start {
-                let id = Self.execution(of: name, at: ms)
+            for ms in isSkipped ? [] : due.start {
+                let id = ScheduledRun(version: version, atMs: ms).execution(of: name)
                 if !tx.documents.exists(DocumentKind.execution.name(id)) {
                     (terms.schedule, terms.scheduledMs, terms.input) = (name, ms, schedule.input(at: ms))
                     try begin(id, terms, &tx)
@@ -270,22 +297,33 @@ extension Workflows {
         } catch {
             tx.log(.warning, "schedule \(name.shown): \(error.message)")
         }
-        var changes = [Self.ran["\(tx.cluster.me)"].set(lastMs)]
-        if let begunMs { changes.append(Self.began["\(tx.cluster.me)"].set(begunMs)) }
-        _ = try? tx.put(DocumentKind.schedule.name(name), changes)
+        _ = try? tx.put(DocumentKind.schedule.name(name), [Self.ran["\(tx.cluster.me)"].set(lastMs)])
+        if let begunMs { try? ScheduleHistory.record(ScheduledRun(version: version, atMs: begunMs), of: name, &tx) }
         return lastMs
     }
 
-    /// The end of a run that a node began because it had not read the deletion of its schedule. Nil for any other
-    /// execution, and for one that has begun a step other than a pause.
-    static func cancellation(ofStrayRun execution: Execution, _ tx: borrowing Transaction) -> ExecutionDecider.Effect? {
-        guard let name = execution.terms.schedule,
-            let removed = tx.documents.removed(DocumentKind.schedule.name(name)),
-            removed < execution.created, tx.wallMs(of: removed) < execution.terms.scheduledMs
-        else { return nil }
-        for begun in execution.begunParts {
-            guard let part = execution.part(begun), case .pause = execution.work(part) else { return nil }
+    /// Whether a run counts for `overlap`. An outdated one does not, unless agents have begun it.
+    private mutating func isUnderWay(
+        _ run: ScheduledRun, of name: Name, _ tx: borrowing Transaction
+    ) -> Bool {
+        guard let found = try? execution(run.execution(of: name), for: .node, tx), found.end == nil else {
+            return false
         }
-        return .end(ExecutionEnd(status: .cancelled, error: "its schedule \(name.shown) was deleted before it was due"))
+        if found.isCancelled { return !found.openParts.isEmpty }
+        if case .cancel = verdict(on: found, tx) { return false }
+        return true
+    }
+
+    /// Starts the current version's run in place of an outdated one, if its time is the last one that has passed. The
+    /// schedule's coordinator regards that time as handled, so a change just before it would otherwise skip it.
+    mutating func replace(_ outdated: Execution, of name: Name, _ tx: inout Transaction) {
+        let atMs = outdated.terms.scheduledMs
+        guard var schedule = try? Self.findSchedule(name, tx), schedule.stopped == nil, !schedule.isPaused,
+            schedule.setMs < atMs, schedule.next(after: atMs - 1) == atMs,
+            schedule.next(after: atMs) ?? .max > tx.nowMs,
+            !schedule.lastRuns.contains(where: { $0.version == schedule.version.id && $0.atMs >= atMs })
+        else { return }
+        schedule.lastMs = atMs - 1
+        if let due = schedule.due(at: max(atMs, tx.nowMs)) { _ = run(schedule, name, due, &tx) }
     }
 }

@@ -16,6 +16,7 @@ package struct Workflows: Service {
     package static let reconcilers = [
         Reconciler<Self>(\.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
         Reconciler<Self>(\.schedules) { try $0.checkSchedule($1, $2, &$3) },
+        Reconciler<Self>(\.histories) { try $0.checkHistory($1, &$3) },
         Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) },
     ]
 
@@ -52,6 +53,9 @@ package struct Workflows: Service {
 
     var documents = ReconcileQueue(.execution)
     var schedules = ReconcileQueue(.schedule)
+    var histories = ReconcileQueue(.scheduleHistory)
+    /// For each schedule, a hash of the changes in its history when that was last read.
+    var scheduleChanges: [Name: Basis] = [:]
     private var definitions = ReconcileQueue(.workflow)
     var index = ExecutionIndex()
 
@@ -508,9 +512,6 @@ package struct Workflows: Service {
                 taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
         case .document(.quarantine, _): cache.widenChanges()
-        case .document(.schedule, let key):
-            // Runs that this node began after the deletion have to be cancelled.
-            if !tx.documents.exists(DocumentKind.schedule.name(key)) { documents.recheckLive() }
         case .document: break
         }
     }
