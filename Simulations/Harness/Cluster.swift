@@ -38,6 +38,8 @@ final class Cluster {
     var statistics = Statistics()
     /// Whether a node has left while it could not reach all peers. Its last entries may then be lost.
     var hasLeftWhileCutOff = false
+    /// The number of nodes that began to leave while no other node had been running for a second.
+    var leavesWithoutSuccessor = 0
     /// Whether a node may have been cut off before its peers knew of it. The two sides may then be separate clusters.
     var startedAmongStrangers = false
     /// Whether a node without state has founded a second cluster while the first was running or survived on disks.
@@ -72,6 +74,8 @@ final class Cluster {
     var faultFreeSince = UInt64.max
     var isFaultFree: Bool { now > faultFreeSince }
     var losses: [Loss] = []
+    /// The last time at which the files of some archive exceeded `Options.archiveBytes`.
+    var archiveFullAt: UInt64?
     /// The datagrams that the attacker has recorded.
     var recorded: [(from: Int, to: Int, bytes: [UInt8])] = []
     /// Hashes of the datagrams that each machine has accepted.
@@ -143,6 +147,7 @@ final class Cluster {
         case .wake(let node, let life): wake(nodes[node], life)
         case .unpause(let node, let life): unpause(nodes[node], life)
         case .boot(let node, let life): boot(nodes[node], life)
+        case .safeModeEnds(let node): setSafeMode(false, at: nodes[node])
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
         case .archiveIsDone(let node, let life): archiveIsDone(nodes[node], life)
@@ -268,7 +273,7 @@ final class Cluster {
         switch effect {
         case .relay: break
         case .reply(let id, let reply, let body):
-            if id.rawValue == 1 << 42 || respondToWorkload(id, reply.status, bytes[body]) { return }
+            if id.rawValue == 1 << 42 || respondToWorkload(id, reply, bytes[body]) { return }
             if id.rawValue == queries {
                 queryResponse = (reply.status, Array(bytes[body]))
             } else if id.rawValue > Session.streams {

@@ -93,7 +93,7 @@ extension Plan {
         faults.compactMap { timed in
             let cause: String? =
                 switch timed.fault {
-                case .disk, .clone:
+                case .disk, .clone, .safeMode:
                     timed.fault.machines.first { !options.hasDisk($0) }.map {
                         "node \($0) has no disk; add the setting disks=\(Options.allDisks(options.size))"
                     }
@@ -154,6 +154,7 @@ extension Fault {
         case .leave(let node, let awayMs): return ["leave", "\(node)", "\(awayMs)"]
         case .join(let node): return ["join", "\(node)"]
         case .step(let node, let byMs): return ["step", "\(node)", "\(byMs)"]
+        case .safeMode(let node, let ms): return ["safe", "\(node)", "\(ms)"]
         case .rotate(let node): return ["rotate", "\(node)"]
         case .drift(let node, let ppm): return ["drift", "\(node)", "\(ppm)"]
         case .burst(let burst, let ms):
@@ -170,7 +171,8 @@ extension Fault {
         case .bridge(let over, let side): [over] + side
         case .oneWay(let a, let b), .slowLink(let a, let b, _, _), .clone(let a, let b): [a, b]
         case .heal, .burst, .jump: []
-        case .crash(let node, _), .pause(let node, _), .leave(let node, _), .join(let node), .step(let node, _),
+        case .crash(let node, _), .pause(let node, _), .safeMode(let node, _), .leave(let node, _), .join(let node),
+            .step(let node, _),
             .drift(let node, _), .disk(let node, _), .rotate(let node):
             [node]
         }
