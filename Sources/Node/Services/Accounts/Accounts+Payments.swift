@@ -111,7 +111,7 @@ extension Accounts {
         Self.report(record, id, &tx)
         let open = record.duplicates.filter { $0.reversal == nil }.map(\.copy)
         if !open.isEmpty {
-            guard tx.cluster.canDecide, let own = open.first(where: { Self.mustReverse($0.value, in: name, tx) }) else {
+            guard let own = open.first(where: { Self.mustReverse($0.value, in: name, tx) }) else {
                 return NextCheck(atMs: tx.nowMs + Self.othersRetryMs, isLive: true)
             }
             do throws(NodeError) {
@@ -126,7 +126,7 @@ extension Accounts {
         let dueMs = record.first.field.wallMs + Self.paymentKeptMs
         let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
         // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
-        guard untilMs == nil, tx.cluster.canDecide, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
+        guard untilMs == nil, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
         else { return NextCheck(atMs: untilMs ?? dueMs, isLive: false) }
         try tx.cluster.forgetFinished(name)
         return .onChange
@@ -179,8 +179,7 @@ extension Accounts {
     /// Checks one payment and one account, chosen by the time. Listing them scans all documents, so most calls skip it.
     package func checkInvariants(_ tx: borrowing Transaction) {
         let (turn, phase) = Int(clamping: tx.now.microseconds / 1_000).quotientAndRemainder(dividingBy: 64)
-        // A snapshot can deliver the fields of one write separately.
-        guard phase == 0, !tx.cluster.isCatchingUp else { return }
+        guard phase == 0 else { return }
         let (ids, agents) = (tx.keys(of: .payment).sorted(), tx.keys(of: .account).sorted())
         if !ids.isEmpty, let record = try? PaymentRecord(ids[turn % ids.count], tx) {
             for case (let copy, let reversal?) in record.duplicates {

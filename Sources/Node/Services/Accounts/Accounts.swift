@@ -17,8 +17,8 @@ extension DocumentKind {
 package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
     package static let reconcilers = [
-        Reconciler<Self>(\.documents) { try $0.checkBalance(of: $1, &$3) },
-        Reconciler<Self>(\.payments) { try $0.checkPayment($1, &$3) },
+        Reconciler<Self>(\.documents, index: { try $0.checkBalance(of: $1, $2) }),
+        Reconciler<Self>(\.payments, decide: { try $0.checkPayment($1, &$3) }),
     ]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "hypha.accounts"
@@ -297,7 +297,7 @@ package struct Accounts: Service {
     }
 
     /// Logs an account that has fallen below zero.
-    private mutating func checkBalance(of agent: Name, _ tx: inout Transaction) throws -> NextCheck {
+    private mutating func checkBalance(of agent: Name, _ tx: borrowing Transaction) throws {
         let name = DocumentKind.account.name(agent)
         let balance = try tx.documents.counter("credits", of: name).map { try Self.balance($0, of: name, tx) } ?? 0
         if balance >= 0 {
@@ -308,7 +308,6 @@ package struct Accounts: Service {
                 "the account of \(agent.shown) is overdrawn by \(-balance) credits: a disk image, or a node that was "
                     + "removed or replaced, has spent them a second time")
         }
-        return .onChange
     }
 
     package func measure(into out: inout MetricsWriter) {

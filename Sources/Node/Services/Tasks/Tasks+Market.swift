@@ -29,7 +29,6 @@ extension Tasks {
         else { return nil }
         let (me, share) = (tx.cluster.me, reward.share(of: tx.cluster.me))
         guard share > 0 else { return nowMs + Self.othersPayMs }
-        guard tx.cluster.canDecide else { return nowMs + Self.paysLaterMs }
         let posters = Dictionary(try TaskField.posters.entries(of: state.terms.id, tx).map { ($0.key, $0.value) }) {
             $1
         }

@@ -145,7 +145,7 @@ extension Workflows {
         }
         let dueMs = (changes.map(\.wallMs).max() ?? 0) + Self.keptMs
         let untilMs = histories.keptUntilMs(name, dueMs: dueMs, keptMs: Self.keptMs, tx)
-        guard untilMs == nil, tx.cluster.canDecide, Self.coordinates(document, tx) else {
+        guard untilMs == nil, Self.coordinates(document, tx) else {
             return NextCheck(atMs: untilMs ?? dueMs, isLive: false)
         }
         try tx.cluster.forgetFinished(document)
