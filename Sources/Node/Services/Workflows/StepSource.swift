@@ -102,7 +102,8 @@ struct StepSource: WorkSource {
     }
 
     /// Whether the coordinators have yet to pass a change down from an ancestor. No step starts below a cancellation, and
-    /// no undo below a cancellation that a merge has overruled, because an undo cannot be taken back.
+    /// no undo below a cancellation that a merge has overruled, because an undo cannot be taken back. Nor does a step
+    /// start in or below a scheduled run that may be outdated.
     private func awaitsAncestors(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         var (current, isBelowOrphan) = (execution, false)
         for _ in 0..<Workflows.maximumDepth {
@@ -116,7 +117,7 @@ struct StepSource: WorkSource {
             }
             current = parent
         }
-        return false
+        return !isBelowOrphan && !workflows.service.mayHandOutSteps(of: current, tx)
     }
 
     func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {
