@@ -229,6 +229,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
         engine.advanceSessions(&reaction)
         follow(&reaction)
+        if engine.owesHandover { services.handOver(&engine, &reaction) }
         services.schedule(&engine)
         var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
         if !earlyLists.isEmpty || !postponed.isEmpty {

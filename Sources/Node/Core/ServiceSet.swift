@@ -105,6 +105,12 @@ struct ServiceSet: Sendable {
         due = nil
     }
 
+    /// Responds to the peers that take over keys from this node, unless a service still has to finish a decision.
+    func handOver(_ engine: inout Engine, _ reaction: inout Reaction) {
+        let isHeld = engine.withTransaction(directory, &reaction) { tx in hosts.contains { $0.delaysHandover(tx) } }
+        if !isHeld { engine.handOver(&reaction) }
+    }
+
     /// Recomputes the services' next wake time, if it may have changed.
     mutating func schedule(_ engine: inout Engine) {
         guard due == nil else { return }
@@ -124,6 +130,7 @@ struct ServiceSet: Sendable {
 private protocol ServiceHost: Sendable {
     var type: ObjectIdentifier { get }
     var backlog: Int? { get }
+    func delaysHandover(_ tx: borrowing Transaction) -> Bool
     func follow(_ change: Change, _ tx: borrowing Transaction)
     func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
     func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
@@ -138,6 +145,8 @@ private struct Host<Owner: Service>: ServiceHost {
 
     var type: ObjectIdentifier { ObjectIdentifier(Owner.self) }
     var backlog: Int? { inPlace { service in reconcilers.compactMap { $0.backlog(service) }.first } }
+
+    func delaysHandover(_ tx: borrowing Transaction) -> Bool { entry.service.delaysHandover(tx) }
 
     /// Accesses the service in place. Reading it through the class would copy it.
     private func inPlace<Result>(_ work: (inout Owner) -> Result) -> Result { work(&entry.service) }

@@ -85,6 +85,7 @@ package struct Engine: ~Copyable, Sendable {
     var staleness = Staleness()
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
+    var handover: Handover
     /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
     /// `isCatchingUp` as it was at the end of the last input.
@@ -114,6 +115,7 @@ package struct Engine: ~Copyable, Sendable {
         origin = JSONText.canonical(settings.name)
         signals = SignalMap(lambda: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
+        handover = Handover(settings.profile)
         cluster = Cluster(
             settings, nonce: rng.next(), wallMs: wallMilliseconds, now: now, rng: SeededRandom(seed: rng.next()))
         self.rng = rng
@@ -185,6 +187,7 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func receive(_ input: Cluster.Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         cluster.handle(input, bytes, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(bytes, &reaction)
+        if handover.seenMembers != cluster.memberChanges { followCoordinators(now: reaction.now) }
         applyNewEntries(&reaction)
         if recovering != nil { advanceRecovery(&reaction) }
         if transfers.merge != nil, transfers.mergeTurn != reaction.now {
@@ -198,6 +201,7 @@ package struct Engine: ~Copyable, Sendable {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // Announce membership changes immediately, so that a new node can vote without waiting for the next tick.
         if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
+        if handover.wake != nil { advanceHandover(&reaction) }
         if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
@@ -242,6 +246,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
         consider(lease.wake)
+        consider(handover.wake)
         consider(partitions.due)
         consider(leaveDue)
         consider(wake)

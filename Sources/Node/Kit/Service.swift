@@ -49,6 +49,10 @@ package protocol Service: Sendable {
     /// When `advance` is due without any change; nil for never.
     var wake: Instant? { get }
 
+    /// Whether a decision that is not in the log yet concerns a key that this node no longer coordinates. The key's next
+    /// coordinator waits for it. Called after every input while a peer waits.
+    mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool
+
     func measure(into out: inout MetricsWriter)
 
     /// Writes the metrics that name agents: at most `MetricsWriter.maximumAgents` in each family, and only those that
@@ -70,6 +74,7 @@ extension Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}
     package mutating func advance(_ tx: inout Transaction) {}
     package var wake: Instant? { nil }
+    package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool { false }
     package func measure(into out: inout MetricsWriter) {}
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {}
 }

@@ -53,7 +53,8 @@ extension Dispatcher {
             let request = ForwardFrame.Forwarded(
                 key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
                 attachment: entry.attachment, read: entry.read)
-            return send(.request(number, request), to: entry.coordinator.node, &engine, &reaction)
+            if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) { entry.unanswered += 1 }
+            return
         }
         guard engine.canDecide, !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else { return }
         entry.answer = (decide(entry.job, entry.body, &engine, &reaction), engine.lastOwnEntry)
@@ -80,11 +81,20 @@ extension Dispatcher {
                 do throws(NodeError) {
                     // If the request needs no coordinator any more, this node runs the handler.
                     let found = try dispatcher.locate(entry.job, &engine, &reaction)
-                    guard entry.coordinator.failsOver || found?.node == entry.coordinator.node else {
-                        throw NodeError.unavailable(
-                            "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
-                                + "\(entry.coordinator.subject), but may have applied the request; retry with the same "
-                                + "id")
+                    if found?.node != entry.coordinator.node, entry.unanswered > 0 {
+                        // The previous coordinator may have decided. Its successor would run the request again, and
+                        // refuse a conditional write that has in fact succeeded.
+                        guard !engine.isResponsive(entry.coordinator.node) else {
+                            dispatcher.forwarded[number]?.noteAttempt(at: reaction.now)
+                            return nil
+                        }
+                        guard entry.coordinator.failsOver else {
+                            throw NodeError.unavailable(
+                                "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
+                                    + "\(entry.coordinator.subject), but may have applied the request; retry with the "
+                                    + "same id")
+                        }
+                        dispatcher.forwarded[number]?.unanswered = 0
                     }
                     dispatcher.forwarded[number]?.coordinator =
                         found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
@@ -195,7 +205,11 @@ extension Dispatcher {
 
     // MARK: - Frames
 
-    private func send(_ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {
+    /// Returns false if the peer is unreachable.
+    @discardableResult
+    private func send(_ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction)
+        -> Bool
+    {
         engine.send(ForwardFrame.type, to: peer, &reaction) { frame.encode(into: &$0) }
     }
 
@@ -217,9 +231,11 @@ extension Dispatcher {
             }
         case .withdrawal(let number):
             if decisions.removeProposal(for: number, of: peer) { engine.note(.withdrawn(by: peer, number: number)) }
-        // Nothing to do: a request without a decision is sent again after a pause, to whichever node is its coordinator
-        // then.
-        case .notNow, nil: break
+        // The request is sent again after a pause, to whichever node is its coordinator then.
+        case .notNow(let number):
+            guard let entry = forwarded[number], entry.coordinator.node == peer, entry.unanswered > 0 else { break }
+            forwarded[number]?.unanswered -= 1
+        case nil: break
         }
     }
 

@@ -26,6 +26,8 @@ struct ForwardedRequests: Sendable {
         /// The coordinator's decision, and the last entry of its log at that time. This node waits until it has applied
         /// that entry before it responds, so that the client can read its own write here.
         var answer: (decision: Decision, head: EntryName?)?
+        /// The attempts that `coordinator` has not declined. Each of them may have been decided.
+        var unanswered = 0
         var nextAttempt: Instant
         var pauseMs = ForwardedRequests.pausesMs.lowerBound
 

@@ -3,11 +3,28 @@ import Gossip
 
 /// Chooses the one node that makes an exclusive decision, such as assigning a message, a turn or a task.
 extension Engine {
-    /// The coordinator of a key: the preferred node, or the writer of the preferred log, while it is present and
+    /// The coordinator of a key. A key that has passed to this node stays with its predecessor until that has handed
+    /// over (`Handover`), so `coordinator == replica` is the only test that a service or the dispatcher needs.
+    /// `Occurrence.membersChanged` follows when the key arrives.
+    func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
+        let chosen = chosenNode(for: key, preferred: preferred)
+        guard chosen == settings.replica, !handover.waits.isEmpty else { return chosen }
+        let (hash, preferred) = (XXH64.hash(key.span.bytes), preferred.map(cluster.log.node(of:)))
+        func rank(_ node: ReplicaID, _ standing: Handover.Standing) -> (Handover.Standing, Int, UInt64, ReplicaID) {
+            (standing, standing == .healthy && node == preferred ? 1 : 0, Self.weight(of: node, for: hash), node)
+        }
+        let own = rank(chosen, cluster.membership.me.standing)
+        let predecessor = handover.waits.first { wait in
+            if case .outranked(let standing) = wait.keys { rank(wait.peer, standing) > own } else { true }
+        }
+        return predecessor?.peer ?? chosen
+    }
+
+    /// The node that a key belongs to: the preferred node, or the writer of the preferred log, while it is present and
     /// healthy. Otherwise all nodes that see the same members choose the same one by rendezvous hashing (Thaler,
     /// Ravishankar, 1998). So a joining node does not displace a preferred one, and a dead node is replaced
     /// immediately.
-    func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
+    private func chosenNode(for key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
         if let node = preferred.map(cluster.log.node(of:)), let member = cluster.membership.member(node),
             node == settings.replica || member.isPresent, !member.isImpaired
         {
@@ -16,15 +33,26 @@ extension Engine {
         let hash = XXH64.hash(key.span.bytes)
         var best = (isHealthy: 0, weight: UInt64(0), replica: settings.replica)
         for member in cluster.membership.members where member.isPresent || member.replica == settings.replica {
-            let rank = (member.isImpaired ? 0 : 1, XXH64.avalanche(hash ^ member.replica.rawValue), member.replica)
+            let rank = (member.isImpaired ? 0 : 1, Self.weight(of: member.replica, for: hash), member.replica)
             if rank > best { best = rank }
         }
         return best.replica
     }
 
+    private static func weight(of node: ReplicaID, for keyHash: UInt64) -> UInt64 {
+        XXH64.avalanche(keyHash ^ node.rawValue)
+    }
+
     /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
     /// or in safe mode.
     package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
+
+    /// Whether a peer can be expected to respond to the frames that it was sent: it is not impaired, and it is present
+    /// or is leaving and still has its link.
+    package func isResponsive(_ peer: ReplicaID) -> Bool {
+        guard let member = cluster.membership.member(peer), !member.isImpaired else { return false }
+        return member.isPresent || cluster.mesh.link(to: peer) != nil
+    }
 
     /// The name of a node, or its id if no known member has it.
     package func shownName(_ node: ReplicaID) -> String {

@@ -175,6 +175,7 @@ extension Engine {
                 settings, nonce: rng.next(), remembered: remembered),
             now: reaction.now, rng: SeededRandom(seed: rng.next()))
         cluster.beginLog(replica)
+        handover = Handover(settings.profile)
         for link in links {
             reaction.effects.append(.hangUp(link, flush: false))
             lost(link, &reaction)

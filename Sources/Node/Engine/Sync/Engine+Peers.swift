@@ -19,6 +19,7 @@ extension Engine {
     /// Handles the loss of the last link to a peer. The most recent frames may not have arrived.
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
+        handover.unlinked(peer)
         notifications.occurrences.append(.unlinked(peer))
     }
 
@@ -32,14 +33,19 @@ extension Engine {
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
                 try presence.receiveUpdate(peer, bytes)
             case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
+            case Self.handoverFrame: try receiveHandover(bytes, from: peer, now: reaction.now)
             case HistoryCopying.frame: try receiveHistory(bytes, from: peer, &reaction)
             default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
-            closeLink(
-                to: peer,
-                "malformed \(type == .presence ? "session list" : type == HistoryCopying.frame ? "history" : "lease") (\(error))",
-                &reaction)
+            let name =
+                switch type {
+                case .presence: "session list"
+                case HistoryCopying.frame: "history"
+                case Self.handoverFrame: "handover"
+                default: "lease"
+                }
+            closeLink(to: peer, "malformed \(name) (\(error))", &reaction)
         }
     }
 

@@ -169,7 +169,8 @@ package struct ClusterState: ~Copyable, EngineView {
     // MARK: - Coordinators
 
     /// The node that makes exclusive decisions for a key: the preferred node, or the writer of the preferred log, while
-    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one.
+    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one. It is this
+    /// node only once the previous coordinator has handed over.
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
     }

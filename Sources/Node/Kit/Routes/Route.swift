@@ -177,8 +177,8 @@ package struct Coordinator: Sendable {
     /// A phrase for the error message that states the outcome if no decision arrives, such as `nothing was taken`. By
     /// default the message warns that the request may have taken effect.
     package var guarantee: String?
-    /// Whether the request goes to a successor if the coordinator fails. If false, the client gets 503, because a
-    /// successor cannot know whether the request took effect.
+    /// Whether the request goes to a successor if the coordinator fails to respond. If false, the client gets
+    /// 503, because a successor cannot know whether the request took effect.
     package var failsOver = true
     /// Whether the receiving node runs the handler itself if no decision arrives in time, as one side of a partition would. The
     /// handler's writes must then merge with the coordinator's. If it refuses the request, the client still gets 503.

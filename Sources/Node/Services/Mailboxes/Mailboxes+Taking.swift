@@ -212,6 +212,17 @@ extension Mailboxes {
         tx.cluster.coordinator(of: agent.text, preferred: index.mailbox(of: agent, tx)?.coordinator)
     }
 
+    /// A successor would not know this node's reservations, so it has to wait until their messages are taken.
+    package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool {
+        for agent in reservations.mailboxes where tx.cluster.isLeaving || coordinator(of: agent, tx) != tx.cluster.me {
+            reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
+            let reserved = reservations.entries(of: agent)
+            if Self.names(of: index.waiting(for: agent, tx), tx).contains(where: reserved.contains) { return true }
+            reservations.remove(of: agent) { _ in true }
+        }
+        return false
+    }
+
     /// The messages that a client may take, by highest priority and then oldest first. Excludes those that a full
     /// mailbox is about to drop.
     static func inOrder(

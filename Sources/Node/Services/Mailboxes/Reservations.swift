@@ -26,6 +26,9 @@ struct Reservations: Sendable {
 
     var count: Int { agents.count }
 
+    /// The mailboxes that have reservations, in order.
+    var mailboxes: [Name] { byAgent.keys.sorted() }
+
     func entries(of agent: Name) -> Set<EntryName> { Set((byAgent[agent] ?? []).flatMap(\.entries)) }
 
     func entries(of agent: Name, for request: Request) -> [EntryName]? {
