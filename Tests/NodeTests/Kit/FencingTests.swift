@@ -23,6 +23,7 @@ private struct Held: FencedDecision {
     var revision = 0
     var ending: Ending?
     var confirmed: GrantVersion?
+    var atMs: UInt64 = 0
     func holds(at nowMs: UInt64) -> Bool { nowMs < untilMs }
 }
 
@@ -99,12 +100,31 @@ struct FencingTests {
         #expect(due?.key == "2" && due?.dueMs == 5_500 && timers.wake == nil && timers.count == 0)
     }
 
-    @Test("A proposal is void once another node has decided in its term, and a new one begins the next term")
+    @Test("Of two concurrent proposals the later one counts, and one that has seen the other needs no clock")
+    func ballots() {
+        let early = Held(node: cyd, token: token(2, 1), isProposal: true, atMs: 1)
+        let late = Held(node: ada, token: token(1, 1), isProposal: true, atMs: 2)
+        #expect([early, late].highest?.node == ada && [early, late].lastToken?.token == token(2, 1))
+        let behind = Held(node: ada, token: token(3, 1), seen: [early].seen(by: ada, at: 0), isProposal: true)
+        #expect([early, behind].highest?.node == ada)
+    }
+
+    @Test("A node confirms only a proposal that it has made since it last got the majority")
+    func mayConfirm() {
+        var view = ClusterView(
+            me: ada, decides: true, present: [], majority: Majority(reachable: 2, needed: 2), nowMs: 9)
+        view.majoritySinceMs = 5
+        #expect(view.mayConfirm(Held(node: ada, token: token(1, 1), isProposal: true, atMs: 5)))
+        #expect(!view.mayConfirm(Held(node: ada, token: token(1, 1), isProposal: true, atMs: 4)))
+        #expect(!view.mayConfirm(Held(node: bob, token: token(1, 1), isProposal: true, atMs: 6)))
+    }
+
+    @Test("A proposal is void once another node has decided after it, and a new one begins the next term")
     func proposals() {
         let proposal = Held(node: cyd, token: token(1, 2), isProposal: true)
-        let grant = Held(node: ada, token: token(1, 1))
+        let grant = Held(node: ada, token: token(1, 1), atMs: 1)
         #expect([proposal, grant].highest?.node == ada && [proposal, grant].superseded(at: 0).isEmpty)
-        #expect([Held(node: cyd, token: token(2, 1), isProposal: true), grant].highest?.node == cyd)
+        #expect([Held(node: cyd, token: token(2, 1), isProposal: true, atMs: 2), grant].highest?.node == cyd)
         #expect([grant].proposalToken(token(1, 2), by: cyd) == token(2, 1))
         #expect([grant].proposalToken(token(1, 2), by: ada) == token(1, 2))
     }

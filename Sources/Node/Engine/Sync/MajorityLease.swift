@@ -43,6 +43,8 @@ struct MajorityLease: Sendable {
     /// For each member: when the last request that it granted was sent, and the member's version vector at the time of
     /// the grant.
     var grants: [ReplicaID: (requestedAt: Instant, reported: VersionVector)] = [:]
+    /// When a grant last arrived while no majority of the grants was valid, in milliseconds since the Unix epoch.
+    var heldSinceMs: UInt64 = 0
     var copies = MajorityCopies()
     /// When a decision that requires a majority last needed the lease; nil while the lease is not being renewed.
     var lastUse: Instant?
@@ -83,12 +85,16 @@ extension Engine {
     }
 
     private func grantedMajority(at now: Instant) -> Majority {
-        let durationMs = MajorityLease.durationIntervals * settings.profile.probeIntervalMs
-        return majority { member in
+        majority { member in
             guard member.replica != replica else { return true }
             guard member.state == .alive, let grant = lease.grants[member.replica] else { return false }
-            return now.milliseconds(since: grant.requestedAt) < durationMs && cluster.log.hasRead(grant.reported)
+            return hasValidGrant(of: member.replica, at: now) && cluster.log.hasRead(grant.reported)
         }
+    }
+
+    private func hasValidGrant(of node: ReplicaID, at now: Instant) -> Bool {
+        let durationMs = MajorityLease.durationIntervals * settings.profile.probeIntervalMs
+        return lease.grants[node].map { now.milliseconds(since: $0.requestedAt) < durationMs } ?? false
     }
 
     /// Renews the lease once per probe interval, for as long as it is in use.
@@ -123,6 +129,10 @@ extension Engine {
         // Ignore a grant for an earlier run of this node. In a large cluster, frames can be queued until a link opens.
         guard lease.lastUse != nil, (startedAt...reaction.now).contains(requestedAt) else { return }
         guard requestedAt >= lease.grants[peer]?.requestedAt ?? requestedAt else { return }
+        let now = reaction.now
+        if !majority(of: { $0.replica == replica || hasValidGrant(of: $0.replica, at: now) }).isHere {
+            lease.heldSinceMs = nowMs(reaction)
+        }
         lease.grants[peer] = (requestedAt, cluster.replication.lastRead(by: peer) ?? VersionVector())
     }
 

@@ -194,6 +194,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// count as reachable.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
 
+    /// Since when this node has held the `MajorityLease` without a break, in milliseconds since the Unix epoch.
+    package var leasedSinceMs: UInt64 { engine.lease.heldSinceMs }
+
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
     /// and `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
     package mutating func isStoredByMajority(_ field: String, of kind: DocumentKind, _ key: Name) -> Bool {

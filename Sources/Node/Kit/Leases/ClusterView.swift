@@ -14,6 +14,8 @@ package struct ClusterView: Sendable {
     /// Whether this node has the majority that it needs to grant strict work, which must never have two holders. It is
     /// computed only if this node is the coordinator and the work is strict; otherwise it reports no majority.
     package let majority: Majority
+    /// Since when this node has had that majority without a break, in milliseconds since the Unix epoch.
+    package var majoritySinceMs: UInt64 = 0
     /// Milliseconds since the Unix epoch.
     package let nowMs: UInt64
     /// Whether a member that was declared dead may still be serving clients on the other side of a partition. It is set
@@ -32,5 +34,6 @@ package struct ClusterView: Sendable {
             majority: decides && isStrict ? tx.cluster.leasedMajority() : Majority(reachable: 0, needed: 1),
             nowMs: max(dueMs ?? 0, tx.nowMs))
         (log, mayBePartitioned) = (tx.cluster.myLog, decides && tx.cluster.mayBePartitioned)
+        majoritySinceMs = tx.cluster.leasedSinceMs
     }
 }

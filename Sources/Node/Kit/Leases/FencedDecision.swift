@@ -11,12 +11,19 @@ import JSON
 /// which blocks other agents and is not delivered yet. Once a majority has stored it, the coordinator confirms it. A
 /// successor that finds a proposal must assume that it was confirmed on the other side of a partition, so it grants to
 /// the same agent. A proposal does not expire; the grant's lease starts at its confirmation.
+///
+/// The time of a decision serves as its ballot. Coordinators hold the majority's lease one after the other, with seconds
+/// in between, so of two proposals that have not seen each other only the later one can have been confirmed. A
+/// coordinator that has lost the lease in between therefore proposes again before it confirms (`mayConfirm`).
+/// `StrictLeaseSearch` tests these rules exhaustively.
 package protocol FencedDecision: Sendable {
     /// The deciding node.
     var node: ReplicaID { get }
     var token: FencingToken { get }
     /// The current or last holder of the grant.
     var agent: Name { get }
+    /// When this was decided, in milliseconds since the Unix epoch.
+    var atMs: UInt64 { get }
     /// Rises with each renewal under the same token.
     var revision: Int { get }
     /// Set if this decision ends a grant, for example by expiry or release. It then ranks directly after that grant. If
@@ -48,18 +55,24 @@ extension FencedDecision {
         return ending.grant
     }
 
+    private func hasSeen(_ node: ReplicaID, _ token: FencingToken, revision: Int) -> Bool {
+        seen[node].map { ($0, seen.revisions[node] ?? 0) >= (token, revision) } ?? false
+    }
+
     /// Whether this decision was made without seeing the last proposal that `other`'s node has confirmed.
     fileprivate func predates(confirmationOf other: Self) -> Bool {
         guard other.node != node, let confirmed = other.confirmed else { return false }
-        guard let token = seen[other.node] else { return true }
-        return (token, seen.revisions[other.node] ?? 0) < (confirmed.token, confirmed.revision)
+        return !hasSeen(other.node, confirmed.token, revision: confirmed.revision)
     }
 
-    /// Whether this decision shows that another node has taken over from `proposer`, which proposed a grant in `term`.
-    /// That is so if another node made it in the same or a later term. Unconfirmed proposals, and endings that were
-    /// written without a majority, do not count.
-    fileprivate func rivals(_ proposer: ReplicaID, term: Int) -> Bool {
-        node != proposer && !isProposal && ending?.lacksMajority != true && token.term >= term
+    /// Whether this decision shows that another node has had the majority since `proposal` was made. The clocks decide
+    /// that only if the logs do not.
+    fileprivate func overtakes(_ proposal: Self) -> Bool {
+        guard node != proposal.node, ending?.lacksMajority != true, !predates(confirmationOf: proposal),
+            !proposal.hasSeen(node, token, revision: revision)
+        else { return false }
+        return hasSeen(proposal.node, proposal.token, revision: proposal.revision)
+            || (atMs, token, node) > (proposal.atMs, proposal.token, proposal.node)
     }
 
     fileprivate func ranks(before other: Self) -> Bool {
@@ -71,6 +84,13 @@ extension FencedDecision {
 }
 
 extension ClusterView {
+    /// Whether this node may confirm a proposal that a majority has stored: it has made the proposal itself, and has held
+    /// the majority's lease ever since. Otherwise another node may have made a later one that this node has not seen,
+    /// so it must propose the grant again. Raft has the same rule for entries of earlier terms (section 5.4.2).
+    package func mayConfirm(_ proposal: some FencedDecision) -> Bool {
+        proposal.node == me && proposal.atMs >= majoritySinceMs
+    }
+
     /// The field in which this node writes a decision of `node`: `<prefix><node>`, followed by `/<log>` unless the log
     /// has the node's id. Each log has its own field, so a node that was started from a disk image cannot overwrite a
     /// higher token of the original.
@@ -160,27 +180,23 @@ extension Array where Element: FencedDecision {
 
     /// The highest token in use, which a new one must exceed. It may belong to a losing decision.
     package var lastToken: (token: FencingToken, node: ReplicaID)? {
-        filter { !$0.isProposal || !hasRival($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
+        map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
     }
 
     /// Whether a decision is a proposed grant that must be ignored.
     ///
-    /// A proposal is void if another node has proceeded without seeing it, because then no majority stored it and it
-    /// was never confirmed. That node has either decided in the proposal's term or a later one, or confirmed a proposal
-    /// of its own, in an earlier term, that this proposal has not seen.
+    /// A proposal is void if another node has proceeded with a majority: that node has either decided later, or
+    /// confirmed a proposal of its own that this one has not seen. Had a majority stored the proposal, that node would
+    /// have adopted it.
     private func isVoid(_ decision: Element) -> Bool {
         decision.isProposal && (hasRival(decision) || contains { decision.predates(confirmationOf: $0) })
     }
 
-    /// Whether another node has taken over from the proposer. Decisions from before the proposer's last confirmation do
-    /// not count.
-    private func hasRival(_ proposal: Element) -> Bool {
-        contains { $0.rivals(proposal.node, term: proposal.token.term) && !$0.predates(confirmationOf: proposal) }
-    }
+    private func hasRival(_ proposal: Element) -> Bool { contains { $0.overtakes(proposal) } }
 
     /// The token for a proposal of `me`: the given one, or the first of a new term if another node has used its term.
     package func proposalToken(_ token: FencingToken, by me: ReplicaID) -> FencingToken {
-        guard contains(where: { $0.rivals(me, term: token.term) }) else { return token }
+        guard contains(where: { $0.node != me && $0.token.term >= token.term }) else { return token }
         return Swift.max(token, lastToken?.token ?? token).firstOfNextTerm
     }
 

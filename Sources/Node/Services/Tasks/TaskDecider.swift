@@ -204,23 +204,27 @@ struct TaskDecider: Sendable {
         guard let proposed = state.active, let kind = proposed.proposal, kind == .renewal || !state.isDraining else {
             return
         }
-        // The agent's request has failed long ago, so it does not know of the claim.
-        if kind == .claim, proposed.node == cluster.me, proposed.seat == nil, state.offer?.isDispatched != true,
-            !proposed.lease.runs(at: cluster.nowMs)
-        {
+        if kind == .claim, isUnknownToAgent(proposed) {
             return returnTask("no majority had stored the claim of \(proposed.agent.shown) in time", into: &effects)
         }
         var claim = decision(.claimed)
-        (claim.seat, claim.revision) = (proposed.seat, proposed.revision)
+        claim.seat = proposed.seat
         if kind == .claim { claim.startedMs = cluster.nowMs }
         claim.lease = lease(
             forMs: proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs), startedMs: claim.startedMs)
-        // The claim gets a new token here, which a majority must store as well.
-        guard proposed.node == cluster.me else { return propose(claim, as: kind, into: &effects) }
+        guard cluster.mayConfirm(proposed) else { return propose(claim, as: kind, into: &effects) }
+        claim.revision = proposed.revision
         claim.confirmed = claim.grant
         write(claim, into: &effects)
         guard kind == .claim else { return }
         publish(.claimed, claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)
+    }
+
+    /// Whether the agent cannot learn of a proposed claim any more. It would get the claim only as the response to its
+    /// request, which has failed long ago. Another node may have confirmed its own proposal, so that never counts.
+    private func isUnknownToAgent(_ proposed: TaskClaim) -> Bool {
+        let isSentUnrequested = proposed.seat != nil || state.offer?.isDispatched == true
+        return proposed.node == cluster.me && !isSentUnrequested && !proposed.lease.runs(at: cluster.nowMs)
     }
 
     /// Refuses all claims during bidding. Afterwards, if there are bids, only bidders may claim.

@@ -240,9 +240,8 @@ struct TurnDecider: Sendable {
 
     private mutating func confirm(into effects: inout [Effect]) {
         guard let proposal = state.proposal else { return }
-        // The proposed turn came from another node. Propose it again under this node's own fencing token, which a
-        // majority must also store before the turn takes effect.
-        if proposal.node != cluster.me, state.rules.strict {
+        // The new proposal has a new fencing token, and a majority must store it too before the turn takes effect.
+        if state.rules.strict, !cluster.mayConfirm(proposal) {
             return give(proposal.agent, by: proposal.proposer, into: &effects)
         }
         var grant = TurnGrant(
@@ -273,6 +272,7 @@ struct TurnDecider: Sendable {
 
     private mutating func write(_ grant: TurnGrant, into effects: inout [Effect]) {
         var grant = grant
+        if grant.state != .superseded { grant.atMs = cluster.nowMs }
         grant.confirmed = grant.confirmed ?? state.grants.first { $0.node == grant.node }?.confirmed
         state.set(grant)
         effects.append(.set(field: cluster.decisionField(TurnState.grantTable.prefix, of: grant.node), grant.json))

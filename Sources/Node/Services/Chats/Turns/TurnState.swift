@@ -45,6 +45,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     var token = FencingToken.lowest
     var lease = Lease(untilMs: 0)
     var state = State.granted
+    var atMs: UInt64 = 0
     var seen = SeenTokens()
     var isProposal = false
     /// For a proposal: the moderator or operator that made it.
@@ -68,7 +69,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
         .required(
             "until", \.lease,
             JSONType<UInt64>.integer(0...1 << 48 - 1).converting(read: { Lease(untilMs: $0) }, write: { $0.untilMs })),
-        .required("state", \.state, .choice), .field("seen", \.seen, .record),
+        .required("state", \.state, .choice), .field("at", \.atMs, .count), .field("seen", \.seen, .record),
         .field("proposal", \.proposal, .optional(.either(.anyName, .bool))).omittingNull,
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull,
