@@ -176,14 +176,16 @@ struct TaskDecider: Sendable {
     {
         let claimed = try checkHolds(agent, token)
         try checkNotOver()
-        // A renewal is a replicated write, so frequent heartbeats are combined.
-        let ageMs = cluster.nowMs - min(claimed.atMs, cluster.nowMs)
-        if claimed.hasHeartbeats, claimed.node == cluster.me, claimed.lease.runs(at: cluster.nowMs),
-            ageMs < settings.leaseMs(hasHeartbeats: true) / 12
-        {
-            return
+        if !wasJustRenewed(claimed) { try renew(claimed, isHeartbeat: true, into: &effects) }
+    }
+
+    /// Whether this node has renewed a claim for a heartbeat so recently that the next one can be skipped. A renewal is a
+    /// replicated write, so frequent heartbeats are combined.
+    private func wasJustRenewed(_ claimed: TaskClaim) -> Bool {
+        guard claimed.hasHeartbeats, claimed.node == cluster.me, claimed.lease.runs(at: cluster.nowMs) else {
+            return false
         }
-        try renew(claimed, isHeartbeat: true, into: &effects)
+        return cluster.nowMs - min(claimed.atMs, cluster.nowMs) < settings.leaseMs(hasHeartbeats: true) / 12
     }
 
     private mutating func reaffirm(into effects: inout [Effect]) {
@@ -201,11 +203,12 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func confirm(into effects: inout [Effect]) {
-        guard let proposed = state.active, let kind = proposed.proposal, kind == .renewal || !state.isDraining else {
-            return
-        }
-        if kind == .claim, isUnknownToAgent(proposed) {
+        guard let proposed = state.active, let kind = proposed.proposal else { return }
+        switch kind {
+        case .claim where state.isDraining: return
+        case .claim where isUnknownToAgent(proposed):
             return returnTask("no majority had stored the claim of \(proposed.agent.shown) in time", into: &effects)
+        case .claim, .renewal: break
         }
         var claim = decision(.claimed)
         claim.seat = proposed.seat
@@ -245,20 +248,39 @@ struct TaskDecider: Sendable {
         if state.terms.strict { try cluster.majority.check("task \(id.shown)") }
     }
 
+    /// The situation in which a result arrives.
+    private enum ResultArrival {
+        case inTime
+        /// The same attempt has already reported it.
+        case repeated
+        case afterAnotherResult
+        case afterFailure
+        /// The task has failed, but its source must learn of the result in order to undo its effect.
+        case lateButRecorded
+        /// The task's source has no use for a result any more.
+        case unwanted
+    }
+
+    private func arrival(ofResultFor attempt: TaskAttempt, isLate: Bool) -> ResultArrival {
+        let own = state.results.filter { $0.agent == attempt.agent && $0.token == attempt.token }
+        if own.contains(where: { !$0.isSuperseded }) { return .repeated }
+        if state.result != nil { return .afterAnotherResult }
+        if state.offer?.acceptsResult == false { return .unwanted }
+        guard isLate else { return .inTime }
+        if state.record.lateResult != nil { return .afterAnotherResult }
+        return state.offer?.acceptsLateResult == true ? .lateButRecorded : .afterFailure
+    }
+
     /// Accepts the first result from any agent that has held a claim, because its work may have been expensive.
     private mutating func complete(
         _ agent: Name, _ token: FencingToken, _ output: TaskOutput, into effects: inout [Effect]
     ) throws(NodeError) {
         guard let attempt = state.record.attempt(of: agent, token) else { throw refusal(of: agent, token) }
-        // A repeated request.
-        if state.results.contains(where: { $0.agent == agent && $0.token == attempt.token && !$0.isSuperseded }) {
-            return
-        }
         let isLate = state.record.failure != nil
-        if state.result != nil || state.record.lateResult != nil && isLate || state.offer?.acceptsResult == false
-            || isLate && state.offer?.acceptsLateResult != true
-        {
-            try checkNotOver()
+        switch arrival(ofResultFor: attempt, isLate: isLate) {
+        case .repeated: return
+        case .inTime, .lateButRecorded: break
+        case .afterAnotherResult, .afterFailure, .unwanted: try checkNotOver()
         }
         if state.terms.strict {
             guard let highest = state.highest, highest.covers(agent, token) else { throw refusal(of: agent, token) }
@@ -286,15 +308,19 @@ struct TaskDecider: Sendable {
     private mutating func fail(
         _ agent: Name, _ token: FencingToken, _ failure: FailureReport, into effects: inout [Effect]
     ) throws(NodeError) {
-        // A repeated request, or one about an attempt that has ended anyway.
-        if state.result == nil, let highest = state.highest, highest.covers(agent, token),
-            highest.state == .waiting || highest.state == .failed || highest.state == .open
-        {
-            return
-        }
+        if hasEndedWithoutResult(agent, token) { return }
         let claim = try checkHolds(agent, token)
         if failure.isLost { return lose(claim, failure.reason ?? "\(agent.shown) has disconnected", into: &effects) }
         end(claim, failure.reason ?? "\(agent.shown) failed", report: failure, into: &effects)
+    }
+
+    /// Whether the latest attempt is this one and is over, so that a report of its failure is a repetition or has no effect.
+    private func hasEndedWithoutResult(_ agent: Name, _ token: FencingToken) -> Bool {
+        guard state.result == nil, let highest = state.highest, highest.covers(agent, token) else { return false }
+        switch highest.state {
+        case .waiting, .failed, .open: return true
+        case .claimed, .expired, .cancelled, .superseded: return false
+        }
     }
 
     /// A suspension is not recorded as an attempt, because a step may be suspended thousands of times. It shows that the
@@ -380,8 +406,8 @@ struct TaskDecider: Sendable {
 
     /// Refuses a strict claim that the majority may have replaced. Without a majority, this node does not end it.
     private func checkIsCurrent(_ claim: TaskClaim) throws(NodeError) {
-        guard !claim.holds(at: cluster.nowMs) || state.terms.deadlineMs ?? .max <= cluster.nowMs else { return }
-        try checkMajority()
+        let isPastDeadline = state.terms.deadlineMs.map { $0 <= cluster.nowMs } ?? false
+        if isPastDeadline || !claim.holds(at: cluster.nowMs) { try checkMajority() }
     }
 
     private func refusal(of agent: Name, _ token: FencingToken) -> NodeError {
@@ -415,7 +441,8 @@ struct TaskDecider: Sendable {
 
     private mutating func due(_ moment: UInt64, into effects: inout [Effect]) {
         guard cluster.decides, state.dueMs == moment else { return }
-        guard !state.status.isFinal || state.offer != nil else { return effects.append(.forget) }
+        // A step is deleted with its execution.
+        if state.status.isFinal, state.offer == nil { return effects.append(.forget) }
         guard !lacksMajority else { return }
         let claimed = state.claimed
         if let deadline = state.terms.deadlineMs, deadline <= moment {
@@ -505,7 +532,7 @@ struct TaskDecider: Sendable {
     /// node that made the losing decision revokes it; the coordinator does if that node is gone.
     private mutating func revokeSuperseded(into effects: inout [Effect]) {
         func mayRevoke(_ node: ReplicaID) -> Bool {
-            node == cluster.me || cluster.decides && !cluster.present.contains(node)
+            if node == cluster.me { true } else { cluster.decides && !cluster.present.contains(node) }
         }
         guard let kept else { return }
         for var claim in superseded where mayRevoke(claim.node) {
@@ -560,9 +587,10 @@ struct TaskDecider: Sendable {
                 kept: "\(kept.how) by \(kept.agent), token \(kept.token.rawValue)",
                 lost: "\(how) by \(agent), token \(token.rawValue)")
         }
-        let now = Set(superseded.map(\.node))
-        let claims = state.claims.filter {
-            now.contains($0.node) || $0.state == .superseded && $0.writtenMs >= sinceMs
+        let unrevoked = Set(superseded.map(\.node))
+        let claims = state.claims.filter { claim in
+            let wasRevokedSince = claim.state == .superseded && claim.writtenMs >= sinceMs
+            return wasRevokedSince || unrevoked.contains(claim.node)
         }.map { conflict("claimed", $0.agent, $0.token) }
         let results = losingResults.filter { !$0.isSuperseded || $0.writtenMs >= sinceMs }.map {
             conflict("completed", $0.agent, $0.token)
@@ -606,6 +634,30 @@ struct TaskDecider: Sendable {
         return claim
     }
 
+    /// The effect of a new decision on the attempt of an earlier claim.
+    private enum AttemptFate {
+        /// The decision renews it.
+        case continues
+        /// The decision ends it, but it does not count as an attempt.
+        case isWithdrawn
+        /// Its end is in the document already.
+        case wasRecorded
+        case ends
+        /// The decision is about another attempt.
+        case isSuperseded
+    }
+
+    private func fate(of attempt: TaskAttempt, isWinning: Bool, after claim: TaskClaim, isRecorded: Bool) -> AttemptFate
+    {
+        guard attempt.isSame(as: TaskAttempt(claim)) else {
+            return state.record.hasEnded(attempt) ? .wasRecorded : .isSuperseded
+        }
+        if claim.state == .claimed { return .continues }
+        guard isRecorded else { return .isWithdrawn }
+        // The end of the winning claim replaces a record from the other side of a partition.
+        return isWinning || !state.record.hasEnded(attempt) ? .ends : .wasRecorded
+    }
+
     /// Writes a decision, and records the attempts that it ends: that of the winning claim, and that of a losing claim
     /// whose field it overwrites.
     private mutating func write(
@@ -615,13 +667,16 @@ struct TaskDecider: Sendable {
         let (replaced, winning) = (state.claims.first { $0.node == claim.node }, state.highest)
         claim.confirmed = claim.confirmed ?? replaced?.confirmed
         claim.writer = cluster.decisionField("", of: claim.node)
-        for case let old? in [claim.state == .superseded || !isRecorded ? nil : winning, replaced] where old.isGranted {
+        // A revocation concerns only the losing claim, and leaves the winning one running.
+        let endsWinning = isRecorded && claim.state != .superseded
+        for case let old? in [endsWinning ? winning : nil, replaced] where old.isGranted {
             var attempt = TaskAttempt(old)
-            let isSame = attempt.isSame(as: TaskAttempt(claim))
-            if isSame, claim.state == .claimed || !isRecorded { continue }
-            if !isSame || old.node != winning?.node, state.record.hasEnded(attempt) { continue }
+            switch fate(of: attempt, isWinning: old.node == winning?.node, after: claim, isRecorded: isRecorded) {
+            case .continues, .isWithdrawn, .wasRecorded: continue
+            case .ends: attempt.error = claim.reason
+            case .isSuperseded: attempt.error = "another decision has superseded its claim"
+            }
             attempt.endedMs = cluster.nowMs
-            attempt.error = isSame ? claim.reason : "another decision has superseded its claim"
             let key = "\(attempt.token.rawValue)/\(old.node)"
             state.record.set(attempt, key: key)
             effects.append(.set(field: TaskField.attempts.prefix + key, attempt.encoded()))

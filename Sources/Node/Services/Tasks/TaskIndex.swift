@@ -39,6 +39,13 @@ struct TaskIndex: Sendable {
     var hasCapacity: Bool { all.count < Self.maximum }
     func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 
+    func checkInvariants() {
+        let (byAgent, byStatus) = (claims.values.reduce(0) { $0 + $1.count }, all.count(of: .claimed))
+        precondition(byAgent == byStatus, "agents have claimed \(byAgent) tasks, but \(byStatus) are claimed")
+        let (done, finished) = (completed.values.reduce(0) { $0 + $1.count }, all.count(of: .completed))
+        precondition(done == finished, "agents have completed \(done) tasks, but \(finished) are completed")
+    }
+
     /// Updates a task's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
         let before = all.note(key, entry)
@@ -64,6 +71,11 @@ struct ClaimedSteps: Sendable {
 
     var agents: [Name] { Array(counts.keys) }
     func count(of agent: Name) -> Int { counts[agent] ?? 0 }
+
+    func checkInvariants() {
+        let total = counts.values.reduce(0, +)
+        precondition(total == claimants.count, "agents have claimed \(total) steps, but \(claimants.count) are claimed")
+    }
 
     mutating func note(_ task: Name, claimedBy agent: Name?) {
         let old = exchange(&claimants[task], with: agent)
