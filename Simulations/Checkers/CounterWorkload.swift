@@ -4,10 +4,10 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Raises counters in shared context with `If-Match`, at random nodes.
+/// Raises counters in shared context with `If-Match`, at random nodes. Each write has a higher value than all before it.
 ///
-/// Each ETag may be accepted only once. A second acceptance is excused only by a fault that can hide the first from the
-/// key's next coordinator (`Cluster.interruptions`). Graceful restarts and joins are no such faults. They seldom occur
+/// Each ETag may be accepted only once, and a refused write must have no effect. The only excuse is a fault that can
+/// hide a decision from the key's next coordinator (`Cluster.interruptions`). Graceful restarts and joins are no such faults. They seldom occur
 /// alone in a fault schedule, so `check` restarts one more node after the run.
 final class CounterWorkload: Workload {
     /// Enough keys that each node is likely to coordinate one.
@@ -17,10 +17,14 @@ final class CounterWorkload: Workload {
 
     private unowned let cluster: Cluster
     private var random: SeededRandom
-    /// For each key, the last versions that clients have seen, with the newest last.
-    private var versions: [String: [(tag: String, value: Int)]] = [:]
+    /// For each key, the last ETags that clients have seen, with the newest last.
+    private var versions: [String: [String]] = [:]
     /// The first successful write for each key and ETag.
     private var accepted: [String: Acknowledgement] = [:]
+    private var lastValue = 0
+    /// The values that clients have read, and when each write that got 412 was sent.
+    private var readValues: Set<Int> = []
+    private var refusals: [Int: UInt64] = [:]
     /// `Cluster.interruptions` when it was last read, and the last time at which it had changed or a fault was active.
     private var interruptions = 0
     private var interruptedAt: UInt64?
@@ -32,39 +36,55 @@ final class CounterWorkload: Workload {
     func step() {
         noteInterruptions()
         guard let key = random.pick(Self.keys), let reader = cluster.anyNode(&random) else { return }
-        guard let known = versions[key] else { return write(key, 0, if: ["If-None-Match": "*"], at: reader) }
-        cluster.send(.get("/api/context/counters/\(key)"), to: reader) { [self] response in
-            if response.status == 404 { versions[key] = nil } else { remember(key, response) }
+        guard let known = versions[key] else { return write(key, if: ["If-None-Match": "*"], at: reader) }
+        cluster.send(.get("/api/context/counters/\(key)"), to: reader) { [self] (response) throws(Violation) in
+            if response.status == 404 { versions[key] = nil }
+            guard let value = response.json["value"]?.number.map({ Int($0) }) else { return }
+            remember(key, response)
+            readValues.insert(value)
+            try checkRefusal(of: value)
         }
         // Also send the previous ETag, as a slow client would. Only a coordinator that lacks a write accepts it.
-        for (tag, value) in known.reversed() {
+        for tag in known.reversed() {
             guard let node = cluster.anyNode(&random) else { return }
-            write(key, value + 1, if: ["If-Match": "\"\(tag)\""], at: node)
+            write(key, if: ["If-Match": "\"\(tag)\""], at: node)
         }
     }
 
-    private func write(_ key: String, _ value: Int, if condition: [String: String], at node: Node) {
+    private func write(_ key: String, if condition: [String: String], at node: Node) {
+        lastValue += 1
+        let value = lastValue
         let request = Request.make(.put, "/api/context/counters/\(key)", headers: condition)
         cluster.send(request, #"{"value":\#(value)}"#, to: node) { [self] (response) throws(Violation) in
-            guard response.isSuccess else { return }
+            if response.status == 412 { refusals[value] = response.source.at }
+            guard response.isSuccess else { return try checkRefusal(of: value) }
             remember(key, response)
             if let tag = condition["If-Match"] { try noteAcceptance(of: "\(tag) of \(key)", response.source) }
         }
     }
 
     private func remember(_ key: String, _ response: Response) {
-        guard let tag = response.tag, let value = response.json["value"]?.number else { return }
         let known = versions[key] ?? []
-        if !known.contains(where: { $0.tag == tag }) { versions[key] = known.suffix(1) + [(tag, Int(value))] }
+        if let tag = response.tag, !known.contains(tag) { versions[key] = known.suffix(1) + [tag] }
+    }
+
+    private func checkRefusal(of value: Int) throws(Violation) {
+        guard let sentAt = refusals[value], readValues.contains(value), !isExcused(since: sentAt) else { return }
+        throw Violation(
+            "a refused write has no effect", "the value \(value), sent at \(sentAt) µs, got 412 and was read")
     }
 
     private func noteAcceptance(of version: String, _ second: Acknowledgement) throws(Violation) {
-        guard let first = accepted.updateValue(second, forKey: version) else { return }
-        noteInterruptions()
-        if let interruptedAt, min(first.at, second.at) < interruptedAt + Self.recoveryUs { return }
+        guard let first = accepted.updateValue(second, forKey: version), !isExcused(since: min(first.at, second.at))
+        else { return }
         throw Violation(
             "an ETag is accepted only once",
             "\(version) was accepted at node \(first.node) (\(first.at) µs) and node \(second.node) (\(second.at) µs)")
+    }
+
+    private func isExcused(since sentAt: UInt64) -> Bool {
+        noteInterruptions()
+        return interruptedAt.map { sentAt < $0 + Self.recoveryUs } ?? false
     }
 
     private func noteInterruptions() {
