@@ -569,11 +569,12 @@ package struct Tasks: Service {
         if let (task, owner) = owners.dropFirst(turn % max(owners.count, 1)).first {
             precondition(offered[owner]?.contains(task) == true, "\(owner.shown) does not list its task \(task.shown)")
         }
+        guard turn.isMultiple(of: Self.checkedTasks) else { return }
         let recent = index.all.newest(Self.checkedTasks, before: nil) { _ in true }
-        if !recent.isEmpty { checkCache(of: recent[turn % recent.count], tx) }
+        if !recent.isEmpty { checkCache(of: recent[turn / Self.checkedTasks % recent.count], tx) }
     }
 
-    /// The number of tasks, from the newest, among which `checkInvariants` chooses.
+    /// The number of tasks, from the newest, among which `checkInvariants` chooses one every that many milliseconds.
     private static let checkedTasks = 16
 
     /// `write` caches the state that the decider has computed, without decoding the fields that it has written.
