@@ -81,6 +81,7 @@ extension Cluster {
         }
         node.secrets = secrets(of: node)
         settings.secrets = node.secrets
+        settings.isSafeMode = node.isInSafeMode
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
         if let bytes = options.documentsBytes { settings.documentsBytes = bytes }
@@ -89,7 +90,7 @@ extension Cluster {
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
-        if node.disk != nil { settings.archiveBytes = options.archiveBytes }
+        if hasArchive(node) { settings.archiveBytes = options.archiveBytes }
         if options.statesSize { settings.clusterSize = nodes.count }
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings

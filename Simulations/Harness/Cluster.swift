@@ -74,6 +74,8 @@ final class Cluster {
     var faultFreeSince = UInt64.max
     var isFaultFree: Bool { now > faultFreeSince }
     var losses: [Loss] = []
+    /// The last time at which the files of some archive exceeded `Options.archiveBytes`.
+    var archiveFullAt: UInt64?
     /// The datagrams that the attacker has recorded.
     var recorded: [(from: Int, to: Int, bytes: [UInt8])] = []
     /// Hashes of the datagrams that each machine has accepted.
@@ -145,6 +147,7 @@ final class Cluster {
         case .wake(let node, let life): wake(nodes[node], life)
         case .unpause(let node, let life): unpause(nodes[node], life)
         case .boot(let node, let life): boot(nodes[node], life)
+        case .safeModeEnds(let node): setSafeMode(false, at: nodes[node])
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
         case .archiveIsDone(let node, let life): archiveIsDone(nodes[node], life)

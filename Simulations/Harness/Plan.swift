@@ -84,9 +84,13 @@ extension Plan {
         var mesh = SeededRandom(seed: (seed, 0x6d_6573_68, 0, 0))
         if mesh.below(3) == 0 { options.meshLimit = 1 + mesh.below(4) }
         var load = SeededRandom(seed: (seed, 0x6c_6f61_64, 0, 0))
-        options.workloads = Set(WorkloadKind.allCases.filter { $0 != .sagas && $0 != .counters && load.oneIn(2) })
+        options.workloads = Set(
+            [.tokens, .budgets, .votes, .strict, .workflows, .progress].filter { _ in load.oneIn(2) })
         options.statesSize = !options.workloads.contains(.strict) || load.oneIn(2)
         options[runs: .sagas] = load.oneIn(2)
+        var ledger = SeededRandom(seed: (seed, 0x6c65_6467_6572, 0, 0))
+        options[runs: .schedules] = ledger.oneIn(2)
+        options[runs: .payments] = ledger.oneIn(2)
         var counters = SeededRandom(seed: (seed, 0x63_6f75_6e74, 0, 0))
         options[runs: .counters] = counters.oneIn(2)
         quietMs = 100 + rng.below(4_000)
@@ -110,6 +114,7 @@ extension Plan {
         if let jump = jump(seed: seed) { faults.append(jump) }
         faults += farClock(seed: seed)
         addArchives(seed: seed)
+        faults += safeMode(seed: seed)
         // Sort by time and then by index, so that faults with equal times keep their order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
@@ -155,6 +160,13 @@ extension Plan {
             let fault = DiskFault.flakyArchive(percent: rng.below(60), ms: 500 + rng.below(10_000))
             faults.append(TimedFault(atMs: rng.below(durationMs), fault: .disk(node, fault)))
         }
+    }
+
+    /// In one of six plans with disks, a node runs in safe mode for a while.
+    private func safeMode(seed: UInt64) -> [TimedFault] {
+        var rng = SeededRandom(seed: (seed, 0x7361_6665, 0, 0))
+        guard rng.oneIn(6), let node = rng.pick((0..<options.size).filter(options.hasDisk)) else { return [] }
+        return [TimedFault(atMs: rng.below(durationMs), fault: .safeMode(node, ms: 500 + rng.below(15_000)))]
     }
 
     /// In one of eight plans, a machine restarts with a clock that is days ahead or behind.
