@@ -56,7 +56,9 @@ extension Dispatcher {
             if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) { entry.unanswered += 1 }
             return
         }
-        guard engine.canDecide, !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else { return }
+        guard engine.allows(.coordinate), !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else {
+            return
+        }
         entry.answer = (decide(entry.job, entry.body, &engine, &reaction), engine.lastOwnEntry)
         decidedAt = reaction.now
     }
@@ -111,7 +113,7 @@ extension Dispatcher {
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
             counters.forwardTimeouts += 1
-            if entry.coordinator.fallsBack, entry.answer == nil, engine.canDecide {
+            if entry.coordinator.fallsBack, entry.answer == nil, engine.allows(.coordinate) {
                 resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) in
                     let decision = dispatcher.decide(entry.job, entry.body, &engine, &reaction)
                     guard decision.head.status < 300 else { return nil }
@@ -249,7 +251,7 @@ extension Dispatcher {
             return .decision(number, decision, head: head)
         }
         var decision: Decision?
-        if engine.canServe, !engine.isStale, engine.cluster.log.hasRead(request.read) {
+        if engine.allows(.coordinate), engine.cluster.log.hasRead(request.read) {
             engine.work(for: request.caller, &reaction) { engine, reaction in
                 decision = decide(request, for: .peer(peer, number: number), &engine, &reaction)
             }

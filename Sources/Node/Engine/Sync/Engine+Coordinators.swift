@@ -43,10 +43,6 @@ extension Engine {
         XXH64.avalanche(keyHash ^ node.rawValue)
     }
 
-    /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
-    /// or in safe mode.
-    package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
-
     /// Whether a peer can be expected to respond to the frames that it was sent: it is not impaired, and it is present
     /// or is leaving and still has its link.
     package func isResponsive(_ peer: ReplicaID) -> Bool {
