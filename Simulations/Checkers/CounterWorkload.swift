@@ -37,7 +37,7 @@ final class CounterWorkload: Workload {
         noteInterruptions()
         guard let key = random.pick(Self.keys), let reader = cluster.anyNode(&random) else { return }
         guard let known = versions[key] else { return write(key, if: ["If-None-Match": "*"], at: reader) }
-        cluster.send(.get("/api/context/counters/\(key)"), to: reader) { [self] (response) throws(Violation) in
+        cluster.send(.get("/api/context/progress/counter-\(key)"), to: reader) { [self] (response) throws(Violation) in
             if response.status == 404 { versions[key] = nil }
             guard let value = response.json["value"]?.number.map({ Int($0) }) else { return }
             remember(key, response)
@@ -54,7 +54,7 @@ final class CounterWorkload: Workload {
     private func write(_ key: String, if condition: [String: String], at node: Node) {
         lastValue += 1
         let value = lastValue
-        let request = Request.make(.put, "/api/context/counters/\(key)", headers: condition)
+        let request = Request.make(.put, "/api/context/progress/counter-\(key)", headers: condition)
         cluster.send(request, #"{"value":\#(value)}"#, to: node) { [self] (response) throws(Violation) in
             if response.status == 412 { refusals[value] = response.source.at }
             guard response.isSuccess else { return try checkRefusal(of: value) }
@@ -103,16 +103,24 @@ final class CounterWorkload: Workload {
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 30_000 + cluster.clockSpreadMs)
     }
 
-    /// Restarts a node gracefully while clients send requests at this interval.
+    /// Restarts a node gracefully while clients send requests at this interval. The disk of a node that gives up keys is
+    /// slow at that moment, so that the news of the change overtakes its last writes.
     func restart(_ node: Node, everyMs intervalMs: UInt64) throws(Violation) {
         try run(steps: 20, everyMs: intervalMs)
+        cluster.inject(.disk(node.index, .slow(ms: 20 * intervalMs)))
+        try run(steps: 10, everyMs: intervalMs)
         cluster.leave(node.index)
         let limit = cluster.now + 15_000_000
         while node.isRunning {
             guard cluster.now < limit else { throw Violation("a leaving node exits", "node \(node.index)") }
             try run(steps: 1, everyMs: intervalMs)
         }
-        try run(steps: Int(random.below(20)), everyMs: intervalMs)
+        try start(node, everyMs: intervalMs)
+    }
+
+    func start(_ node: Node, everyMs intervalMs: UInt64) throws(Violation) {
+        if let other = cluster.anyNode(&random) { cluster.inject(.disk(other.index, .slow(ms: 20 * intervalMs))) }
+        try run(steps: 10, everyMs: intervalMs)
         cluster.start(node.index)
         try run(steps: 30, everyMs: intervalMs)
     }
