@@ -214,11 +214,12 @@ extension Mailboxes {
 
     /// A successor would not know this node's reservations, so it has to wait until their messages are taken.
     package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool {
-        for agent in reservations.mailboxes where tx.cluster.isLeaving || coordinator(of: agent, tx) != tx.cluster.me {
+        // A leaving node still names itself as the coordinator.
+        let hasStopped = !tx.cluster.allows(.coordinate)
+        for agent in reservations.mailboxes where hasStopped || coordinator(of: agent, tx) != tx.cluster.me {
             reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
             let reserved = reservations.entries(of: agent)
             if Self.names(of: index.waiting(for: agent, tx), tx).contains(where: reserved.contains) { return true }
-            reservations.remove(of: agent) { _ in true }
         }
         return false
     }
