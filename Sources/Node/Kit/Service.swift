@@ -50,6 +50,10 @@ package protocol Service: Sendable {
     /// so a costly check takes only a few items at a time.
     func checkInvariants(_ tx: borrowing Transaction)
 
+    /// Whether a decision that is not in the log yet concerns a key that this node no longer coordinates. The key's next
+    /// coordinator waits for it. Called after every input while a peer waits.
+    mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool
+
     func measure(into out: inout MetricsWriter)
 
     /// Writes the metrics that name agents: at most `MetricsWriter.maximumAgents` in each family, and only those that
@@ -71,6 +75,7 @@ extension Service {
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}
     package func checkInvariants(_ tx: borrowing Transaction) {}
+    package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool { false }
     package func measure(into out: inout MetricsWriter) {}
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {}
 }

@@ -158,7 +158,8 @@ package struct ClusterState: ~Copyable, EngineView {
     // MARK: - Coordinators
 
     /// The node that makes exclusive decisions for a key: the preferred node, or the writer of the preferred log, while
-    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one.
+    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one. It is this
+    /// node only once the previous coordinator has handed over.
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
     }
@@ -181,6 +182,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The quorum for a decision that requires a majority. Only members that have granted this node the `MajorityLease`
     /// count as reachable.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
+
+    /// Since when this node has held the `MajorityLease` without a break, in milliseconds since the Unix epoch.
+    package var leasedSinceMs: UInt64 { engine.lease.heldSinceMs }
 
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
     /// and `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
