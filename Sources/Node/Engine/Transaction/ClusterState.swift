@@ -99,6 +99,13 @@ package struct ClusterState: ~Copyable, EngineView {
             hasMajority: engine.majority { reachable.contains($0.replica) }.isHere)
     }
 
+    /// Whether a majority is reachable, and this node has applied the entries that its peers had when their links opened.
+    /// False if it knows of present members but has no link yet.
+    package var isCaughtUpWithMajority: Bool {
+        let isAlone = engine.cluster.membership.presentCount == 1
+        return (engine.cluster.replication.hasReadHandshakes ?? isAlone) && availability.hasMajority
+    }
+
     /// Whether a node is absent, all its logs have ended, and retention has dropped all their entries.
     package func isAbsentWithoutEntries(_ node: ReplicaID) -> Bool {
         node != me && !isPresent(node) && engine.cluster.log.allLogs(of: node).allSatisfy(engine.cluster.log.isFreed)

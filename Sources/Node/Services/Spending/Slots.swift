@@ -50,9 +50,16 @@ struct Slots: Sendable {
         }
     }
 
-    static func createIfMissing(_ tx: inout Transaction) throws(NodeError) {
-        guard try founders.value(of: key, tx) == nil else { return }
+    /// Deals the slots over the roster unless that has been done. Returns whether they exist now.
+    ///
+    /// Two nodes that deal over different rosters give out more than the whole. For example, a new node that has not met
+    /// its cluster would take all slots. So only a node that is up to date with a majority deals.
+    @discardableResult
+    static func createIfMissing(_ tx: inout Transaction) throws(NodeError) -> Bool {
+        guard try founders.value(of: key, tx) == nil else { return true }
+        guard tx.cluster.isCaughtUpWithMajority else { return false }
         try tx.set(founders, in: key, to: tx.cluster.availability.roster.union([tx.cluster.me]).sorted())
+        return true
     }
 
     /// Deals the slots over the current roster, as far as this node may move them. Returns whether any is misplaced.

@@ -70,6 +70,12 @@ package struct Spending: Service {
     ) throws(NodeError) -> Verdict {
         if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
         try tx.cluster.checkWritable()
+        guard try Slots.createIfMissing(&tx) else {
+            return .awaitingPeers(
+                .unavailable(
+                    "this node has no share of any budget yet, and needs a majority of the cluster to get one; retry, or "
+                        + "use another node"))
+        }
         func charge(_ length: Int) -> Charge {
             Charge(TokenUsage(promptTokens: estimate.inputTokens, completionTokens: length * estimate.choices), price)
         }
