@@ -155,6 +155,7 @@ extension Membership {
     mutating func completeProbe(viaLink: Bool, now: Instant, into effects: inout Effects) {
         guard let current = probe else { return }
         probe = nil
+        counters.probesSucceeded += 1
         localHealth.improve()
         guard let at = index(of: current.target) else { return }
         // A frame that arrived before the ping timed out is no evidence that UDP is blocked.

@@ -157,6 +157,7 @@ package struct Membership: Sendable {
         /// Datagrams that were ignored as outdated or unauthenticated, including late acks.
         package var stale = 0
         package var probes = 0
+        package var probesSucceeded = 0
         /// Probes without a direct or indirect ack.
         package var probesFailed = 0
         /// Suspicions started, plus confirmations of them.

@@ -265,6 +265,11 @@ package struct Replication: Sendable {
     /// A linked peer's version vector, according to its reports; nil without a link.
     package func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
+    /// Whether a linked peer is receiving a snapshot from this node, or waits for one.
+    package func needsSnapshot(_ peer: ReplicaID) -> Bool {
+        links.contains { $0.peer == peer && $0.phase.needsSnapshot }
+    }
+
     /// The logs that these members may have written: each member's first log, its logs in the version vector, and the
     /// log that it named in its handshake.
     package func logs(of members: [Member]) -> [ReplicaID] {

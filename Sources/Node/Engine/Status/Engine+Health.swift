@@ -33,54 +33,16 @@ package enum HealthProblem: String, Sendable {
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"
         case .diskFull: "the disk of this node is full; free some space there"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
-        case .farBehind: "this node is far behind a linked peer in applying entries; check its disk and its network"
-        case .notReplicating: "no linked peer applies the writes of this node; check the logs of the peers"
+        case .farBehind: "this node is far behind its peers in applying entries; check its disk and its network"
+        case .notReplicating:
+            "no peer applies the writes of this node, or no link to a peer opens; check that TCP packets of all sizes "
+                + "pass between the nodes, and the logs of the peers"
         }
     }
 
     /// Whether this problem should make other nodes take over as coordinators from this node. Brief conditions, such as
     /// leaving or catching up, do not.
-    fileprivate var impairs: Bool { ![.leaving, .catchingUp, .returning, .notReplicating].contains(self) }
-}
-
-/// Measures how long replication has been behind, in both directions.
-struct ReplicationLag: Sendable {
-    /// How long replication may lag before the node reports a problem, in multiples of `Profile.repairDelayMs`.
-    private static let patience: UInt64 = 30
-
-    /// A linked peer that is ahead of this node: the version vector to catch up with, and when it was first seen.
-    private var inbound: (peer: ReplicaID, vector: VersionVector, since: Instant)?
-    /// An entry of this node that no healthy linked peer has applied, and when that was first seen.
-    private var outbound: (entry: VersionVector.Entry, since: Instant)?
-    private var nextCheck = Instant(microseconds: 0)
-    private(set) var problem: HealthProblem?
-
-    mutating func check(_ cluster: Cluster, _ profile: Profile, now: Instant) {
-        guard now >= nextCheck else { return }
-        nextCheck = now.advanced(milliseconds: profile.probeIntervalMs)
-        let log = cluster.log
-        let peers = cluster.mesh.linkedPeers.compactMap { peer in
-            cluster.replication.vector(of: peer).map { (peer: peer, vector: $0) }
-        }
-        if inbound.map({ old in log.hasRead(old.vector) || !peers.contains { $0.peer == old.peer } }) ?? true {
-            inbound = peers.first { !log.hasRead($0.vector) }.map { ($0.peer, $0.vector, now) }
-        }
-        let healthy = peers.filter { cluster.membership.member($0.peer)?.isImpaired == false }
-        func isUnread(_ entry: VersionVector.Entry) -> Bool {
-            !healthy.isEmpty && healthy.allSatisfy { log.head(of: entry.replica, in: $0.vector) < entry.sequence }
-        }
-        if outbound.map({ !isUnread($0.entry) }) ?? true {
-            let last = VersionVector.Entry(replica: log.me, sequence: log.head(of: log.mine))
-            outbound = isUnread(last) ? (last, now) : nil
-        }
-        func isLong(_ since: Instant?, times: UInt64) -> Bool {
-            since.map { now.milliseconds(since: $0) >= profile.repairDelayMs * Self.patience * times } ?? false
-        }
-        // Wait twice as long before reporting that no peer applies this node's writes. If the cause is a lagging peer,
-        // that peer then reports its own problem first.
-        problem =
-            isLong(inbound?.since, times: 1) ? .farBehind : isLong(outbound?.since, times: 2) ? .notReplicating : nil
-    }
+    fileprivate var impairs: Bool { ![.leaving, .catchingUp, .returning].contains(self) }
 }
 
 /// Detects a disk write that never completes. Failure detection would not notice, because the node still responds to
@@ -185,7 +147,7 @@ extension Engine {
         // place.
         let isImpaired =
             problem?.impairs ?? false || cluster.clock.isFarAhead == true
-            || me.isImpaired && cluster.replication.isBehindPeer
+            || me.isImpaired && cluster.replication.isBehindPeer && lag.state != .lastResort
         guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
         if let problem, problem.impairs, !me.isImpaired {
             reaction.log(.warning, "other nodes are replacing this node as coordinator: \(problem.reason)")
