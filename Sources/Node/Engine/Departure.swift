@@ -4,21 +4,29 @@ import Gossip
 ///
 ///     staying --requestLeave--> requested --leave, once it is due--> leaving
 ///                              |     ^
-///                              +-----+ postpone moves the time; another requestLeave makes it due now
+///                              +-----+ postpone moves one service's time; another requestLeave makes it due now
 ///
 /// New streams are refused from `requested` on, and writes from `leaving` on. There is no way back.
 enum Departure: Sendable {
     case staying
-    /// The operator wants the node to leave, and the services have time until `due`.
-    case requested(due: Instant)
+    /// The operator wants the node to leave. It waits for the latest of the times that services have requested.
+    case requested(at: Instant, postponements: [ObjectIdentifier: Instant] = [:])
     case leaving
 
     /// The longest postponement, in milliseconds.
     private static let longestPostponementMs: UInt64 = 2_000
 
-    /// Moves a requested departure to `due`, so that clients can finish their work. A past time means at once.
-    mutating func postpone(to due: Instant, now: Instant) {
-        guard case .requested = self else { return }
-        self = .requested(due: min(due, now.advanced(milliseconds: Self.longestPostponementMs)))
+    /// When the node has to begin leaving; nil unless that was requested and has not begun.
+    var due: Instant? {
+        guard case .requested(let at, let postponements) = self else { return nil }
+        return min(postponements.values.reduce(at, max), at.advanced(milliseconds: Self.longestPostponementMs))
+    }
+
+    /// Sets the time until which a service needs the node, so that its clients can finish their work. A past time ends
+    /// the postponement of this service only.
+    mutating func postpone(to due: Instant, for service: Any.Type) {
+        guard case .requested(let at, var postponements) = self else { return }
+        postponements[ObjectIdentifier(service)] = due
+        self = .requested(at: at, postponements: postponements)
     }
 }

@@ -254,12 +254,12 @@ package struct Engine: ~Copyable, Sendable {
     package var isLeaving: Bool { if case .leaving = departure { true } else { false } }
 
     /// When the node has to begin leaving; nil unless that was requested and has not begun.
-    package var leaveDue: Instant? { if case .requested(let due) = departure { due } else { nil } }
+    package var leaveDue: Instant? { departure.due }
 
     /// Starts the departure that the operator has requested.
     package mutating func requestLeave(_ reaction: inout Reaction) {
         // The departure is due now. A repeated request therefore cancels any postponement.
-        if !isLeaving { departure = .requested(due: reaction.now) }
+        if !isLeaving { departure = .requested(at: reaction.now) }
         notifications.occurrences.append(.leaving)
     }
 

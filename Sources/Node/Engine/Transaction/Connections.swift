@@ -84,8 +84,11 @@ package struct Connections: ~Copyable, EngineView {
         reaction.effects.append(.send(session, frame))
     }
 
-    /// After `Occurrence.leaving`, keeps the clients connected until a time, within the engine's own limit.
-    package mutating func postponeLeaving(to due: Instant) { engine.departure.postpone(to: due, now: reaction.now) }
+    /// After `Occurrence.leaving`, keeps the clients connected until a time, within the engine's own limit. The node
+    /// leaves when the times of all services have passed.
+    package mutating func postponeLeaving(to due: Instant, for service: Any.Type) {
+        engine.departure.postpone(to: due, for: service)
+    }
 
     // MARK: - Subscriptions
 

@@ -180,7 +180,7 @@ package struct Models: Service {
         case .membersChanged: (limits.hasChanged, isDirty) = (true, true)
         case .leaving where !calls.isEmpty:
             isLeaving = true
-            tx.clients.postponeLeaving(to: tx.now.advanced(milliseconds: Self.queueMs))
+            tx.clients.postponeLeaving(to: tx.now.advanced(milliseconds: Self.queueMs), for: Self.self)
         case .stopping(let reason):
             for id in calls.keys.sorted(by: { $0.rawValue < $1.rawValue }) {
                 fail(id, CallError(.unavailable("\(reason); call another node")), &tx)
@@ -200,7 +200,9 @@ package struct Models: Service {
             checkGateways(&tx)
         }
         if exchange(&isDirty, with: false), !waiting.isEmpty { continueWaiting(&tx) }
-        if isLeaving, calls.isEmpty, exchange(&isLeaving, with: false) { tx.clients.postponeLeaving(to: tx.now) }
+        if isLeaving, calls.isEmpty, exchange(&isLeaving, with: false) {
+            tx.clients.postponeLeaving(to: tx.now, for: Self.self)
+        }
         scheduleTick(tx)
     }
 

@@ -215,7 +215,7 @@ package struct SoormaEvents: Service {
             rejoin(&queues, &tx)
             queues.advance(&self, &tx)
         }
-        if isLeaving, !hasEventsInFlight { tx.clients.postponeLeaving(to: tx.now) }
+        if isLeaving, !hasEventsInFlight { tx.clients.postponeLeaving(to: tx.now, for: Self.self) }
     }
 
     private var hasEventsInFlight: Bool { streams.values.contains { $0.inFlight.count > 0 } }
@@ -230,7 +230,7 @@ package struct SoormaEvents: Service {
             isLeaving = true
             for session in streams.keys.sorted() { queues.setFull(session, true, &tx) }
             let end = tx.now.advanced(milliseconds: Self.finishMs)
-            if hasEventsInFlight { tx.clients.postponeLeaving(to: end) }
+            if hasEventsInFlight { tx.clients.postponeLeaving(to: end, for: Self.self) }
         case .stopping:
             for session in streams.keys.sorted() where tx.clients.sessions[session] != nil {
                 send("disconnected", to: session, [("reason", .string("this node is leaving the cluster"))], &tx)
