@@ -624,6 +624,8 @@ final class Shell {
         manager?.stopping()
         leavingUntil = loop.now + Self.drainMicroseconds
         loop.deadline = min(loop.deadline, loop.now + Self.drainMicroseconds)
+        announceMembers()
+        clients.nats.beginLameDuck()
         for tenant in tenants.instances.values { feed(.leave, to: tenant) }
         feed(.leave)
     }

@@ -14,7 +14,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     private var spares: [ConnectionID] = []
     private var freeSlots: [Int32] = []
     private var serial: UInt64 = 0
-    private var listeners: [Listener] = []
+    private var listeners: [(socket: Listener, isLineProtocol: Bool)] = []
     /// The TLS terminators for HTTP listeners (`proxy`) and line-protocol listeners (`lineProxy`).
     private var proxy: TLSProxy?
     private var lineProxy: TLSProxy?
@@ -66,7 +66,7 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     package var counters: TransportCounters {
         var now = counts
-        now.refusedConnections += listeners.reduce(0) { $0 + $1.errors }
+        now.refusedConnections += listeners.reduce(0) { $0 + $1.socket.errors }
         return now
     }
 
@@ -126,8 +126,19 @@ package final class ClientServer: EventHandler, LoopObserver {
         let listener = try Listener(loop, on: address, option: option) { [unowned self] descriptor, remote in
             accept(descriptor, from: remote, isSecured: isSecured, isLineProtocol: isLineProtocol)
         }
-        listeners.append(listener)
+        listeners.append((listener, isLineProtocol))
         return listener.address
+    }
+
+    /// Stops accepting line-protocol (NATS) clients. Their open connections continue.
+    package func closeLineListeners() { closeListeners { isLineProtocol in isLineProtocol } }
+
+    private func closeListeners(where isClosed: (_ isLineProtocol: Bool) -> Bool = { _ in true }) {
+        for listener in listeners where isClosed(listener.isLineProtocol) {
+            listener.socket.close()
+            counts.refusedConnections += listener.socket.errors
+        }
+        listeners.removeAll { isClosed($0.isLineProtocol) }
     }
 
     /// Presents this certificate to new TLS clients.
@@ -396,9 +407,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// `ClientHandler.drained` when the last connection has closed. The handler must close WebSockets and event streams
     /// itself, so that it can send them a final message.
     package func drain() {
-        for listener in listeners { listener.close() }
-        counts.refusedConnections += listeners.reduce(0) { $0 + $1.errors }
-        listeners = []
+        closeListeners()
         isDraining = true
         for case let connection? in connections {
             switch connection.phase {
@@ -415,8 +424,7 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     /// Closes all listeners and connections immediately, without notifying the handler.
     package func shutDown() {
-        for listener in listeners { listener.close() }
-        listeners = []
+        closeListeners()
         proxy?.shutDown()
         lineProxy?.shutDown()
         for slot in connections.indices {

@@ -104,6 +104,25 @@ def test_a_restarted_node_does_not_deliver_old_messages_again(make_cluster):
     assert client.message() == (b"", b"2")
 
 
+def test_a_stopping_node_sends_the_lame_duck_notice_refuses_new_clients_and_serves_the_others(make_cluster):
+    leaving, staying = with_nats(make_cluster(2)).start()
+    poll(lambda: "connect_urls" in Wire(leaving.nats).info, 10, "the node advertises its peer")
+    client, late = Wire(leaving.nats, {"protocol": 1}), Wire(leaving.nats, None)
+    client.exchange("SUB jobs 1\r\n")
+    leaving.child.terminate()
+    notice = json.loads(client.until(b"\r\n").removeprefix(b"INFO "))
+    assert (notice["ldm"], notice["connect_urls"]) == (True, [staying.nats.removeprefix("nats://")])
+    with pytest.raises(ConnectionRefusedError):
+        Wire(leaving.nats)
+    assert late.exchange("CONNECT {}\r\n") == b""
+    client.send("PUB jobs 2\r\nhi\r\n")
+    assert client.message() == (b"", b"hi")
+    assert client.rest() == b""
+    client.socket.close()
+    late.socket.close()
+    assert leaving.child.wait(10) == 0
+
+
 def test_a_request_without_responders_fails_immediately(node):
     client = Wire(node.nats)
     assert client.exchange("SUB _INBOX.r 1\r\nPUB nobody _INBOX.r 0\r\n\r\n") == (

@@ -52,6 +52,13 @@ def test_nats_core_exchanges_messages_and_reports_that_jetstream_is_not_enabled(
     play("nats-core", "nats_core", cluster[0].nats, cluster[1].nats)
 
 
+def test_nats_py_clients_that_move_off_a_stopping_node_lose_nothing(make_cluster):
+    leaving, staying = with_nats(make_cluster(2)).start()
+    poll(lambda: "connect_urls" in Wire(leaving.nats).info, 10, "the node advertises its peer")
+    play("newer", "nats_lame_duck", leaving.nats, staying.nats, str(leaving.pid))
+    assert leaving.child.wait(10) == 0
+
+
 def test_a2a_clients_get_replies_history_streams_and_typed_errors(cluster):
     play("newer", "a2a_client", cluster[0].url, cluster[1].url)
 

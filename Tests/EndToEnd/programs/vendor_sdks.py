@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import os
+import signal
 import sys
 from uuid import uuid4
 
@@ -37,6 +39,77 @@ async def nats_core(first, second):
     assert (await plans.next(timeout=10)).data == b'{ "x": 1 }'
     with raises(JetStreamNotEnabledError):
         await jetstream.new(ada).account_info()
+
+
+async def nats_lame_duck(leaving, staying, pid):
+    """`nats-py` clients move off a node that receives SIGTERM, while they publish, subscribe, request and respond."""
+    import nats
+
+    sent, received, errors, moved = [], set(), [], []
+
+    async def note(message):
+        received.add(message.data)
+
+    async def echo(message):
+        await message.respond(message.data)
+
+    async def fail(error):
+        errors.append(error)
+
+    class Mover:
+        """Connects to the other node before it drains the old connection, as docs/guides/nats.md recommends."""
+
+        async def connect(self, url):
+            connection = await nats.connect(url, lame_duck_mode_cb=self.notified, error_cb=fail)
+            await connection.subscribe("jobs", cb=note)
+            await connection.subscribe("echo", queue="q", cb=echo)
+            await connection.flush()
+            self.connection = connection
+
+        async def notified(self):
+            self.moving = asyncio.create_task(self.move())
+
+        async def move(self):
+            old = self.connection
+            await self.connect(staying)
+            await asyncio.sleep(0.5)
+            await old.drain()
+            moved.append(self)
+
+    async def reconnect():
+        await publisher.flush()
+        await publisher.force_reconnect()
+
+    async def notified():
+        reconnecting.append(asyncio.create_task(reconnect()))
+
+    mover, other, reconnecting = Mover(), await nats.connect(staying, error_cb=fail), []
+    await mover.connect(leaving)
+    publisher = await nats.connect(leaving, lame_duck_mode_cb=notified, reconnect_time_wait=0.05)
+
+    async def is_routed():
+        with contextlib.suppress(nats.errors.NoRespondersError):
+            return await other.request("echo", b"", timeout=10)
+
+    async def exchange():
+        for connection in (publisher, mover.connection, other):
+            sent.append(payload := b"%d" % len(sent))
+            await connection.publish("jobs", payload)
+        for connection in (mover.connection, other):
+            assert (await connection.request("echo", payload, timeout=10)).data == payload
+
+    await eventually(is_routed)
+    await exchange()
+    os.kill(int(pid), signal.SIGTERM)
+    while not (moved and reconnecting and publisher.is_connected):
+        await exchange()
+    for _ in range(20):
+        await exchange()
+
+    async def all_arrived():
+        return received == set(sent)
+    await eventually(all_arrived)
+    assert publisher.connected_url.geturl() == staying and len(reconnecting) == 1 and not errors, errors
 
 
 async def a2a_server(port):

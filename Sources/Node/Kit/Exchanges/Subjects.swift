@@ -34,6 +34,8 @@ package struct SubjectClient: Sendable {
     package var wantsNoResponders = false
     /// Whether the server acknowledges every command.
     package var isVerbose = false
+    /// Whether the client accepts news about the servers, including the notice that this one is about to stop.
+    package var wantsUpdates = false
 
     package init() {}
 }

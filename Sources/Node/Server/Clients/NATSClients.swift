@@ -46,20 +46,23 @@ final class NATSClients {
     /// message.
     private unowned(unsafe) let side: ClientSide
     var settings = Settings()
-    /// The NATS client addresses of all nodes.
-    var addresses: [String] = [] { didSet { if addresses != oldValue { announceAddresses() } } }
+    /// The NATS client addresses of all nodes, this one first.
+    var addresses: [String] = [] { didSet { if addresses != oldValue, !isLameDuck { sendUpdate() } } }
     private var clients: [ConnectionID: Client] = [:]
     private var greetings = 0
+    /// Whether the node is about to stop, which nats-server calls lame duck mode.
+    private var isLameDuck = false
 
     init(_ side: ClientSide) { self.side = side }
 
     // MARK: - Out
 
-    /// The `INFO` message, sent first and again when nodes join or leave. If `isSecured`, the client must use TLS and
+    /// The `INFO` message, sent first and again when nodes join or leave or this one is about to stop. If `isSecured`, the client must use TLS and
     /// authenticate.
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] {
         let isRequired: JSONValue? = isSecured ? .bool(true) : nil
         if remote != nil { greetings += 1 }
+        let urls = isLameDuck ? Array(addresses.dropFirst()) : addresses
         // Clients enable features by `version`. `go` is a required field.
         let info = JSONValue.members([
             "server_id": .string(settings.name), "server_name": .string(settings.name), "version": "2.11.0",
@@ -68,14 +71,25 @@ final class NATSClients {
             "max_payload": .number(NATSParser.maximumPayload),
             "client_id": remote == nil ? nil : .number(greetings),
             "client_ip": remote.flatMap { HostPort("\($0)") }.map { .string($0.host) },
-            "connect_urls": addresses.count < 2 ? nil : .texts(addresses),
+            "connect_urls": addresses.count < 2 ? nil : .texts(urls),
+            "ldm": isLameDuck ? .bool(true) : nil,
             "auth_required": settings.requiresToken ? .bool(true) : isRequired,
             "tls_required": isRequired,
         ])
         return Array("INFO ".utf8) + info.encoded() + [13, 10]
     }
 
-    private func announceAddresses() {
+    /// Notifies the clients that this node is about to stop, and accepts no new ones, so that none moves back here.
+    /// `Subjects` delays the node's departure until they have moved.
+    ///
+    /// This is the last `INFO`, because clients run their lame-duck handler for each one that has `ldm`.
+    func beginLameDuck() {
+        isLameDuck = true
+        side.server.closeLineListeners()
+        sendUpdate()
+    }
+
+    private func sendUpdate() {
         for (connection, client) in clients where client.wantsUpdates {
             let text = greeting(nil, isSecured: side.server.isSecured(connection))
             side.server.send(connection, .text, text.span.bytes)
@@ -224,7 +238,13 @@ final class NATSClients {
     }
 
     private func open(_ connection: ConnectionID, _ options: JSONValue) -> Bool {
+        // This client connected just before the listener closed, and has missed the lame-duck notice.
+        guard !isLameDuck || clients[connection]?.isOpen == true else {
+            side.server.close(connection, code: 1_001, reason: "")
+            return false
+        }
         var settings = SubjectClient()
+        settings.wantsUpdates = options["protocol"]?.wholeNumber == 1
         if let name = options["name"]?.string, !name.isEmpty { settings.name = String(name.prefix(256)) }
         settings.hasEcho = options["echo"] != .bool(false)
         settings.isVerbose = options["verbose"] != .bool(false)
@@ -242,7 +262,7 @@ final class NATSClients {
             if let name = settings.name { clients[connection]?.name = name }
             clients[connection]?.isOpen = true
             clients[connection]?.isVerbose = settings.isVerbose
-            clients[connection]?.wantsUpdates = options["protocol"]?.wholeNumber == 1
+            clients[connection]?.wantsUpdates = settings.wantsUpdates
             side.feed(.subjects(.opened(SessionID(connection.rawValue), settings, credential: credential)), RawSpan())
             return true
         }

@@ -267,6 +267,7 @@ extension Subjects {
     package mutating func advance(_ tx: inout Transaction) {
         deliverPendingEvents(within: tx.meter.slice(steps: Meter.stepsPerUnit / 4), &tx)
         announceInterests(&tx)
+        if isLameDuck { awaitMovingClients(&tx) }
     }
 
     /// Delivers the events that wait in `news`, as far as the work budget allows.

@@ -23,6 +23,9 @@ package struct Subjects: Service {
     /// The limit on deliveries of transient messages, across all commands of one input.
     private static let maximumDeliveriesPerInput = 700_000
 
+    /// How long a leaving node waits for its clients to move to other nodes.
+    private static let lameDuckMs: UInt64 = 2_000
+
     struct Client: Sendable {
         let settings: SubjectClient
         var caller: Caller
@@ -75,7 +78,9 @@ package struct Subjects: Service {
     private var changes: [SubjectFrame.Change] = []
     /// Whether this node's client address has been announced to peers.
     private var isKnown = false
-    /// The address for NATS clients that each peer has announced.
+    /// Whether this node is about to leave. It still serves its clients, but peers no longer advertise its address.
+    private(set) var isLameDuck = false
+    /// The address for NATS clients that each peer has announced; empty if it has none or is about to leave.
     package private(set) var addresses: [ReplicaID: String] = [:]
     /// The number of local and remote patterns that begin with `$HYPHA`.
     var ownSubjects = 0
@@ -123,6 +128,7 @@ package struct Subjects: Service {
             for command in commands { perform(command, of: session, settings, bytes, &tx) }
         }
         announceInterests(&tx)
+        if isLameDuck { awaitMovingClients(&tx) }
     }
 
     /// Closes the connection of a client that is not authorised or has exceeded its limits.
@@ -296,8 +302,15 @@ package struct Subjects: Service {
     /// Announces pending interest changes to all peers. Messages that are forwarded later arrive after the
     /// announcement.
     mutating func announceInterests(_ tx: inout Transaction) {
-        guard !changes.isEmpty else { return }
-        let address = tx.settings.pubSubAddress
+        if !changes.isEmpty { announce(&tx) }
+    }
+
+    private func advertisedAddress(_ tx: borrowing Transaction) -> String {
+        isLameDuck ? "" : tx.settings.pubSubAddress
+    }
+
+    private mutating func announce(_ tx: inout Transaction) {
+        let address = advertisedAddress(tx)
         let isComplete = tx.cluster.isFullStateDue(SubjectFrame.type)
         let frames = isComplete ? everything(address) : Self.frames(changes, isComplete: false, address)
         tx.cluster.announce(SubjectFrame.type, frames, isComplete: isComplete)
@@ -326,7 +339,7 @@ package struct Subjects: Service {
         switch occurrence {
         case .linked(let peer, _):
             addresses[peer] = addresses[peer] ?? ""
-            let address = tx.settings.pubSubAddress
+            let address = advertisedAddress(tx)
             if !isKnown, !address.isEmpty {
                 isKnown = true
                 tx.cluster.announce(SubjectFrame.type, everything(address), isComplete: true)
@@ -341,10 +354,24 @@ package struct Subjects: Service {
             }
             // The delivery may have ended a subscription that had a message limit.
             announceInterests(&tx)
+            if isLameDuck { awaitMovingClients(&tx) }
+        case .leaving where !isLameDuck && !tx.settings.pubSubAddress.isEmpty:
+            isLameDuck = true
+            announce(&tx)
+            awaitMovingClients(&tx)
         case .stopping:
             for session in clients.keys.sorted() { tx.clients.disconnect(session, code: 1_001, "") }
         default: break
         }
+    }
+
+    /// Postpones the node's departure while a client that has received the lame-duck notice is still connected and has
+    /// another node to move to, or while messages wait for delivery. The engine limits the total time.
+    func awaitMovingClients(_ tx: inout Transaction) {
+        let mayMove =
+            addresses.values.contains { !$0.isEmpty } && clients.values.contains(where: \.settings.wantsUpdates)
+        let waitMs = mayMove || !news.isEmpty ? Self.lameDuckMs : 0
+        tx.clients.postponeLeaving(to: tx.now.advanced(milliseconds: waitMs), for: Self.self)
     }
 
     private mutating func remove(_ interest: Interest, _ pattern: AddressPattern, of peer: ReplicaID) {
