@@ -71,6 +71,17 @@ extension Cluster {
     /// disk that has lost a file. After each such start, the node may spend its share of a budget a second time.
     var setBackDisks: Int { statistics[.clones] + statistics[.staleDisks] + statistics[.lostFiles] }
 
+    /// Whether a payment that was made twice under one id may stay unreversed. The credits of a node whose disk was
+    /// damaged or replaced wait for an operator. And ids are kept beyond 30 days only for known members.
+    var mayKeepDuplicatePayments: Bool {
+        nodes.contains { $0.diskDamage.wasEverDamaged } || jumped.ms >= 30 * 86_400_000 && hadLateWrites
+    }
+
+    /// Whether an acknowledged write must still exist, if any machine may have made it on behalf of the responding one.
+    func survivesForwarding(_ given: Acknowledgement) -> Bool {
+        survives(given) && !losses.contains { $0.at >= given.at }
+    }
+
     /// Whether a node may be unable to tell that an event was published after a queue group was created, and so may not
     /// deliver it. That is the case if some clock was wrong by days, unless every node that accepted the event had
     /// itself confirmed one of the group's subscriptions (`foundings`) before.
@@ -81,11 +92,31 @@ extension Cluster {
         }
     }
 
-    /// Whether an event may have been evicted before any node knew both it and a queue group. Retention is short, and the
-    /// nodes that accepted the event had not received the group yet. `foundings` has the entries that each node had applied
-    /// when it confirmed a subscription to the group.
+    /// Whether an acknowledgement binds the cluster to keep an event although the logs are short: the faults have spared
+    /// a copy at a node with an archive, and no archive has reached its size limit since.
+    func isArchived(_ posting: PostedEvent, by given: Acknowledgement) -> Bool {
+        guard !mayExceedArchive(posting) else { return false }
+        let node = nodes[given.node]
+        if hasArchive(node), node.history == given.history { return true }
+        // Assume the worst case: the other copies are on the machines without an archive, or that have lost state.
+        let unsafe = nodes.count { other in
+            !hasArchive(other) || losses.contains { $0.node == other.index && $0.at >= given.at }
+        }
+        return unsafe < given.copies
+    }
+
+    /// Whether the size limit of an archive may have dropped an event.
+    func mayExceedArchive(_ posting: PostedEvent) -> Bool {
+        archiveFullAt.map { posting.requestedAt ?? 0 <= $0 } ?? false
+    }
+
+    /// Whether an event may have been evicted for good before any node knew both it and a queue group. Retention is
+    /// short, no archive has to have the event, and the nodes that accepted it had not received the group yet.
+    /// `foundings` has the entries that each node had applied when it confirmed a subscription to the group.
     func cannotPin(_ posting: PostedEvent, for foundings: [VersionVector]) -> Bool {
-        guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince else { return false }
+        guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince,
+            !posting.acknowledgements.contains(where: { isArchived(posting, by: $0) })
+        else { return false }
         return !posting.readAtAcceptance.contains { read in
             foundings.contains { $0.entries.allSatisfy { read[$0.replica] >= $0.sequence } }
         }
@@ -94,6 +125,37 @@ extension Cluster {
     /// Whether a node may have died with entries that no other node had.
     var hasLostMemory: Bool {
         statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
+    }
+
+    /// Whether the faults exceed the guarantee of strict leases: a node without a disk has stopped, a majority of the
+    /// disks has lost data, or a clock was wrong. Without `--cluster-size`, strangers may also found a second cluster.
+    var mayBreakStrictLeases: Bool {
+        let durable = nodes.filter { $0.disk != nil }
+        let hasLostMajority = 2 * durable.count(where: \.diskDamage.wasEverDamaged) > durable.count
+        return losses.contains { nodes[$0.node].disk == nil } || hasLostMajority || hadWrongClocks
+            || !options.statesSize && hadStrangers
+    }
+
+    /// The number of faults so far that can keep a coordinator's last write from its successor. Such a fault separates
+    /// nodes, stops one without warning, keeps its disk from storing the write, or destroys data. A jump stalls all
+    /// nodes, as a pause does.
+    var interruptions: Int {
+        let kinds: [Statistic] = [
+            .partitions, .oneWayCuts, .bridges, .bursts, .crashes, .powerLosses, .pauses, .jumps, .stuckDisks,
+            .fullDisks, .diskFailures,
+        ]
+        let damage = losses.count { nodes[$0.node].disk != nil }
+        return kinds.reduce(damage + leavesWithoutSuccessor) { $0 + statistics[$1] }
+    }
+
+    /// Whether one of the `interruptions` still lasts. Heavy packet loss counts as a cut, because it can make nodes
+    /// declare each other dead.
+    var isInterrupted: Bool {
+        if !network.cuts.isEmpty || network.burst != nil || network.lossRate >= 0.1 { return true }
+        return nodes.contains { node in
+            let hasCrashed = node.state == .down && node.life > 0
+            return hasCrashed || node.isPaused || node.disk?.capacity != nil || node.disk?.stuckUntil ?? 0 > now
+        }
     }
 
     /// Whether some wall clock was wrong by more than `--max-skew`.

@@ -45,6 +45,8 @@ final class Node {
     /// The wake-up time that the node has requested, and the time of the wake-up that is in the event queue.
     var wakeAt: UInt64?
     var scheduledAt: UInt64?
+    /// Whether the machine starts its node with `--safe-mode`.
+    var isInSafeMode = false
     /// Whether the process is paused. Its inputs then accumulate in `backlog`.
     var isPaused = false
     /// Whether the whole machine is suspended, so that client requests are lost.
@@ -64,6 +66,8 @@ final class Node {
     var archiveRunner = ArchiveRunner()
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
+    /// Whether this node runs with `--history-bytes 0`, whatever `Options.archiveBytes` is.
+    var isArchiveDisabled = false
     /// Increases whenever the machine loses state: at each start of an in-memory node, and when a disk is damaged.
     var history = 0
     /// The version vector of the entries that the last process left on the disk.
