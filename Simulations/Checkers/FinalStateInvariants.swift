@@ -15,6 +15,8 @@ struct FinalState: Sendable {
     var pages: [[UInt8]] = []
     /// The raw and the parsed response of `GET /api/events/topic/…` for each topic.
     var topics: [(body: [UInt8], events: [JSON])] = []
+    /// The ids that the faults may have made nodes forget before two copies of them met. An archive then lists both.
+    var forgottenIDs: Set<String> = []
     /// The last id on each page.
     var lastIDs: [String?] = []
     /// The raw responses of `GET /api/signals?at=` for several times; nil where the node no longer has that history.
@@ -90,7 +92,9 @@ enum FinalStateInvariants {
                 guard let id = event["id"]?.text, let stamp = event["stamp"]?.text else {
                     throw Violation("a listed event has all its fields", "\(event)")
                 }
-                if !seen.insert(id).inserted { throw Violation("no event is listed twice", id) }
+                if !seen.insert(id).inserted, !finalState.forgottenIDs.contains(id) {
+                    throw Violation("no event is listed twice", id)
+                }
                 if let last, stamp >= last {
                     throw Violation("events are listed newest first", "\(stamp) after \(last)")
                 }
@@ -225,6 +229,9 @@ extension Cluster {
     func finalState(of node: Node, like other: FinalState? = nil) throws(Violation) -> FinalState {
         var finalState = FinalState(node: node.index, life: node.life)
         finalState.leads = node.core?.engine.cluster.log.leads ?? Leads()
+        if forgetsIDs, options.archiveBytes > 0 {
+            finalState.forgottenIDs = Set(ledger.postings.filter { $0.requestedAt ?? 0 <= jumped.at }.map(\.key.text))
+        }
         var before: String?
         repeat {
             let (status, body) = try ask(node, .get("/api/events?limit=500", query: ["before": before]))

@@ -82,7 +82,8 @@ extension Cluster {
                 try ReadConsistency.part(list, of: events, where: "trace_id", is: trace, most: 200)
             }
             let (status, body) = try ask(node, .get("/api/events/\(event["id"]?.text ?? "")"))
-            if status != 200 || (try? JSONReader.parse(body)) != event {
+            let single = try? JSONReader.parse(body)
+            if status != 200 || !events.contains(where: { $0["id"] == event["id"] && $0 == single }) {
                 throw Violation("a single event matches the list", "\(status) for \(event) at node \(node.index)")
             }
         }
