@@ -195,7 +195,7 @@ struct SharingTests {
             let key = EntryKey(log: decider.view.me, sequence: UInt64(i) + 1)
             decider.handle(
                 .found(key, position: i, affinity: .init(key: kin, preferredNode: home)), now: at(0), into: &out)
-            decider.handOut(now: at(0), isWanted: { _ in true }, into: &out)
+            decider.handOut(now: at(0), isWanted: { _, _ in true }, into: &out)
         }
         return out.compactMap { effect in
             guard case .send(_, .assign(_, _, let session, _)) = effect else { return nil }

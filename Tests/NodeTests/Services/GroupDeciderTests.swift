@@ -41,7 +41,7 @@ private struct Deciding {
     mutating func feed(_ inputs: GroupDecider.Input..., unwanted: Set<Int> = []) -> [GroupDecider.Effect] {
         var out: [GroupDecider.Effect] = []
         for input in inputs { decider.handle(input, now: now, into: &out) }
-        decider.handOut(now: now, isWanted: { !unwanted.contains($0) }, into: &out)
+        decider.handOut(now: now, isWanted: { $1.map(unwanted.contains) != true }, into: &out)
         effects += out
         return out
     }

@@ -34,16 +34,26 @@ package struct BacklogPage: Equatable, Sendable {
     package var covered = EntrySet()
     /// All canonical events among them that match the group's filter, in stamp order.
     package var events: [ArchivedEvent] = []
+    /// Whether the node cannot read the entries now, although it may have them.
+    package private(set) var isFailure = false
 
     package init() {}
 
+    package static var failure: BacklogPage {
+        var page = BacklogPage()
+        page.isFailure = true
+        return page
+    }
+
     package func encode(into out: inout [UInt8]) {
+        out.append(isFailure ? 1 : 0)
         covered.encode(into: &out)
         out.append(varint: UInt64(events.count))
         for event in events { event.encode(into: &out) }
     }
 
     package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        isFailure = try cursor.u8(bytes) != 0
         covered = try EntrySet(&cursor, bytes)
         for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
             events.append(try ArchivedEvent(&cursor, bytes))
@@ -107,9 +117,11 @@ extension Engine {
     /// Starts reading a page with the oldest of these entries. The result is an `Occurrence.backlogRead`.
     mutating func readBacklog(_ entries: EntrySet, for reader: BacklogReader, _ reaction: inout Reaction) {
         guard history.archive?.contents?.covered.intersects(entries) == true else {
-            return finishBacklogRead(pageInLog(entries), for: reader)
+            let page = pageInLog(entries)
+            let isOpening = history.archive != nil && history.archive?.contents == nil
+            return finishBacklogRead(page.covered.isEmpty && isOpening ? .failure : page, for: reader)
         }
-        guard history.archive?.acceptsReads == true else { return finishBacklogRead(BacklogPage(), for: reader) }
+        guard history.archive?.acceptsReads == true else { return finishBacklogRead(.failure, for: reader) }
         history.archive?.reads += 1
         submit(.backlog(entries, reader.filter), for: .backlog(reader), &reaction)
     }
@@ -137,6 +149,38 @@ extension Engine {
         return page
     }
 
+    /// A page with the oldest events in memory that are among these entries and match a filter. Other entries may be events that
+    /// this node lacks, so it covers only those that are `abandoned`.
+    func pageInMemory(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
+        var (page, bytes, position) = (BacklogPage(), 0, cluster.log.nextStored(from: 0))
+        page.covered = abandoned
+        while position < index.end {
+            defer { position = cluster.log.nextStored(from: position + 1) }
+            guard cluster.log.holds(position), case let name = entryName(at: position),
+                entries.contains(name.log, name.sequence), let event = event(at: position, matching: filter)
+            else { continue }
+            page.events.append(event)
+            page.covered.insert(name.log, name.sequence...name.sequence)
+            bytes += event.json.count
+            guard page.events.count >= BacklogPage.events || bytes >= BacklogPage.bytes else { continue }
+            let read = page.events.reduce(into: VersionVector()) { $0.advance($1.name.log, to: $1.name.sequence) }
+            page.covered = page.covered.intersection(EntrySet(after: VersionVector(), through: read))
+            break
+        }
+        meter.charge(steps: page.events.count)
+        page.events.sort(by: ArchivedEvent.isOrdered)
+        return page
+    }
+
+    /// A copy of the event at a position, if it is held and canonical and matches a filter.
+    private func event(at position: Int, matching filter: Filter) -> ArchivedEvent? {
+        guard position < index.end, holds(position), index.isCanonical(position),
+            withAddress(at: position, { filter.kind == $0 && filter.address?.matches($1) != false }) == true,
+            let event = ArchivedEvent(at: position, in: self), event.matches(.filter(filter))
+        else { return nil }
+        return event
+    }
+
     /// Adds the events in memory that a page covers but lacks, and removes those that were deleted since it was
     /// read. An archive lacks a pending event if it has deleted it before it knew the group.
     func complete(_ page: inout BacklogPage, _ filter: Filter) {
@@ -145,11 +189,7 @@ extension Engine {
         }
         let (known, count) = (Set(page.events.map(\.name)), page.events.count)
         for position in heldPositions(among: page.covered) where !known.contains(entryName(at: position)) {
-            guard position < index.end, holds(position), index.isCanonical(position),
-                withAddress(at: position, { filter.kind == $0 && filter.address?.matches($1) != false }) == true,
-                let event = ArchivedEvent(at: position, in: self), event.matches(.filter(filter))
-            else { continue }
-            page.events.append(event)
+            if let event = event(at: position, matching: filter) { page.events.append(event) }
         }
         meter.charge(steps: page.events.count)
         if page.events.count > count { page.events.sort(by: ArchivedEvent.isOrdered) }

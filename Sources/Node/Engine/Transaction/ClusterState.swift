@@ -75,6 +75,11 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left }
     }
 
+    /// The other nodes on the roster that have a disk, including absent ones, in order.
+    package var durablePeers: [ReplicaID] {
+        engine.cluster.roster.members.filter { $0.isDurable && $0.replica != me }.map(\.replica).sorted()
+    }
+
     /// The number of members that count towards a majority.
     package var voterCount: Int { engine.cluster.roster.electorate.count }
 

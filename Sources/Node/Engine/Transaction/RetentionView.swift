@@ -36,6 +36,9 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Entries before this position are in the archive; nil for a node without one.
     package var archivedThrough: Int? { engine.history.archive?.storedThrough }
 
+    /// The number of events that are in memory although the log has evicted them.
+    package var keptCount: Int { engine.cluster.log.keptCount }
+
     /// The positions of the block that the log must evict now; nil if there is none.
     package var evictableBlock: Range<Int>? { engine.evictableBlock }
 
@@ -64,6 +67,9 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Sets or removes a queue group's hold.
     package func setHold(_ hold: BacklogHold?, of group: String) { engine.history.holds[group] = hold }
 
+    /// The entries that a queue group's hold protects as spilled; nil if it has no hold.
+    package func spilled(inHoldOf group: String) -> VersionVector? { engine.history.holds[group]?.spilled }
+
     /// Declares that the holds of all queue groups are set. Until then, the archive applies no policy.
     package func confirmHolds() { engine.history.hasHolds = true }
 
@@ -79,6 +85,11 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Starts reading a page with the oldest of these entries. The result is an `Occurrence.backlogRead`.
     package func readBacklog(_ entries: EntrySet, for reader: BacklogReader) {
         engine.readBacklog(entries, for: reader, &reaction)
+    }
+
+    /// A page with the oldest events in memory among these entries. It covers them, and the `abandoned` entries between them.
+    package func pageInMemory(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
+        engine.pageInMemory(entries, abandoning: abandoned, filter)
     }
 
     /// Brings a peer's page up to date with this node's events in memory, purges and erasures.

@@ -135,8 +135,9 @@ extension GroupDecider {
         // Remove dropped entries from the queue. If one were found again and kept its old position, it could be
         // delivered before an earlier entry of its log, which would then wrongly count as settled.
         if freshCount < freshBefore { fresh = fresh.filter { items[$0] != nil } }
-        // An item of a page must not settle an earlier entry that another node has handed out since.
-        if let theirs = others[log], spilled[log] > 0, coordinator(ofLog: log) == view.me {
+        // An item in a gap must not settle an earlier entry that another node has handed out since.
+        let hasGap = mine[log].map { $0.next(from: first(of: log)) <= $0.through } ?? false
+        if let theirs = others[log], paged[log] > 0 || hasGap, coordinator(ofLog: log) == view.me {
             mine[log, default: Settled()].merge(theirs.untried)
         }
         var lowest: UInt64?

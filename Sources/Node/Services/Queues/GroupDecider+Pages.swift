@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 
-/// Spilled entries, which the coordinator reads in pages. It settles only entries that a page has covered. If no node can provide
+/// Entries that may be missing from memory, which the coordinator reads in pages. It settles only entries that a page has covered. If no node can provide
 /// some, they stay unreached in the group's progress, and later entries are delivered around them.
 extension GroupDecider {
     /// The number of unreached ranges in one log's progress above which a page may not split them further.
@@ -11,7 +11,7 @@ extension GroupDecider {
     /// The first of the entries that count as passed over, and are settled, when an item is first handed out.
     func passedStart(of key: EntryKey) -> UInt64 {
         if let start = items[key]?.paged?.start { return start }
-        return min(key.sequence, max(first(of: key.log), spilled[key.log] + 1))
+        return min(key.sequence, max(first(of: key.log), paged[key.log] + 1))
     }
 
     /// Whether all events of the last page were handed out.
@@ -27,6 +27,9 @@ extension GroupDecider {
             && progress.open.allSatisfy { $0.sequence > spilled[log] }
     }
 
+    /// Whether the progress in a log has so many gaps that a page cannot add any.
+    func hasMaximumGaps(in log: ReplicaID) -> Bool { unreached(of: log, through: paged[log]).count >= Self.maximumGaps }
+
     /// The unreached entries of a log within a range.
     func unreached(of log: ReplicaID, after start: UInt64 = 0, through end: UInt64) -> [ClosedRange<UInt64>] {
         let first = max(start + 1, first(of: log))
@@ -34,10 +37,10 @@ extension GroupDecider {
         return joined(log).unreached.filter { $0.overlaps(first...end) }.map { $0.clamped(to: first...end) }
     }
 
-    /// The spilled entries that this node coordinates and has yet to read.
+    /// The paged entries that this node coordinates and has yet to read.
     mutating func entriesToRead() -> EntrySet {
         var entries = EntrySet()
-        for last in spilled.entries {
+        for last in paged.entries {
             let log = last.replica
             if coordinator(ofLog: log) == view.me {
                 for range in unreached(of: log, through: last.sequence) { entries.insert(log, range) }
@@ -47,10 +50,10 @@ extension GroupDecider {
         return entries
     }
 
-    /// The spilled entries that an earlier coordinator has handed out, and that this node has to take over.
+    /// The paged entries that an earlier coordinator has handed out, and that this node has to take over.
     private mutating func unreadOpenEntries(of log: ReplicaID) -> [EntryKey] {
         joined(log).open.map { EntryKey(log: log, sequence: $0.sequence) }.filter {
-            $0.sequence <= spilled[log] && items[$0] == nil && coordinator(of: $0) == view.me
+            $0.sequence <= paged[log] && items[$0] == nil && coordinator(of: $0) == view.me
         }
     }
 
@@ -60,7 +63,7 @@ extension GroupDecider {
         _ covered: EntrySet, _ events: [(event: ArchivedEvent, affinity: Affinity)], into effects: inout [Effect]
     ) {
         var (ranges, open) = ([ReplicaID: [ClosedRange<UInt64>]](), Set<EntryKey>())
-        for log in spilled.entries.map(\.replica) {
+        for log in paged.entries.map(\.replica) {
             open.formUnion(unreadOpenEntries(of: log).filter { covered.contains(log, $0.sequence) })
             if coordinator(ofLog: log) == view.me { ranges[log] = unreachedRanges(of: log, in: covered) }
             guard ranges[log]?.isEmpty == false || open.contains(where: { $0.log == log }), let theirs = others[log]
@@ -88,9 +91,9 @@ extension GroupDecider {
         }
     }
 
-    /// The ranges of spilled entries that a page covers and the group has not reached.
+    /// The ranges of paged entries that a page covers and the group has not reached.
     private func unreachedRanges(of log: ReplicaID, in covered: EntrySet) -> [ClosedRange<UInt64>] {
-        let unreached = unreached(of: log, through: spilled[log])
+        let unreached = unreached(of: log, through: paged[log])
         let starts = Set(unreached.map(\.lowerBound))
         let found = EntrySet(unreached.map { (log, $0.lowerBound, $0.upperBound) }).intersection(covered).list
         return found.enumerated().filter { unreached.count + $0 < Self.maximumGaps || starts.contains($1.from) }.map {

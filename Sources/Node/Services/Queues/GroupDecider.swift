@@ -72,7 +72,7 @@ struct GroupDecider: Sendable {
         case left(ConsumerID)
         /// A link to a node was established or lost.
         case linked(ReplicaID, Bool)
-        /// A node sent a `reject`, `free`, `ack` or `nack`.
+        /// A node sent a `reject`, `free`, `missing`, `ack` or `nack`.
         case received(GroupMessage, from: ReplicaID)
         /// The members or the logs have changed.
         case clusterChanged(ClusterView)
@@ -119,6 +119,8 @@ struct GroupDecider: Sendable {
         var wasTried: Bool
         /// Whether this attempt was sent again over a new link.
         var wasResent = false
+        /// Whether a consumer's node has reported that it lacks the event, so that it is sent with each assignment.
+        var isSentAlong = false
 
         func isAssigned(at node: ReplicaID) -> Bool {
             if case .assigned(let consumer) = state { consumer.node == node } else { false }
@@ -179,8 +181,10 @@ struct GroupDecider: Sendable {
     /// The group's starting point: the version vector of its creating node at that time. There are several if the group
     /// was created on both sides of a partition.
     var creatorVectors: [VersionVector] = []
-    /// Entries up to this vector are *spilled*: they may be missing from memory, and are found only in pages.
+    /// Entries up to this vector are *spilled*: some node has moved the group's events among them to its archive.
     var spilled = VersionVector()
+    /// The group's events up to this vector may be missing from this node's memory, so it looks for them only in pages.
+    var paged = VersionVector()
     /// The last item of the latest page that was never handed out.
     var lastPaged: EntryKey?
     /// This node's progress in each log.
@@ -245,6 +249,7 @@ struct GroupDecider: Sendable {
         case .free(let session, let room):
             guard let at = index(of: ConsumerID(node: node, session: session)) else { return }
             consumers[at].credit = min(consumers[at].limit, consumers[at].credit + room)
+        case .missing(let key): items[key]?.isSentAlong = true
         case .ack(let key): ack(key, by: node, into: &effects)
         case .nack(let key, let attempt, let delayMs):
             guard let item = items[key], attempt == 0 || item.attempt <= attempt else { return }
@@ -328,9 +333,9 @@ struct GroupDecider: Sendable {
 
     // MARK: - Handing out
 
-    /// Assigns waiting entries to consumers while they have capacity. `isWanted` returns whether the entry at a log
-    /// position should still be delivered: it is still stored, and is not a duplicate of another event.
-    mutating func handOut(now: Instant, isWanted: (Int) -> Bool, into effects: inout [Effect]) {
+    /// Assigns waiting entries to consumers while they have capacity. `isWanted` returns whether an entry should
+    /// still be delivered. It also gets the entry's log position, unless the event came in a page.
+    mutating func handOut(now: Instant, isWanted: (EntryKey, Int?) -> Bool, into effects: inout [Effect]) {
         guard !consumers.isEmpty else { return }
         while let key = nextWaiting(isWanted, into: &effects), var item = items[key],
             let at = nextConsumer(item.affinity)
@@ -370,7 +375,7 @@ struct GroupDecider: Sendable {
     }
 
     /// The entry to hand out next. Entries that are no longer wanted are settled and skipped.
-    private mutating func nextWaiting(_ isWanted: (Int) -> Bool, into effects: inout [Effect]) -> EntryKey? {
+    private mutating func nextWaiting(_ isWanted: (EntryKey, Int?) -> Bool, into effects: inout [Effect]) -> EntryKey? {
         while let key = retries.last?.key {
             if isNext(key, wasTried: true, isWanted, into: &effects) { return key }
             retries.removeLast()
@@ -384,10 +389,10 @@ struct GroupDecider: Sendable {
     }
 
     private mutating func isNext(
-        _ key: EntryKey, wasTried: Bool, _ isWanted: (Int) -> Bool, into effects: inout [Effect]
+        _ key: EntryKey, wasTried: Bool, _ isWanted: (EntryKey, Int?) -> Bool, into effects: inout [Effect]
     ) -> Bool {
         guard let item = items[key], item.state == .waiting, item.wasTried == wasTried else { return false }
-        if item.position.map(isWanted) ?? true, !acked.contains(key) { return true }
+        if isWanted(key, item.position), !acked.contains(key) { return true }
         finish(key, into: &effects)
         return false
     }

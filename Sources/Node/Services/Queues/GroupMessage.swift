@@ -22,6 +22,8 @@ enum GroupMessage: Equatable, Sendable {
     case reject(EntryKey, attempt: UInt32, SessionID, isGone: Bool)
     /// To a coordinator that received a `reject`: the session can accept `room` more events.
     case free(SessionID, room: Int)
+    /// To the coordinator, before a `reject`: the consumer's node no longer has the event in memory.
+    case missing(EntryKey)
     /// To the coordinator: a consumer has acknowledged the event.
     case ack(EntryKey)
     /// To the coordinator: retry the event after the delay. Attempt 0 means the current one.
@@ -42,8 +44,8 @@ extension Frame.FrameType {
     /// | field | bytes | |
     /// |---|---|---|
     /// | group | varint length and UTF-8 | |
-    /// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page |
-    /// | log, sequence | 8, varint | in 1, 2, 4, 5 and 6 |
+    /// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing |
+    /// | log, sequence | 8, varint | in 1, 2, 4, 5, 6 and 10 |
     /// | attempt | varint | in 1, 2, 5 and 6 |
     /// | session | varint | in 1, 2 and 3 |
     /// | rest | varint | 1: deadline in ms; 2: whether the session is gone; 3: room; 5: delay in ms |
@@ -73,6 +75,7 @@ extension GroupMessage {
             out.append(3)
             out.append(varint: session.rawValue)
             out.append(varint: UInt64(room))
+        case .missing(let key): head(10, key)
         case .ack(let key): head(4, key)
         case .nack(let key, let attempt, let delayMs): head(5, key, UInt64(attempt), delayMs)
         case .revoke(let key, let attempt): head(6, key, UInt64(attempt))
@@ -113,6 +116,7 @@ extension GroupMessage {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         let key = EntryKey(log: replica, sequence: sequence)
         if type == 4 { return (group, .ack(key)) }
+        if type == 10 { return (group, .missing(key)) }
         let attempt = UInt32(try cursor.count(bytes, limit: 1 << 31))
         switch type {
         case 1:

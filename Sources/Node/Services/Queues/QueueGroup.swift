@@ -31,7 +31,10 @@ struct QueueGroup: Sendable {
     /// them.
     var undelivered: [EntryKey] = []
 
-    /// Nil if this node has no spilled entries to read.
+    /// The entries up to this vector had left the log before this node knew the group, or it has skipped them for a snapshot.
+    /// Nothing guarantees that the group's events among them are pinned.
+    var unchecked = VersionVector()
+    /// Nil if this node has no entries to read in pages.
     var paging: BacklogPaging?
     /// The earliest time for the next progress write.
     var mayWrite = Instant(microseconds: 0)
@@ -63,8 +66,8 @@ struct QueueGroup: Sendable {
         return decider.isUrgent ? Instant(microseconds: 0) : mayWrite
     }
 
-    /// Whether more entries from memory can be buffered. Spilled entries are older, and go first.
-    var acceptsEntries: Bool { decider.hasCapacity && paging?.isUnavailable != false }
+    /// Whether more entries from memory can be buffered. Paged entries are older, and go first.
+    var acceptsEntries: Bool { decider.hasCapacity && paging?.stage != .reading }
 
     /// Whether there is a backlog to scan, and capacity for more entries.
     var isScanning: Bool { backlog != nil && acceptsEntries }

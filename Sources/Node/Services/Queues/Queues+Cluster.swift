@@ -30,8 +30,8 @@ extension Queues {
         let settledAt = tx.cluster.nodeStartedAt.advanced(milliseconds: profile.suspicionMinMs)
         var absent: [ReplicaID: Instant] = [:]
         nextOrphan = nil
-        // A log that has left the memory still needs a coordinator for its spilled entries.
-        for log in Set(tx.events.nonEmptyLogs + groups.values.flatMap { $0.decider.spilled.entries.map(\.replica) }) {
+        // A log that has left the memory still needs a coordinator for its paged entries.
+        for log in Set(tx.events.nonEmptyLogs + groups.values.flatMap { $0.decider.paged.entries.map(\.replica) }) {
             let node = tx.cluster.node(of: log)
             if node != log { new.writers[log] = node }
             guard node != new.me, !new.present.contains(node) else { continue }

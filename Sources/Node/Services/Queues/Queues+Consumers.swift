@@ -152,10 +152,11 @@ extension Queues {
         try checkOwner(of: name, tx)
         _ = try group(name)
         var unknown: [UUID] = []
-        let spilled = try spilledKeys(of: events.all, in: name, tx)
+        let archived = try archivedKeys(of: events.all, in: name, tx)
         for id in events.all {
             let sent = groups[name]?.consumers.key(of: id)
-            guard let key = sent ?? tx.events.position(of: id).map({ tx.events.entryKey(at: $0) }) ?? spilled[id] else {
+            guard let key = sent ?? tx.events.position(of: id).map({ tx.events.entryKey(at: $0) }) ?? archived[id]
+            else {
                 unknown.append(id)
                 continue
             }

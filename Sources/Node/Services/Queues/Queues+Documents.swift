@@ -28,11 +28,12 @@ extension Queues {
                 touched.insert(name)
             }
         }
-        for key in keys { readGroup(key.text, &tx) }
+        for key in keys { readGroup(key.text, mayHaveSkipped: isEverything, &tx) }
         tx.retention.confirmHolds()
     }
 
-    mutating func readGroup(_ name: String, _ tx: inout Transaction) {
+    /// Pass `mayHaveSkipped` if the log may have skipped entries for a snapshot since the last call.
+    mutating func readGroup(_ name: String, mayHaveSkipped: Bool = false, _ tx: inout Transaction) {
         guard GroupName.isValid(name) else { return }
         guard let (options, filter) = Self.options(of: name, tx) else { return drop(name, &tx) }
         var since: [ReplicaID: QueueGroup.Since] = [:]
@@ -64,11 +65,12 @@ extension Queues {
             index.insert(filter, name)
             followedEvents.insert(EventKinds(filter.kind))
         }
-        let hasSpilledMore = groups[name]?.decider.spilled.covers(spilled) == false
-        let isNewer =
-            groups[name]?.since != since || groups[name]?.filter != filter && !spilled.entries.isEmpty || hasSpilledMore
-        if hasSpilledMore { seenLogs = -1 }
+        let hasNewStart = groups[name]?.since != since
+        let hasNewFilter = groups[name]?.filter != filter
         groups[name]?.decider.spilled = spilled
+        let pagesMore = updatePaged(name, hasUncheckedEntries: mayHaveSkipped || hasNewStart || hasNewFilter, tx)
+        let isNewer = hasNewStart || pagesMore || hasNewFilter && groups[name]?.decider.paged.entries.isEmpty == false
+        if pagesMore { seenLogs = -1 }
         groups[name]?.since = since
         groups[name]?.filter = filter
         groups[name]?.options = options

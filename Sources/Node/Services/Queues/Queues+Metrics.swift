@@ -36,7 +36,7 @@ extension Queues {
         out.counter("group_paged_total", "Events of backlogs that were read from an archive.", counters.pagedEvents)
         out.gauge(
             "group_backlogs_unavailable", "Groups with a backlog that no reachable node can provide.",
-            groups.values.count { $0.paging?.isUnavailable == true })
+            groups.values.count { $0.paging?.stage == .unavailable })
         out.counter("group_progress_writes_total", "Writes of a group's progress.", counters.progressWrites)
         out.counter("group_progress_bytes_total", "Bytes written for groups' progress.", counters.progressBytes)
     }

@@ -52,6 +52,40 @@ extension Queues {
         }
     }
 
+    /// Checks one group, and one of its buffered events. Both change with the time.
+    package func checkInvariants(_ tx: borrowing Transaction) {
+        guard !groups.isEmpty else { return }
+        let turn = Int(truncatingIfNeeded: tx.now.microseconds >> 1)
+        let (name, group) = groups[groups.index(groups.startIndex, offsetBy: turn % groups.count)]
+        let decider = group.decider
+        // A pending event that is not in memory must be held in the archive, and be looked for there.
+        if tx.retention.archivedThrough != nil {
+            precondition(
+                decider.paged.covers(decider.spilled),
+                "group \(name) reads pages up to \(decider.paged), but has spilled \(decider.spilled)")
+            precondition(
+                !maySpill(name) || tx.retention.spilled(inHoldOf: name) == decider.spilled,
+                "the archive does not hold the events of group \(name) up to \(decider.spilled)")
+        }
+        precondition(
+            decider.paged.covers(group.unchecked),
+            "group \(name) reads pages up to \(decider.paged), but has not checked \(group.unchecked)")
+        precondition(
+            0...decider.items.count ~= decider.freshCount,
+            "group \(name) counts \(decider.freshCount) of its \(decider.items.count) events as new")
+        guard !decider.items.isEmpty else { return }
+        let items = decider.items
+        let (key, item) = items[items.index(items.startIndex, offsetBy: turn % min(items.count, 64))]
+        guard let position = item.position else { return }
+        precondition(
+            item.wasTried || key.sequence > decider.paged[key.log],
+            "group \(name) has taken \(key) from memory, although it reads pages up to \(decider.paged[key.log])")
+        precondition(
+            tx.events.holds(position) || tx.events.index.isDeleted(position) || !tx.events.index.isCanonical(position)
+                || decider.isSettled(key) || Receipts.isExpired(key.log, key.sequence, tx),
+            "\(key) is pending for group \(name), but has left the memory")
+    }
+
     /// Stops offering events that retention has deleted.
     mutating func forgetDeleted(_ tx: inout Transaction, dropped: EntrySet = EntrySet()) {
         for name in groups.keys.sorted() {

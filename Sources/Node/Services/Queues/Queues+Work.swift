@@ -82,7 +82,7 @@ extension Queues {
                 update(name, &tx) { $0.expire(now: now, into: &$1) }
                 scan(name, &budget, &adapter, &tx)
                 handOut(name, &tx)
-                requestPage(name, &tx)
+                requestPage(name, &adapter, &tx)
                 touched.remove(name)
             }
         }
@@ -149,10 +149,9 @@ extension Queues {
                     send(.ack(key), of: name, to: node)
                     continue
                 }
-                // The coordinator's link is congested, or it has yet to learn that the event is spilled. Let it try again.
-                if event == nil, key.sequence <= groups[name]?.decider.spilled[key.log] ?? 0, node != view.me,
-                    key.sequence <= tx.events.head(of: key.log), tx.events.position(of: key) == nil
-                {
+                // This node has spilled the event, or has evicted it before it knew the group. Let the coordinator send it along.
+                if event == nil, node != view.me, tx.events.hasEvicted(key) {
+                    send(.missing(key), of: name, to: node)
                     send(.reject(key, attempt: attempt, session, isGone: false), of: name, to: node)
                     send(.free(session, room: GroupOptions.maximumInFlight), of: name, to: node)
                     continue
@@ -167,7 +166,7 @@ extension Queues {
                 deliver(name, &adapter, &tx)
             case .revoke(let key, let attempt):
                 update(name, &tx) { $0.revoke(key, attempt: attempt, into: &$1) }
-            case .reject, .free, .ack, .nack: decide(name, .received(message, from: node), &tx)
+            case .reject, .free, .missing, .ack, .nack: decide(name, .received(message, from: node), &tx)
             }
         }
         inbox.removeAll(keepingCapacity: true)
@@ -184,11 +183,10 @@ extension Queues {
 
     private mutating func handOut(_ name: String, _ tx: inout Transaction) {
         var effects: [GroupDecider.Effect] = []
-        func isWanted(_ position: Int) -> Bool {
-            guard tx.events.holds(position), tx.events.index.isCanonical(position) else { return false }
+        func isWanted(_ entry: EntryKey, _ position: Int?) -> Bool {
+            if let position, !tx.events.holds(position) || !tx.events.index.isCanonical(position) { return false }
             // Skip the events of logs that were declared expired. A node that was restored from an old backup may have
             // queued such events before it learned of the expiry.
-            let entry = tx.events.name(ofEntryAt: position)
             return !Receipts.isExpired(entry.log, entry.sequence, tx)
         }
         groups[name]?.decider.handOut(now: tx.now, isWanted: isWanted, into: &effects)
@@ -203,7 +201,7 @@ extension Queues {
             switch effect {
             case .send(let node, let message):
                 if case .assign(let key, _, _, _) = message, !isCongested(node, tx),
-                    let event = spilledEvent(key, of: name, tx)
+                    let event = eventToSend(key, of: name, tx)
                 {
                     send(.event(event), of: name, to: node)
                 }
@@ -367,13 +365,13 @@ extension Queues {
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
         guard let first = groups[name]?.decider.first(of: key.log) else { return }
-        let spilled = groups[name]?.decider.spilled[key.log] ?? 0
-        if key.sequence <= spilled, groups[name]?.paging == nil { groups[name]?.paging = BacklogPaging() }
+        let paged = groups[name]?.decider.paged[key.log] ?? 0
+        if key.sequence <= paged, groups[name]?.paging == nil { groups[name]?.paging = BacklogPaging() }
         let floor = tx.events.firstHeldSequence(of: key.log) ?? .max
         if key.sequence < floor {
             // Of the entries below the floor, only those that retention has kept are left.
             for open in groups[name]?.decider.openEntries(of: key.log) ?? []
-            where open.sequence > spilled && open.sequence < floor && tx.events.position(of: open) == nil {
+            where open.sequence > paged && open.sequence < floor && tx.events.position(of: open) == nil {
                 decide(name, .void(open), &tx)
             }
             if max(key.sequence, first) < floor { groups[name]?.scan(from: 0) }
@@ -412,7 +410,7 @@ extension Queues {
         guard groups[name]?.decider.isSettled(key) == false, !Receipts.isExpired(key.log, key.sequence, tx) else {
             return
         }
-        guard key.sequence > groups[name]?.decider.spilled[key.log] ?? 0 else { return }
+        guard key.sequence > groups[name]?.decider.paged[key.log] ?? 0 else { return }
         let isOpen = groups[name]?.decider.attempt(of: key) != nil
         guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
         var affinity: Affinity?
@@ -451,6 +449,11 @@ extension Transaction {
 extension LogReader {
     /// The log position of an event; nil if this node has not applied it yet, or no longer stores it.
     package func position(of key: EntryKey) -> Int? { eventPosition(log: key.log, sequence: key.sequence) }
+
+    /// Whether this node has applied an event, and no longer has it in memory.
+    fileprivate func hasEvicted(_ key: EntryKey) -> Bool {
+        position(of: key) == nil && key.sequence < firstHeldSequence(of: key.log) ?? head(of: key.log) + 1
+    }
 
     func entryKey(at position: Int) -> EntryKey {
         let entry = name(ofEntryAt: position)

@@ -98,12 +98,11 @@ struct Consumers: ~Copyable {
         return filter
     }
 
-    /// Whether a consumer could read the event at a position from the archive. Reserved topics are excluded, because a full
+    /// Whether a consumer could read the event at a position from this node's archive. Reserved topics are excluded, because a full
     /// disk could not stop their publishers.
     func maySpill(_ position: Int, of consumer: Consumer, _ tx: borrowing Transaction) -> Bool {
-        consumer.kind == .group && queues.maySpill(consumer.name.text)
+        tx.retention.archivedThrough != nil && consumer.kind == .group && queues.maySpill(consumer.name.text)
             && !queues.isDelivering(position, in: consumer.name.text, tx)
-            && (tx.retention.archivedThrough != nil || isSpilled(position, of: consumer, tx))
             && tx.retention.withAddress(at: position) { $0 != .bus || !tx.retention.isReserved($1) } == true
     }
 

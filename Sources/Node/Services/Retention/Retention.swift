@@ -32,6 +32,8 @@ package struct Retention: Service {
 
         let position: Int
         var rule: Int
+        /// `log`, `pinned` or `reserved`, as of the last sweep. Check that the event is still held.
+        var place = EventPlace.log
         var demand = Demand.unknown
         /// Since when the event has exceeded its consumer's share of the memory.
         var overShareSince: Instant?
@@ -201,11 +203,12 @@ package struct Retention: Service {
                 let tracked = inLog.first?.position == position ? inLog.removeFirst() : nil
                 guard tx.events.holds(position) else { continue }
                 let consumer = consumers.find(position, tx).waiting.first
-                guard consumer != nil || tracked.map({ Self.isReserved(tx.retention.rules.all[$0.rule], tx) }) == true
-                else { continue }
+                let isReserved = tracked.map { Self.isReserved(tx.retention.rules.all[$0.rule], tx) } ?? false
+                let place = EventPlace.evicted(isPending: consumer != nil, isReserved: isReserved)
+                guard place.isKept else { continue }
                 kept.append(
                     Tracked(
-                        position: position, rule: tracked?.rule ?? Self.rule(at: position, tx),
+                        position: position, rule: tracked?.rule ?? Self.rule(at: position, tx), place: place,
                         demand: consumer.map { .pending($0) } ?? .unknown))
                 newBytes += tx.events.byteCount(at: position)
             }
@@ -225,11 +228,11 @@ package struct Retention: Service {
         defer { sweep = current }
         var budget = Self.eventsPerTurn
         for at in (inLog.startIndex..<inLog.partitionPoint { $0.position >= current.end }).reversed().prefix(budget) {
-            current.visit(&inLog[at], isKept: false, &consumers, tx)
+            current.visit(&inLog[at], &consumers, tx)
             budget -= 1
         }
         for at in (0..<kept.partitionPoint { $0.position >= current.end }).reversed().prefix(budget) {
-            current.visit(&kept[at], isKept: true, &consumers, tx)
+            current.visit(&kept[at], &consumers, tx)
             budget -= 1
         }
         return budget > 0
@@ -287,6 +290,31 @@ package struct Retention: Service {
                     )
                 }
             }
+        }
+    }
+
+    /// Checks the lists as a whole, and one event of each, which changes with the time.
+    package func checkInvariants(_ tx: borrowing Transaction) {
+        precondition(
+            tx.retention.keptCount <= kept.count,
+            "\(tx.retention.keptCount) events are kept in memory, but sweeps visit only \(kept.count)")
+        precondition(
+            tx.retention.archivedThrough != nil || spill == nil && spilled == 0,
+            "a node without an archive has spilled \(spilled) pending events, or is about to")
+        let (turn, start) = (Int(truncatingIfNeeded: tx.now.microseconds >> 1), tx.events.positions.lowerBound)
+        if !kept.isEmpty {
+            let at = turn % kept.count
+            let next = at + 1 < kept.count ? kept[at + 1].position : start
+            precondition(
+                kept[at].place.isKept && kept[at].position < next,
+                "the kept event at \(kept[at].position) is \(kept[at].place), and is followed by \(next)")
+        }
+        if !inLog.isEmpty {
+            let at = inLog.startIndex + turn % inLog.count
+            let next = at + 1 < inLog.endIndex ? inLog[at + 1].position : trackedThrough
+            precondition(
+                inLog[at].place == .log && start <= inLog[at].position && inLog[at].position < next,
+                "the event at \(inLog[at].position) is \(inLog[at].place), and should be in \(start)..<\(next)")
         }
     }
 

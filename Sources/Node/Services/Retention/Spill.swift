@@ -5,7 +5,7 @@ import Gossip
 /// Moves pinned events of queue groups out of memory, in batches. The archive has stored them already, but it reads each batch back
 /// first. The groups then declare the events as spilled, and this node releases them.
 ///
-/// A node without an archive releases only events that a peer has spilled.
+/// A peer's archive does not count: a write may have asked for this node's copy. So a node without an archive spills nothing.
 struct Spill: Sendable {
     /// The limits of one batch, and the maximum number of releases per event loop iteration.
     private static let batchEvents = 16_384, batchBytes = 16 << 20, eventsPerTurn = 4_096
@@ -34,7 +34,6 @@ struct Spill: Sendable {
     }
 
     mutating func advance(_ tx: inout Transaction) {
-        if tx.retention.archivedThrough == nil { confirmed += exchange(&unchecked, with: []) }
         if !confirmed.isEmpty {
             let positions = confirmed.prefix(Self.eventsPerTurn)
             confirmed = confirmed.dropFirst(positions.count)
@@ -61,7 +60,7 @@ struct Spill: Sendable {
             events.append((position, waiting))
             for group in waiting { lasts[group, default: VersionVector()].advance(name.log, to: name.sequence) }
         }
-        for (group, last) in lasts.sorted(by: { $0.key < $1.key }) where tx.retention.archivedThrough != nil {
+        for (group, last) in lasts.sorted(by: { $0.key < $1.key }) {
             consumers.spill(group, through: last, &tx)
         }
         events.removeAll { position, groups in !groups.allSatisfy { consumers.isSpilled(position, of: $0, tx) } }

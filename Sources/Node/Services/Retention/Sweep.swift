@@ -105,7 +105,7 @@ struct Sweep: Sendable {
 
     /// Whether the result can change without any new event or progress.
     var isProvisional: Bool {
-        !filters.isEmpty || isWaitingToDrop || untalliedBytes > 0 && !spillable.isEmpty && archiveLimit != nil
+        !filters.isEmpty || isWaitingToDrop || untalliedBytes > 0 && !spillable.isEmpty
     }
 
     /// The events to spill, by group. A group starts early, so that it is done before its share of the memory is full.
@@ -125,9 +125,7 @@ struct Sweep: Sendable {
         } ?? false
     }
 
-    mutating func visit(
-        _ event: inout Retention.Tracked, isKept: Bool, _ consumers: inout Consumers, _ tx: borrowing Transaction
-    ) {
+    mutating func visit(_ event: inout Retention.Tracked, _ consumers: inout Consumers, _ tx: borrowing Transaction) {
         let (position, rule, policy) = (event.position, event.rule, policies[event.rule])
         end = position
         guard tx.events.holds(position) else { return hasRemovals = true }
@@ -139,37 +137,32 @@ struct Sweep: Sendable {
         if let expiryMs, !isExpired {
             nextExpiryMs = min(nextExpiryMs ?? expiryMs, max(expiryMs, tx.nowMs + (nowMs == nil ? 1_000 : 0)))
         }
-        let share = bytes + Self.overheadBytes
-        let isUnreserved =
-            isKept
-            && (!isReserved[rule]
-                || totals.reserved.bytes[rule, default: 0] + share
-                    > last.reserved.allowance(of: rule, limit: reserveLimit))
+        let (share, isPastLimit) = (bytes + Self.overheadBytes, isOversized || isExpired)
+        let fitsReserve =
+            event.place.isKept && isReserved[rule]
+            && totals.reserved.bytes[rule, default: 0] + share <= last.reserved.allowance(of: rule, limit: reserveLimit)
         // A known answer is checked again before the event is removed, because a consumer may have appeared since.
-        let isAtRisk = isOversized || isExpired || isUnreserved
+        let isAtRisk = isPastLimit || event.place.isKept && !fitsReserve
         if isAtRisk || event.demand != .unknown || policy.maxBytes != nil || policy.untilAcknowledged {
             update(&event, isAtRisk: isAtRisk, &consumers, tx)
         }
+        let place: EventPlace
         if case .pending(let consumer) = event.demand {
-            guard
-                retains(
-                    &event, Backlog(consumer: consumer, rule: rule), isKept: isKept,
-                    isPastLimit: isOversized || isExpired, consumers, tx)
-            else {
-                if Self.reportsDeletion(of: stamp, tx) || ownDrops.contains(position) {
-                    for other in consumers.find(position, tx).waiting { dropped[other, default: 0] += 1 }
-                }
-                if policy.whenFull == .drop { droppedPositions.insert(position) }
-                return delete(position, stamp, rule: isOversized ? rule : nil)
-            }
-        } else if isOversized || isExpired || policy.untilAcknowledged && event.demand == .finished {
-            return delete(position, stamp, rule: isOversized ? rule : nil)
-        } else if isUnreserved {
+            let backlog = Backlog(consumer: consumer, rule: rule)
+            place = visitPending(&event, backlog, isPastLimit: isPastLimit, &consumers, tx)
+        } else {
+            place = event.place.whenIdle(
+                policy, isPastLimit: isPastLimit, isFinished: event.demand == .finished, fitsReserve: fitsReserve)
+        }
+        switch place {
+        case .deleted: return delete(position, stamp, rule: isOversized ? rule : nil)
+        case .archived:
             hasRemovals = true
             return released.append(position)
-        } else if isKept {
-            totals.reserved.add(share, to: rule)
+        case .reserved: totals.reserved.add(share, to: rule)
+        case .log, .pinned: break
         }
+        event.place = place
         totals.bytes += bytes
         if position >= tx.retention.archivedThrough ?? .max { usage[rule].unarchivedBytes += bytes }
     }
@@ -186,13 +179,12 @@ struct Sweep: Sendable {
         event.demand = waiting.first.map { .pending($0) } ?? (hasAny ? .finished : .none)
     }
 
-    /// Counts a pending event. Returns false if it has to be dropped.
-    private mutating func retains(
-        _ event: inout Retention.Tracked, _ backlog: Backlog, isKept: Bool, isPastLimit: Bool,
-        _ consumers: borrowing Consumers,
+    /// Applies the limits to a pending event, counts it, and returns its next place.
+    private mutating func visitPending(
+        _ event: inout Retention.Tracked, _ backlog: Backlog, isPastLimit: Bool, _ consumers: inout Consumers,
         _ tx: borrowing Transaction
-    ) -> Bool {
-        let position = event.position
+    ) -> EventPlace {
+        let (position, isKept) = (event.position, event.place.isKept)
         let (consumer, policy, bytes) = (backlog.consumer, policies[backlog.rule], tx.events.byteCount(at: position))
         let share = bytes + Self.overheadBytes
         let maySpill = isKept && policy.whenFull == .refuse && consumers.maySpill(position, of: consumer, tx)
@@ -209,27 +201,37 @@ struct Sweep: Sendable {
         if position >= tx.retention.archivedThrough ?? .max { sizes[backlog.rule].unarchived += bytes }
         let pendingBytes = max(
             sizes[backlog.rule].pending + bytes, sizes[backlog.rule].unarchived + archivedBytes[backlog, default: 0])
-        let isOversized = pendingBytes > policy.maxBytes ?? .max
+        var limits = PendingLimits(isPastLimit: isPastLimit, isBacklogOversized: pendingBytes > policy.maxBytes ?? .max)
         event.overShareSince = isOverShare ? event.overShareSince ?? tx.now : nil
-        if policy.whenFull == .drop {
-            if isPastLimit { return false }
-            if let since = event.overShareSince {
-                guard tx.now.milliseconds(since: since) < Self.dropDelayMs(of: tx.events.stamp(at: position), tx) else {
-                    ownDrops.insert(position)
-                    return false
-                }
-                isWaitingToDrop = true
-            }
-        } else if isOverShare || isOversized {
+        if let since = event.overShareSince {
+            // Only drops take turns.
+            let delayMs = policy.whenFull == .drop ? Self.dropDelayMs(of: tx.events.stamp(at: position), tx) : 0
+            limits.memory = .exceeded(isOwnTurn: tx.now.milliseconds(since: since) >= delayMs)
+        }
+        var refusal: (overflow: Overflow, filter: Filter)?
+        let verdict = limits.verdict(policy.whenFull) {
             let overflow = tx.retention.withAddress(at: position) { Overflow(consumer, kind: $0, address: $1.array) }
-            guard let overflow, let filter = consumers.filterToRefuse(overflow, tx) else { return false }
-            filters[backlog] = filter
-            if isOverShare { pinning[backlog] = overflow }
+            if let overflow, let filter = consumers.filterToRefuse(overflow, tx) { refusal = (overflow, filter) }
+            return refusal != nil
+        }
+        switch verdict {
+        case .keep: break
+        case .awaitTurn: isWaitingToDrop = true
+        case .refusePublishers:
+            filters[backlog] = refusal?.filter
+            if isOverShare { pinning[backlog] = refusal?.overflow }
+        case .drop, .dropHere:
+            if verdict == .dropHere { ownDrops.insert(position) }
+            if verdict == .dropHere || Self.reportsDeletion(of: tx.events.stamp(at: position), tx) {
+                for other in consumers.find(position, tx).waiting { dropped[other, default: 0] += 1 }
+            }
+            if policy.whenFull == .drop { droppedPositions.insert(position) }
+            return .deleted
         }
         totals.hasPending = true
         sizes[backlog.rule].pending += bytes
         if isKept { totals.pinned.add(share, to: consumer) }
-        return true
+        return isKept ? .pinned : .log
     }
 
     /// `rule` is set if the event exceeds that rule's `max_bytes`, so that its older events in the archive do too.

@@ -246,7 +246,9 @@ package struct EventIndex: Sendable {
         update(position) { $0.flags.formUnion(freesID ? [.deleted, .forgotten] : .deleted) }
     }
 
-    func isDeleted(_ position: Int) -> Bool { position < records.end && self[position].flags.contains(.deleted) }
+    package func isDeleted(_ position: Int) -> Bool {
+        position < records.end && self[position].flags.contains(.deleted)
+    }
 
     /// Exempts events from the next `drop`. Their positions must be ascending, and after those kept before.
     mutating func keep(_ positions: [Int]) {
