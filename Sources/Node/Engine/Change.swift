@@ -68,6 +68,10 @@ package enum Occurrence: Sendable {
     case eventsDropped(EntrySet)
     /// The result of `RetentionView.readBacklog`.
     case backlogRead(BacklogPage, for: BacklogReader)
+    /// The result of `RetentionView.search`; nil if the archive cannot be read now.
+    case archiveSearched(ArchivePage?, ticket: Int)
+    /// A round of copying has added events from peers to this node's archive.
+    case historyCopied
     /// The result of `RetentionView.confirmArchived`.
     case archiveConfirmed(EntrySet)
     /// This node's archive has removed purged or erased events from spilled backlogs.

@@ -11,6 +11,7 @@ struct ArchiveClient: Sendable {
         case storeCopy(entries: Int)
         case maintain
         case search(ArchiveQuery, rulesVersion: Int)
+        case backgroundSearch(ticket: Int)
         case replay(SessionID)
         case copy(for: ReplicaID, request: UInt64)
         case backlog(BacklogReader)
@@ -186,6 +187,10 @@ extension Engine {
             history.archive?.maintenanceDue = reaction.now.advanced(milliseconds: pauseMs)
         case .storeCopy(let entries): storedCopy(failure == nil ? entries : nil, now: reaction.now)
         case .search(let query, let version): answer(query, result.outcome, rulesVersion: version, now: reaction.now)
+        case .backgroundSearch(let ticket):
+            var page: ArchivePage?
+            if case .page(let found) = result.outcome { page = found }
+            notifications.occurrences.append(.archiveSearched(page, ticket: ticket))
         case .replay(let session): replayed(result, to: session, &reaction)
         case .copy(let peer, let request): sendCopy(result.outcome, to: peer, request: request, &reaction)
         case .backlog(let reader):
@@ -198,7 +203,8 @@ extension Engine {
             notifications.occurrences.append(.archiveConfirmed(entries))
         }
         switch purpose {
-        case .search, .replay, .backlog, .confirm: if failure != nil { history.archive?.failedReads += 1 }
+        case .search, .backgroundSearch, .replay, .backlog, .confirm:
+            if failure != nil { history.archive?.failedReads += 1 }
         case .store, .storeCopy, .maintain, .copy: break
         }
         if history.archive?.jobs.count == ArchiveClient.maximumReads - 1 { notifications.wakeups.append(.archive) }

@@ -28,6 +28,8 @@ struct HistoryCopying: Sendable {
     /// Whether missing entries may still arrive soon. Replays wait for them instead of reporting a gap.
     fileprivate(set) var isActive = true
     fileprivate(set) var copied = 0
+    /// `copied` when the last round ended.
+    fileprivate var announced = 0
     /// The peers that have nothing more in this round.
     fileprivate var exhausted: Set<ReplicaID> = []
     /// The peer that was asked last, until it has responded.
@@ -54,7 +56,13 @@ extension Engine {
     /// Requests the next page, or ends the round.
     mutating func advanceCopying(_ reaction: inout Reaction) {
         guard var copying = history.archive?.copying else { return }
-        defer { history.archive?.copying = copying }
+        defer {
+            if !copying.isActive, copying.announced < copying.copied, copying.peer == nil {
+                copying.announced = copying.copied
+                notifications.occurrences.append(.historyCopied)
+            }
+            history.archive?.copying = copying
+        }
         let now = reaction.now
         if copying.peer.take() != nil { copying.failures += 1 }
         copying.due = now.advanced(milliseconds: 100)

@@ -62,6 +62,13 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Sets the usage of each rule.
     package func report(_ usage: [RuleUsage]) { engine.history.usage = usage }
 
+    /// Starts a search of the archive for background work, without checking any grant. The result is an
+    /// `Occurrence.archiveSearched`. Call it only if the node has an archive, and limit the searches that run at once.
+    package func search(_ query: ArchiveQuery, ticket: Int) {
+        engine.history.archive?.reads += 1
+        engine.submit(.search(query), for: .backgroundSearch(ticket: ticket), &reaction)
+    }
+
     // MARK: - Backlogs in the archive
 
     /// Sets or removes a queue group's hold.

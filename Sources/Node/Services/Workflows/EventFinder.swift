@@ -4,7 +4,8 @@ import Gossip
 import JSON
 import Kit
 
-/// Finds the events that the parts of one execution wait for, among those that its authors may read.
+/// Finds the events that the parts of one execution wait for, in memory and in the archive, among those that its
+/// authors may read.
 struct EventFinder {
     /// The allowance for clock skew: without a correlation id, another node's event may predate the execution by this
     /// much.
@@ -12,55 +13,111 @@ struct EventFinder {
     /// The most events that are considered for one correlation id or topic.
     private static let maximumCandidates = 10_000
 
+    private let id: Name
     private let since: HybridTimestamp
     private let mandate: Mandate
+    /// No response precedes its execution.
+    private var isForResponses = false
     /// The candidates for each correlation id, and for each topic without one. Many parts may wait for the same.
     private var correlated: [Name: [Int]] = [:]
     private var onTopic: [Name: [Int]] = [:]
 
     /// The events that have ended a wait of the execution.
     private var consumed: Set<UUID> = []
-
-    init(since: HybridTimestamp, _ mandate: Mandate) { (self.since, self.mandate) = (since, mandate) }
+    /// Whether `consumed` has events whose outcome is not written yet.
+    private var hasTaken = false
+    /// Whether the last call has found nothing because the archive has yet to respond. The execution is checked again then.
+    private(set) var isPending = false
 
     /// The waits in the calls of `caller` count as waits of that execution.
     init(for execution: Execution, calledBy caller: Execution?, _ mandate: Mandate) {
-        self.init(since: (caller ?? execution).created, mandate)
+        (id, since, self.mandate) = (execution.id, (caller ?? execution).created, mandate)
         consumed = caller?.calls.consumedEvents ?? []
         if execution.waitCount > 1 { consumed.formUnion(execution.consumedEvents) }
     }
 
+    /// A finder for the responses to an execution's requests, which consume nothing.
+    init(forResponsesTo execution: Execution, _ mandate: Mandate) {
+        (id, since, self.mandate) = (execution.id, execution.created, mandate)
+        isForResponses = true
+    }
+
     /// The event that ends a wait. No other wait of the execution gets it.
-    mutating func take(for part: Execution.Part, untilMs: UInt64 = .max, _ tx: borrowing Transaction) -> JSONValue? {
-        let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, tx)
-        if let id = event?["id"]?.string.flatMap({ UUID($0) }) { consumed.insert(id) }
+    mutating func take(
+        for part: Execution.Part, untilMs: UInt64 = .max, _ archive: inout ArchivedWaits, _ tx: borrowing Transaction
+    ) -> JSONValue? {
+        let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, &archive, tx)
+        if let id = event?["id"]?.string.flatMap({ UUID($0) }) {
+            consumed.insert(id)
+            hasTaken = true
+        }
         return event
     }
 
     /// The first unconsumed event on a topic or pattern with a correlation id, or without one the first since the
-    /// execution began. Events after `untilMs` do not count, and with `agent` only those from that source do.
+    /// execution began. Events after `untilMs` do not count. With `agent`, only those from that source do.
     mutating func first(
         on topic: Name, correlation: Name?, from agent: Name? = nil, untilMs: UInt64 = .max,
-        _ tx: borrowing Transaction
+        _ archive: inout ArchivedWaits, _ tx: borrowing Transaction
     ) -> JSONValue? {
+        isPending = false
         guard let pattern = AddressPattern(topic.canonical) else { return nil }
+        let isAnyAge = correlation != nil && !isForResponses
+        let startMs = isAnyAge ? 0 : since.milliseconds - min(since.milliseconds, Self.earlyMs)
+        let wanted = correlation?.canonical
+        let (archived, isSearching) = archive.first(
+            ArchivedWaits.Key(topic: topic, correlation: correlation), of: id,
+            searching: wanted.map { .correlation($0) } ?? Self.searchKey(pattern),
+            after: HybridTimestamp(time: startMs << 16, replica: ReplicaID(0)), keepsPage: hasTaken, tx
+        ) { event in
+            let json = event.json
+            guard event.view.kind == .bus, pattern.matches(json.span.bytes.extracting(event.view.address)),
+                !consumed.contains(event.view.id), correlation != nil || isRecent(event.stamp)
+            else { return false }
+            return isUsable(FoundEvent(event), from: agent, tx)
+        }
+        isPending = isSearching
+        guard !isSearching else { return nil }
         let positions = correlation.map { candidates(correlation: $0, tx) } ?? candidates(on: topic, pattern, tx)
         tx.meter.charge(steps: positions.count / 8)
+        var oldest = archived.map { FoundEvent($0) }
         for position in positions {
             guard tx.retention.withAddress(at: position, { $0 == .bus && pattern.matches($1) }) == true,
-                tx.events.index.id(at: position).map(consumed.contains) == false,
-                tx.wallMs(of: tx.events.stamp(at: position)) <= untilMs
+                tx.events.index.id(at: position).map(consumed.contains) == false
             else { continue }
-            let event = tx.events.read(at: position, for: mandate.starter) { json -> JSONValue? in
-                guard let view = EventView(json),
-                    agent.map({ Self.isSource(Name(canonical: json.extracting(view.agent)) ?? "", $0) })
-                        ?? true
-                else { return nil }
-                return tx.meter.parse(json)
-            }
-            if let event, mandate.mayRead(position, tx) { return event }
+            let event = FoundEvent(at: position, tx.events)
+            if let oldest, oldest.stamp < event.stamp { break }
+            guard tx.wallMs(of: event.stamp) <= untilMs, isUsable(event, from: agent, tx) else { continue }
+            oldest = event
+            break
         }
-        return nil
+        guard let oldest, tx.wallMs(of: oldest.stamp) <= untilMs else { return nil }
+        return tx.events.read(oldest, for: mandate.starter, tx.meter.parse)
+    }
+
+    /// Whether the authors may read an event, and it has the right source.
+    private func isUsable(_ event: FoundEvent, from agent: Name?, _ tx: borrowing Transaction) -> Bool {
+        let hasSource = tx.events.read(event, for: mandate.starter) { json in
+            agent.map { agent in
+                EventView(json).map { Self.isSource(Name(canonical: json.extracting($0.agent)) ?? "", agent) } ?? false
+            } ?? true
+        }
+        return hasSource == true && mandate.mayRead(event, tx)
+    }
+
+    /// Whether an event counts as published since the execution began.
+    private func isRecent(_ stamp: HybridTimestamp) -> Bool {
+        stamp.replica == since.replica ? stamp > since : stamp.milliseconds + Self.earlyMs > since.milliseconds
+    }
+
+    private static func filter(_ pattern: AddressPattern) -> Filter {
+        var filter = Filter.everySEMPEvent
+        (filter.kind, filter.address) = (.bus, pattern)
+        return filter
+    }
+
+    private static func searchKey(_ pattern: AddressPattern) -> SearchKey {
+        pattern.address.map { .address(.bus, $0) } ?? .filter(filter(pattern))
     }
 
     /// Whether a source is an agent. Some SDKs give each process the agent's name, a hyphen and 8 hexadecimal digits.
@@ -77,21 +134,15 @@ struct EventFinder {
 
     private mutating func candidates(on topic: Name, _ pattern: AddressPattern, _ tx: borrowing Transaction) -> [Int] {
         if let known = onTopic[topic] { return known }
-        var filter = Filter.everySEMPEvent
-        (filter.kind, filter.address) = (.bus, pattern)
         let all =
             pattern.address.map { tx.events.index.candidates(.bus, address: $0.span.bytes) }
-            ?? tx.events.index.positions(from: 0, wanting: [filter]).filter { tx.events.index.isCanonical($0) }
+            ?? tx.events.index.positions(from: 0, wanting: [Self.filter(pattern)]).filter {
+                tx.events.index.isCanonical($0)
+            }
             .reversed()
         tx.meter.charge(steps: all.count / 2)
         let recent = Self.oldestFirst(
-            all.filter {
-                let stamp = tx.events.stamp(at: $0)
-                return stamp.replica == since.replica
-                    ? stamp > since : stamp.milliseconds + Self.earlyMs > since.milliseconds
-            }.suffix(
-                Self.maximumCandidates),
-            tx)
+            all.filter { isRecent(tx.events.stamp(at: $0)) }.suffix(Self.maximumCandidates), tx)
         onTopic[topic] = recent
         return recent
     }

@@ -141,10 +141,11 @@ struct StepSource: WorkSource {
         guard let (execution, part) = try? find(task, tx),
             let mandate = try? workflows.service.mandate(of: execution.terms, tx)
         else { return nil }
-        var events = EventFinder(since: execution.created, mandate)
+        var events = EventFinder(forResponsesTo: execution, mandate)
         let asked = execution.correlation(part, attempt: attempt)
-        guard let data = events.first(on: Workflows.answerTopic, correlation: asked, from: part.target, tx)?["data"]
-        else { return nil }
+        let event = events.first(
+            on: Workflows.answerTopic, correlation: asked, from: part.target, &workflows.service.archivedWaits, tx)
+        guard let data = event?["data"] else { return nil }
         let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
         return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)
     }

@@ -19,6 +19,7 @@ extension Workflows {
             if let parent = index.all[key]?.parent { wake(parent, &tx) }
             index.note(key, nil)
             expiredWaits.note(key, [])
+            archivedWaits.forget(key)
             listeners.remove(key)
             requesters.remove(key)
             taskChanges.documents.append(key)
@@ -137,6 +138,7 @@ extension Workflows {
             if parent.call == nil || entry.isAwaited { wake(parent, &tx) }
         }
         guard let end = execution.end else { return }
+        if execution.expiredWaits.isEmpty, !execution.awaitsLateAnswers { archivedWaits.forget(key) }
         tx.wake(Self.end(of: key))
         if before?.status.isFinal == false, end.stamp.replica == tx.cluster.myLog { export(execution, &tx) }
     }
@@ -156,7 +158,9 @@ extension Workflows {
                 if case .workflow = execution.work(part) { outcome = self.outcome(ofChildFor: part, execution, tx) }
                 if case .event = execution.work(part) {
                     if events == nil { events = eventFinder(for: execution, mandate, tx) }
-                    outcome = events?.take(for: part, tx).map { .value($0) }
+                    outcome = events?.take(for: part, &archivedWaits, tx).map { .value($0) }
+                    // The wait must not time out while the archive may have its event.
+                    if events?.isPending == true { continue }
                 }
             }
             found.append((part, outcome))

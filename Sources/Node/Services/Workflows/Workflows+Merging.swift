@@ -78,7 +78,7 @@ extension Workflows {
         else { return false }
         var events = eventFinder(for: execution, mandate, tx)
         for (part, untilMs) in execution.expiredWaits {
-            let event = events.take(for: part, untilMs: untilMs, tx)
+            let event = events.take(for: part, untilMs: untilMs, &archivedWaits, tx)
             if let event { effects += decider.revise(part, to: .value(event)) }
         }
         return try carryOut(effects, of: decider, &tx)

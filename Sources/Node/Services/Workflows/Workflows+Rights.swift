@@ -64,9 +64,9 @@ struct Mandate: Sendable {
         return nil
     }
 
-    /// Whether every author may see the event at a position.
-    func mayRead(_ position: Int, _ tx: borrowing Transaction) -> Bool {
-        for caller in callers where !tx.events.isReadable(position, for: caller) { return false }
+    /// Whether every author may see an event.
+    func mayRead(_ event: FoundEvent, _ tx: borrowing Transaction) -> Bool {
+        for caller in callers where !tx.events.isReadable(event, for: caller) { return false }
         return !callers.isEmpty
     }
 }

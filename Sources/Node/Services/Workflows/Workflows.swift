@@ -67,6 +67,7 @@ package struct Workflows: Service {
     var requesters: Set<Name> = []
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
+    var archivedWaits = ArchivedWaits()
     var counters = (started: 0, ended: 0, failed: 0, refused: 0, dropped: 0)
 
     package init() {}
@@ -479,6 +480,7 @@ package struct Workflows: Service {
         awaited.note(change)
         if authors.note(change) {
             cache.widenChanges()
+            archivedWaits.restart()
             documents.recheckLive()
             schedules.recheckLive()
         }
@@ -486,6 +488,7 @@ package struct Workflows: Service {
         case .everything:
             (index, expiredWaits) = (ExecutionIndex(), ExpiredWaits())
             parsed = ParsedWorkflows()
+            archivedWaits.restart()
             (cache, agendas) = (ExecutionCache(), [:])
         case .event(let event):
             func name(at range: Range<Int>) -> Name? {
@@ -519,9 +522,20 @@ package struct Workflows: Service {
         // The report after a partition needs all parts.
         if case .membersChanged = occurrence { cache.widenChanges() }
         if case .stored(.execution, let key) = occurrence { tx.wake(Self.callEnded(of: key)) }
+        if case .historyCopied = occurrence { for key in archivedWaits.restart() { recheckWaits(of: key) } }
+        if case .archiveSearched(let page, let ticket) = occurrence,
+            let key = archivedWaits.receive(page, ticket: ticket, now: tx.now)
+        {
+            recheckWaits(of: key)
+        }
     }
 
-    package mutating func advance(_ tx: inout Transaction) { forgetOldest(&tx) }
+    package mutating func advance(_ tx: inout Transaction) {
+        archivedWaits.advance(tx)
+        forgetOldest(&tx)
+    }
+
+    package var wake: Instant? { archivedWaits.wake }
 
     // MARK: - Metrics
 
