@@ -70,7 +70,24 @@ enum ReadConsistency {
 
 extension Cluster {
     /// Compares a node's other read endpoints with the full lists in its final state.
+    ///
+    /// Reads take simulated time, in which a short log may evict events, or an archive may gain or drop some. A mismatch therefore
+    /// counts only if the full lists are still the same afterwards, or keep changing.
     func checkReadConsistency(of node: Node, _ finalState: FinalState, _ events: [JSON]) throws(Violation) {
+        var (state, events, retries) = (finalState, events, options.keptEntries > 0 ? 3 : 0)
+        while true {
+            do throws(Violation) { return try compareReads(of: node, state, events) } catch {
+                guard retries > 0, violation == nil else { throw error }
+                let later = try self.finalState(of: node)
+                guard later.pages != state.pages || later.topics.map(\.body) != state.topics.map(\.body) else {
+                    throw error
+                }
+                (state, events, retries) = (later, try FinalStateInvariants.events(later), retries - 1)
+            }
+        }
+    }
+
+    private func compareReads(of node: Node, _ finalState: FinalState, _ events: [JSON]) throws(Violation) {
         for scope in ClientPool.scopes {
             let list = try array(node, .get("/api/events/scope/\(scope)?limit=200"))
             try ReadConsistency.part(list, of: events, where: "scope", is: scope, most: 200)
