@@ -48,6 +48,21 @@ package struct FoundEvent: Sendable {
     fileprivate init(stamp: HybridTimestamp, source: Source) { (self.stamp, self.source) = (stamp, source) }
 }
 
+/// Recognizes the copies of an event among search results. An id that is used again after the deduplication window is a new event.
+struct SeenEvents {
+    private var timesMs: [UUID: [UInt64]] = [:]
+
+    /// Returns false for a copy of an event that was inserted before.
+    @discardableResult mutating func insert(_ id: UUID, _ stamp: HybridTimestamp) -> Bool {
+        let ms = stamp.milliseconds
+        if timesMs[id]?.contains(where: { max($0, ms) - min($0, ms) <= EventIndex.sameEventMs }) == true {
+            return false
+        }
+        timesMs[id, default: []].append(ms)
+        return true
+    }
+}
+
 /// One page of search results, newest first.
 package struct EventPage {
     /// The step limit of one search. The rest of the request's budget is left for the response.
@@ -72,14 +87,15 @@ extension Transaction {
         let end = page.events.count == most ? page.events.last?.stamp : page.next
         guard mayHaveArchived(from: end?.time ?? 0) else { return page }
         let older = try archived(ArchiveQuery(key, before: before, most: most))
-        var ids = Set(
-            page.events.compactMap { event -> UUID? in
-                if case .memory(let position) = event.source { engine.index.id(at: position) } else { nil }
-            })
+        var seen = SeenEvents()
+        for event in page.events {
+            guard case .memory(let position) = event.source, let id = engine.index.id(at: position) else { continue }
+            seen.insert(id, event.stamp)
+        }
         for event in older.events.reversed() {
             let json = event.json
             guard matches(event.view, json.span.bytes), engine.mayRead(event.view, json.span.bytes, for: caller),
-                ids.insert(event.view.id).inserted
+                seen.insert(event.view.id, event.stamp)
             else { continue }
             page.events.append(FoundEvent(event))
         }

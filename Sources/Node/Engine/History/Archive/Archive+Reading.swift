@@ -14,11 +14,33 @@ extension Archive {
         var readBytes: Int
     }
 
+    /// Two copies of an event are both canonical here if no node remembered both ids when they met. The page has the older one, and
+    /// does not count the other.
     mutating func search(_ query: ArchiveQuery, _ files: inout some ArchiveFiles) throws(Failure) -> ArchivePage {
+        var count = query.most
+        while true {
+            var page = try search(query, atLeast: count, &files)
+            let (found, all) = (page.events.count, query.isAscending ? page.events : page.events.reversed())
+            var seen = SeenEvents()
+            let distinct = all.filter { seen.insert($0.view.id, $0.stamp) }
+            page.events = query.isAscending ? distinct : distinct.reversed()
+            guard distinct.count < query.most else {
+                page.events.removeSubrange(query.most...)
+                page.next = page.events.last?.stamp
+                return page
+            }
+            guard found >= count, page.next != nil else { return page }
+            count = 2 * found
+        }
+    }
+
+    private mutating func search(_ query: ArchiveQuery, atLeast count: Int, _ files: inout some ArchiveFiles)
+        throws(Failure) -> ArchivePage
+    {
         let hashes = ArchiveSegment.hashes(query.key)
         let candidates = segments.indices.filter { at in hashes?.contains(where: segments[at].mayContain) ?? true }
-        let limits = Limits(events: query.most, foundBytes: 4 << 20, readBytes: 64 << 20)
-        var page = try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
+        let limits = Limits(events: count, foundBytes: 4 << 20, readBytes: 64 << 20)
+        return try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
             (archive, at, files) throws(Failure) in
             guard case .filter(let filter) = query.key else {
                 var blocks: Set<Int> = []
@@ -29,10 +51,6 @@ extension Archive {
         } isWanted: {
             $0.isCanonical && $0.matches(query.key)
         }
-        guard page.events.count >= query.most else { return page }
-        page.events.removeSubrange(query.most...)
-        page.next = page.events.last?.stamp
-        return page
     }
 
     mutating func replay(
