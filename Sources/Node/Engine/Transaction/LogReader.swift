@@ -61,6 +61,11 @@ package struct LogReader: ~Copyable, EngineView {
     /// The position of the event with an id; nil if the id is unknown. The entry itself may have been dropped.
     package func position(of id: UUID) -> Int? { engine.index.newest(id, log: engine.cluster.log) }
 
+    /// Like `position(of:)`, but nil if a new event with this id would not be a duplicate.
+    package func original(of id: UUID) -> Int? {
+        position(of: id).flatMap { engine.isInWindow($0, reaction) ? $0 : nil }
+    }
+
     /// The local position of the event with this sequence number in a log; nil if this node has not applied it yet, or
     /// retention has dropped it.
     package func eventPosition(log: ReplicaID, sequence: UInt64) -> Int? {

@@ -51,7 +51,7 @@ extension Chats {
         if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
         let draft = try ChatDraft(bytes, chat: id, tx)
         let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
-        guard let known = draft.id.flatMap({ tx.events.position(of: $0) }) else {
+        guard let known = draft.id.flatMap({ tx.events.original(of: $0) }) else {
             try checkMaySend(draft, id, bytes, tx)
             guard let processor else { return try store(draft, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)

@@ -119,6 +119,7 @@ package struct Replies: Service {
         // Publish the request. Status 200 means that an event with this id already existed, so the client is retrying
         // and the reply may have arrived already. Look for it before waiting.
         if try tx.posting.post(event.encoded().span.bytes).status == 200 {
+            if let answer = try Self.archivedAnswer(request, tx) { return answer }
             let candidates = tx.events.index.candidates(trace: request.correlation.canonical.span.bytes)
             let replies = try Self.replies(to: request, among: candidates, tx)
             let first = replies.min { tx.events.stamp(at: $0) < tx.events.stamp(at: $1) }
@@ -205,6 +206,25 @@ package struct Replies: Service {
     private static func answer(_ request: Pending, at position: Int, _ tx: borrowing Transaction) -> Answer? {
         tx.events.read(at: position, for: request.hasOwnTopic ? .node : tx.caller) { .ok(Encoded(bytes: $0.array)) }
     }
+
+    /// The first reply in the archive that is newer than the request. It throws to wait for the disk.
+    private static func archivedAnswer(_ request: Pending, _ tx: borrowing Transaction) throws(NodeError) -> Answer? {
+        guard let asked = tx.events.position(of: request.id).map({ tx.events.stamp(at: $0) }),
+            tx.mayHaveArchived(from: asked.time)
+        else { return nil }
+        let query = ArchiveQuery(.correlation(request.correlation.canonical), after: asked, most: archivedCandidates)
+        for event in try tx.archived(query).events where event.view.kind == .bus && event.view.id != request.id {
+            let answer = tx.events.read(FoundEvent(event), for: request.hasOwnTopic ? .node : tx.caller) {
+                json -> Answer? in
+                keys(of: event.view, json).contains(request.key) ? .ok(Encoded(bytes: json.array)) : nil
+            }
+            if let answer { return answer }
+        }
+        return nil
+    }
+
+    /// The most archived events with a request's correlation id that are examined for its reply.
+    private static let archivedCandidates = 1_024
 
     /// The positions of the replies that the client may read.
     private static func replies(

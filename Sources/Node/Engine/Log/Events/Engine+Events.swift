@@ -202,16 +202,15 @@ extension Engine {
         guard let known = index.newest(id, log: cluster.log) else { return nil }
         let isHeld = holds(known)
         let stamp = cluster.log.stamp(at: known)
-        // A deleted event can stay in the log for long. Its id is free again after the deduplication window.
-        if index.isDeleted(known), stamp.milliseconds + EventIndex.sameEventMs < nowMs(reaction) {
-            index.forgetCopies(of: id, through: stamp.time, log: cluster.log)
+        guard isInWindow(known, reaction) else {
+            if index.isDeleted(known) { index.forgetCopies(of: id, through: stamp.time, log: cluster.log) }
             return nil
         }
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
         // Render the client's event with the stored event's metadata. The result is compared with the stored event, or
         // returned in its place if retention has dropped it.
         scratch.removeAll(keepingCapacity: true)
-        _ = draft.render(
+        let view = draft.render(
             bytes, id: id,
             accepted: Acceptance(
                 stamp: stamp, sequence: cluster.log.record(at: known).sequence,
@@ -221,11 +220,15 @@ extension Engine {
         if isHeld { readEvent(at: known) { reaction.bytes.append(copying: $0) } } else { reaction.bytes += scratch }
         let json = start..<reaction.bytes.count
         meter.charge(bytes: 4 * json.count)
-        guard !isHeld || Self.isSameEvent(scratch.span.bytes, reaction.bytes.span.bytes.extracting(json)) else {
+        let isSame =
+            isHeld
+            ? Self.isSameEvent(scratch.span.bytes, reaction.bytes.span.bytes.extracting(json))
+            : index.mayBeSame(known, as: view, scratch.span.bytes)
+        guard isSame else {
             reaction.bytes.removeLast(json.count)
-            throw .conflict(
-                "event \(id.text) already exists with different content; use a new id for a different event")
+            throw .reusedID(id)
         }
+        if !isHeld, dryRun != nil { dryRun?.evictedRepeats.append(scratch) }
         counters.repeated += 1
         guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
         // The caller may not read the stored event, which can have fields that the comparison ignores, such as its
@@ -233,6 +236,48 @@ extension Engine {
         reaction.bytes.removeLast(json.count)
         reaction.bytes += scratch
         return start..<reaction.bytes.count
+    }
+
+    /// Whether a new event with the id of the one at a position is its duplicate: while that is held, and for ten minutes in any
+    /// case. The index may remember an id for much longer, for example while a member is away.
+    func isInWindow(_ position: Int, _ reaction: borrowing Reaction) -> Bool {
+        holds(position) || nowMs(reaction) <= cluster.log.stamp(at: position).milliseconds + EventIndex.sameEventMs
+    }
+
+    /// Compares events that were taken for duplicates with their originals, if only the archive has those. Throws if one differs,
+    /// or to wait for the disk, so call it before any write.
+    mutating func compareWithArchive(_ repeats: [[UInt8]], _ reaction: inout Reaction) throws(NodeError) {
+        guard history.archive != nil else { return }
+        var claims: [UUID: (stamp: HybridTimestamp, json: [UInt8])] = [:]
+        for json in repeats {
+            guard let id = EventView(json.span.bytes)?.id, let known = index.newest(id, log: cluster.log),
+                !holds(known),
+                !index.isDeleted(known)
+            else { continue }
+            claims[id] = (cluster.log.stamp(at: known), json)
+        }
+        guard !claims.isEmpty else { return }
+        let query = ArchiveQuery(.ids(Set(claims.keys)), before: nil, most: claims.count)
+        for original in try archived(query, &reaction).events {
+            guard let (stamp, json) = claims[original.view.id], stamp == original.stamp else { continue }
+            let stored = original.json
+            meter.charge(bytes: 4 * json.count)
+            guard Self.isSameEvent(json.span.bytes, stored.span.bytes) else { throw .reusedID(original.view.id) }
+        }
+    }
+
+    /// Like `postEvent`, for a client that can wait for the archive.
+    @inline(__always) mutating func postComparingWithArchive(
+        _ bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
+        let posted = try postEvent(bytes, &reaction)
+        guard posted.status == 200 else { return posted }
+        do { try compareWithArchive([Array(reaction.bytes[posted.body])], &reaction) } catch {
+            reaction.bytes.removeLast(posted.body.count)
+            counters.repeated -= 1
+            throw error
+        }
+        return posted
     }
 
     /// Whether two copies have the same content, ignoring the fields that the accepting nodes added.
@@ -526,5 +571,11 @@ extension HybridTimestamp {
         } else {
             return nil
         }
+    }
+}
+
+extension NodeError {
+    fileprivate static func reusedID(_ id: UUID) -> NodeError {
+        .conflict("event \(id.text) already exists with different content; use a new id for a different event")
     }
 }

@@ -398,6 +398,15 @@ package struct EventIndex: Sendable {
             + (max(heldStart, records.start)..<records.end).filter { isWanted(records[$0]) }
     }
 
+    /// Compares an event with the little that is remembered of the one at a position: its kind, address and trace.
+    func mayBeSame(_ position: Int, as event: EventView, _ json: RawSpan) -> Bool {
+        let record = self[position]
+        guard record.isEvent else { return true }
+        return record.kind == event.kind
+            && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(event.kind, json.extracting(event.address)))
+            && record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
+    }
+
     /// Whether the event at a position is the canonical copy of its id.
     package func isCanonical(_ position: Int) -> Bool { self[position].isCanonical }
 
