@@ -87,6 +87,26 @@ struct LateGroupTakeover: Scenario {
     }
 }
 
+/// Two cut-off nodes without archives get jobs before their group. One evicts them, and the other still has them when the group
+/// arrives. The consumer is at the first.
+struct LateGroupConsumer: Scenario {
+    static let name = "late-group-consumer"
+    static let invariant = "A consumer gets the jobs that its node had evicted before it knew the group."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(hasDisks: false, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.nodes[2].keptEntries = 10_000
+        try cluster.startTogether()
+        try cluster.isolate([1, 2])
+        try cluster.createGroup()
+        let jobs = try cluster.publishEvictedJobs(4, at: 2)
+        try cluster.healAndConverge()
+        let consumer = cluster.openConsumer(at: 1, maxInFlight: 2)
+        try cluster.drainJobs(jobs + [cluster.publishJob(at: 2)], by: consumer, Self.invariant)
+    }
+}
+
 /// One payment is archived before its execution starts. Others are archived at a cut-off node that does not know their
 /// executions, of which one runs out of time meanwhile.
 struct ArchivedWait: Scenario {
