@@ -194,7 +194,7 @@ extension Engine {
         case .replay(let session): replayed(result, to: session, &reaction)
         case .copy(let peer, let request): sendCopy(result.outcome, to: peer, request: request, &reaction)
         case .backlog(let reader):
-            var page = BacklogPage.failure
+            var page = BacklogPage(.failure)
             if case .backlog(let found) = result.outcome { page = found }
             finishBacklogRead(page, for: reader)
         case .confirm:

@@ -27,6 +27,15 @@ package struct BacklogHold: Equatable, Sendable {
 
 /// A part of a queue group's backlog.
 package struct BacklogPage: Equatable, Sendable {
+    package enum Kind: UInt8, Sendable {
+        /// From the archive or the log, which have every entry of a range.
+        case complete
+        /// From the kept events, between which the node lacks entries.
+        case kept
+        /// The node cannot read the entries now, although it may have them.
+        case failure
+    }
+
     /// The limits at which a page ends. It can exceed them by one block of the archive.
     static let events = 2_048, bytes = 1 << 20
 
@@ -34,26 +43,20 @@ package struct BacklogPage: Equatable, Sendable {
     package var covered = EntrySet()
     /// All canonical events among them that match the group's filter, in stamp order.
     package var events: [ArchivedEvent] = []
-    /// Whether the node cannot read the entries now, although it may have them.
-    package private(set) var isFailure = false
+    package let kind: Kind
 
-    package init() {}
-
-    package static var failure: BacklogPage {
-        var page = BacklogPage()
-        page.isFailure = true
-        return page
-    }
+    package init(_ kind: Kind = .complete) { self.kind = kind }
 
     package func encode(into out: inout [UInt8]) {
-        out.append(isFailure ? 1 : 0)
+        out.append(kind.rawValue)
         covered.encode(into: &out)
         out.append(varint: UInt64(events.count))
         for event in events { event.encode(into: &out) }
     }
 
     package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
-        isFailure = try cursor.u8(bytes) != 0
+        guard let kind = Kind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind of page") }
+        self.kind = kind
         covered = try EntrySet(&cursor, bytes)
         for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
             events.append(try ArchivedEvent(&cursor, bytes))
@@ -117,11 +120,16 @@ extension Engine {
     /// Starts reading a page with the oldest of these entries. The result is an `Occurrence.backlogRead`.
     mutating func readBacklog(_ entries: EntrySet, for reader: BacklogReader, _ reaction: inout Reaction) {
         guard history.archive?.contents?.covered.intersects(entries) == true else {
-            let page = pageInLog(entries)
-            let isOpening = history.archive != nil && history.archive?.contents == nil
-            return finishBacklogRead(page.covered.isEmpty && isOpening ? .failure : page, for: reader)
+            var page = pageInLog(entries)
+            if page.covered.isEmpty {
+                let isOpening = history.archive != nil && history.archive?.contents == nil
+                page = isOpening ? BacklogPage(.failure) : keptPage(entries, abandoning: EntrySet(), reader.filter)
+            }
+            return finishBacklogRead(page, for: reader)
         }
-        guard history.archive?.acceptsReads == true else { return finishBacklogRead(.failure, for: reader) }
+        guard history.archive?.acceptsReads == true else {
+            return finishBacklogRead(BacklogPage(.failure), for: reader)
+        }
         history.archive?.reads += 1
         submit(.backlog(entries, reader.filter), for: .backlog(reader), &reaction)
     }
@@ -149,12 +157,13 @@ extension Engine {
         return page
     }
 
-    /// A page with the oldest events in memory that are among these entries and match a filter. Other entries may be events that
+    /// A page with the oldest kept events that are among these entries and match a filter. Other entries may be events that
     /// this node lacks, so it covers only those that are `abandoned`.
-    func pageInMemory(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
-        var (page, bytes, position) = (BacklogPage(), 0, cluster.log.nextStored(from: 0))
+    func keptPage(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
+        var (page, bytes, position) = (BacklogPage(.kept), 0, cluster.log.nextStored(from: 0))
         page.covered = abandoned
-        while position < index.end {
+        // The kept events of a snapshot are in the log's blocks at first.
+        while position < min(index.end, max(cluster.log.start, cluster.log.unorderedEnd)) {
             defer { position = cluster.log.nextStored(from: position + 1) }
             guard cluster.log.holds(position), case let name = entryName(at: position),
                 entries.contains(name.log, name.sequence), let event = event(at: position, matching: filter)

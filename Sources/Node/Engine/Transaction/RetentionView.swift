@@ -94,9 +94,9 @@ package struct RetentionView: ~Copyable, EngineView {
         engine.readBacklog(entries, for: reader, &reaction)
     }
 
-    /// A page with the oldest events in memory among these entries. It covers them, and the `abandoned` entries between them.
-    package func pageInMemory(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
-        engine.pageInMemory(entries, abandoning: abandoned, filter)
+    /// A page with the oldest kept events among these entries. It covers them, and the `abandoned` entries between them.
+    package func keptPage(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
+        engine.keptPage(entries, abandoning: abandoned, filter)
     }
 
     /// Brings a peer's page up to date with this node's events in memory, purges and erasures.

@@ -101,10 +101,13 @@ extension Queues {
 
     /// The nodes to ask for a page, the first one last.
     private func sources(of entries: EntrySet, _ tx: borrowing Transaction) -> [ReplicaID] {
-        let linked = tx.cluster.linkedPeers.filter { tx.cluster.member($0)?.isDurable == true }
-        let peers = tx.cluster.durablePeers.filter { tx.cluster.isPresent($0) && !linked.contains($0) } + linked
+        var linked = tx.cluster.linkedPeers
+        let unlinked = tx.cluster.durablePeers.filter { tx.cluster.isPresent($0) && !linked.contains($0) }
+        // A peer without a disk has only the events that it has pinned.
+        let firstDurable = linked.partition { tx.cluster.member($0)?.isDurable == true }
+        let peers = linked[..<firstDurable] + unlinked + linked[firstDurable...]
         // A node that is still copying history has the newer entries, but the older ones go first.
-        return tx.retention.hasAll(entries) ? peers + [view.me] : [view.me] + peers
+        return tx.retention.hasAll(entries) ? Array(peers) + [view.me] : [view.me] + Array(peers)
     }
 
     /// Continues after no node has provided a page: with the events in this node's memory, and then with newer events.
@@ -124,7 +127,7 @@ extension Queues {
                 groups[name]?.decider.hasMaximumGaps(in: $0) == true
             }
             let abandoned = isFinal ? unchecked : EntrySet(unchecked.list.filter { crowded.contains($0.replica) })
-            let page = tx.retention.pageInMemory(entries, abandoning: abandoned, filter)
+            let page = tx.retention.keptPage(entries, abandoning: abandoned, filter)
             if !page.covered.isEmpty, use(page, of: name, &adapter, &tx) {
                 groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
                 return
@@ -148,13 +151,13 @@ extension Queues {
         _ entries: EntrySet, filter hash: UInt64, of name: String, for node: ReplicaID, _ tx: borrowing Transaction
     ) {
         guard let filter = groups[name]?.filter, Self.hash(filter) == hash else {
-            return send(.page(.failure, filter: hash), of: name, to: node)
+            return send(.page(BacklogPage(.failure), filter: hash), of: name, to: node)
         }
         tx.retention.readBacklog(entries, for: BacklogReader(group: name, node: node, filter: filter))
     }
 
     mutating func sendPage(_ page: BacklogPage, to reader: BacklogReader, _ tx: borrowing Transaction) {
-        let page = isCongested(reader.node, tx) ? .failure : page
+        let page = isCongested(reader.node, tx) ? BacklogPage(.failure) : page
         send(.page(page, filter: Self.hash(reader.filter)), of: reader.group, to: reader.node)
         isDue = true
     }
@@ -176,9 +179,11 @@ extension Queues {
             return
         }
         tx.retention.complete(&page, filter)
-        guard !use(page, of: name, &adapter, &tx) else { return }
+        // Kept events leave gaps in the progress. If this node has them too, a later source may avoid that.
+        let isUseful = page.kind != .kept || page.events.contains { tx.events.position(of: EntryKey($0.name)) == nil }
+        if isUseful, use(page, of: name, &adapter, &tx) { return }
         groups[name]?.paging?.due = nil
-        if page.isFailure {
+        if page.kind == .failure {
             groups[name]?.paging?.hasFailure = true
         } else {
             groups[name]?.paging?.lacking.insert(node)
