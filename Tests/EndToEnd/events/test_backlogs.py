@@ -8,7 +8,7 @@ from support.events import bus
 from support.history import MIB, PATIENCE_S, SMALL_LOG, create_group, eventually, flood, join_group, publish, segments, segments_with, set_policy, stored
 from support.readers import EventStream
 from support.retention import announced_drops, consume, publish_until_refused, wait_for_acks
-from support.world import MINUTE, call, exists, respond, settle
+from support.world import MINUTE, call, exists, settle
 
 
 def spill(*nodes, on: str = "jobs", group: str = "builders") -> list[str]:
@@ -138,19 +138,29 @@ def test_purged_and_erased_jobs_on_disk_are_counted_once(make_cluster):
     assert dropped(a) == announced_drops(a, "group", "builders") == len(purged) + 1
 
 
-def test_a_node_without_an_archive_reads_its_backlog_from_a_peer(make_cluster, tmp_path):
+def test_a_node_without_an_archive_keeps_its_jobs_and_refuses_publishers(make_cluster, tmp_path):
     cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
     archive, memory = cluster[0], cluster.add(tmp_path / "memory", extra=("--history-bytes", "0")).start()
     cluster.wait_ready()
     create_group(memory, "builders", "jobs")
     settle([archive, memory])
-    jobs = []
-    while len(jobs) < 1_000:
-        # The node refuses jobs while the peer is behind with writing them.
-        reply = respond(memory, "POST", "/api/events?ack=mem:2", bus("jobs", data="x" * 8_000))
-        assert reply.status_code in (201, 507), reply.text
-        jobs += [reply.json()["id"]] if reply.status_code == 201 else []
-    poll(lambda: not exists(memory, f"/api/events/{jobs[0]}"), PATIENCE_S, "the oldest job has left memory")
+    jobs, refusal = publish_until_refused(memory, "jobs")
+    assert "builders" in refusal["message"], refusal
+    poll(lambda: archive.metric("hypha_spilled_total") > 0, PATIENCE_S, "the peer has moved jobs to its archive")
+    settle([archive, memory])
+    archive.kill()
+    assert consume(memory, "builders", "jobs", len(jobs)) == jobs
+    assert memory.metric("hypha_spilled_total") == 0
+
+
+def test_a_new_node_without_an_archive_reads_its_backlog_from_a_peer(make_cluster, tmp_path):
+    cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
+    archive = cluster[0]
+    create_group(archive, "builders", "jobs")
+    jobs = spill(archive)
+    memory = cluster.add(tmp_path / "memory", extra=("--history-bytes", "0")).start()
+    settle([archive, memory])
+    assert not exists(memory, f"/api/events/{jobs[0]}")
 
     # Without the peer, it delivers the newest jobs, and does not skip the others.
     archive.kill()

@@ -6,6 +6,7 @@ See docs/reference/retention.md and docs/internals/archive.md.
 import contextlib
 import json
 import struct
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -32,7 +33,7 @@ from support.history import (
     wait_for_eviction,
 )
 from support.readers import FORMS, Reader, open_reader, post_all
-from support.world import DAY, call, exists, settle
+from support.world import DAY, call, exists, respond, settle
 
 both_forms = pytest.mark.parametrize("form", FORMS)
 
@@ -497,3 +498,39 @@ def test_an_import_with_a_refused_line_exits_with_1(one, tmp_path):
     file = tmp_path / "export.ndjson"
     file.write_text('{"kind": "event"}\n')
     assert data_command("import", file, "--node", one.url).returncode == 1
+
+
+# Other readers of the archive
+
+
+def test_an_archived_event_is_still_compared_with_another_under_its_id(make_cluster):
+    node = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0]
+    event = call(node, "POST", "/api/events", bus("orders", data="first"))
+    retry = bus("orders", data="first", id=event["id"])
+    flood(node)
+    assert respond(node, "POST", "/api/events", retry).status_code == 200
+    assert respond(node, "POST", "/api/events", retry | {"data": "second"}).status_code == 409
+    assert respond(node, "POST", "/api/events", [bus("orders"), retry | {"data": "second"}]).status_code == 409
+    assert stored(node, "orders") == [event["id"]]
+
+
+def test_a_repeated_request_gets_its_archived_reply(make_cluster):
+    node = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0]
+    request = bus("questions", id=str(uuid.uuid4()), correlation_id="q1", response_topic="answers")
+    assert respond(node, "POST", "/api/request?timeout_ms=1", request).status_code == 504
+    reply = call(node, "POST", "/api/events", bus("answers", correlation_id="q1"))
+    flood(node)
+    assert call(node, "POST", "/api/request?timeout_ms=1000", request)["id"] == reply["id"]
+
+
+def test_the_result_of_a_task_includes_its_archived_output(make_cluster):
+    node = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0]
+    call(node, "PUT", "/api/agents/ada", {})
+    call(node, "POST", "/api/tasks", {"id": "essay", "created_by": "ada", "description": "write"})
+    claim = {"agent_id": "ada", "token": call(node, "POST", "/api/tasks/essay/claim", {"agent_id": "ada"})["token"]}
+    call(node, "POST", "/api/tasks/essay/output", claim | {"text": "first "})
+    poll(lambda: stored(node, "hypha.tasks.essay.output"), PATIENCE_S, "the output is published")
+    flood(node)
+    call(node, "POST", "/api/tasks/essay/output", claim | {"text": "second"})
+    call(node, "POST", "/api/tasks/essay/complete", claim)
+    assert call(node, "GET", "/api/tasks/essay")["result"] == "first second"

@@ -29,8 +29,8 @@ private struct ArchiveWorld {
         archive.perform(ArchiveJob(ticket: 1, work, ArchiveContext(limitBytes: 1 << 30)), &files).outcome
     }
 
-    /// Stores one segment, whose events are the first entries of a log.
-    mutating func store(_ numbers: [UInt64], of log: ReplicaID, bytes: Int) {
+    /// Stores one segment, whose events are the first entries of a log. `delay` is added to their times.
+    mutating func store(_ numbers: [UInt64], of log: ReplicaID, bytes: Int, delay: UInt64 = 0) {
         var encoded: [UInt8] = []
         for (at, number) in numbers.enumerated() {
             let data = String(repeating: "x", count: bytes)
@@ -38,7 +38,8 @@ private struct ArchiveWorld {
                 #"{"id":"\#(Self.id(number).text)","topic":"jobs","type":"t","source":"s","data":"\#(data)","timestamp":"2026-01-01T00:00:00.000Z"}"#
                     .utf8)
             ArchivedEvent.encode(
-                EntryName(log: log, sequence: UInt64(at + 1)), time: number, wallMs: 1, isCanonical: true, copies: [],
+                EntryName(log: log, sequence: UInt64(at + 1)), time: number + delay, wallMs: 1, isCanonical: true,
+                copies: [],
                 json: json.span.bytes, into: &encoded)
         }
         let entries = EntrySet([(log, 1, UInt64(numbers.count))])
@@ -119,6 +120,24 @@ struct ArchiveTests {
             }
             #expect(page.events.map(\.time) == (number > 300 ? [] : [number]))
         }
+    }
+
+    @Test(
+        "A search returns the older of two copies in a full page, and both events of an id that was used again",
+        arguments: [false, true])
+    func copies(isReused: Bool) {
+        let delay: UInt64 = isReused ? (EventIndex.sameEventMs + 1) << 16 : 1
+        let expected: [UInt64] = isReused ? [delay + 40, delay + 30, 40] : [40, 30, 20]
+        var world = ArchiveWorld()
+        // Each event has a block of its own.
+        world.store([10, 20, 30, 40], of: ReplicaID(1), bytes: 70_000)
+        world.store([30, 40], of: ReplicaID(2), bytes: 70_000, delay: delay)
+        let query = ArchiveQuery(.address(.bus, Array("jobs".utf8)), before: nil, most: 3)
+        guard case .page(let page) = world.perform(.search(query)) else {
+            Issue.record("the search has failed")
+            return
+        }
+        #expect(page.events.map(\.time) == expected)
     }
 
     @Test("After any damaged byte, a replay is complete or the damage is reported")

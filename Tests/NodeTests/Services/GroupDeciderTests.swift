@@ -283,7 +283,8 @@ struct GroupDeciderTests {
         let messages: [GroupMessage] = [
             .assign(key, attempt: 5_001, SessionID(.max), deadlineMs: 86_400_000), .free(SessionID(3), room: 16),
             .reject(key, attempt: 1, SessionID(1), isGone: true), .ack(entry(1)),
-            .nack(key, attempt: 0, delayMs: 0), .revoke(key, attempt: 1),
+            .nack(key, attempt: 0, delayMs: 0), .revoke(key, attempt: 1), .missing(key),
+            .page(BacklogPage(.failure), filter: 7),
         ]
         var bytes: [UInt8] = []
         for message in messages { message.encode("g", into: &bytes) }

@@ -109,10 +109,10 @@ extension Tasks {
     /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have
     /// the same correlation id, and any client may publish those.
     private func read<Result>(
-        _ position: Int, about task: Name, for reader: Caller, _ tx: borrowing Transaction,
+        _ event: FoundEvent, about task: Name, for reader: Caller, _ tx: borrowing Transaction,
         _ body: (RawSpan) -> Result?
     ) -> Result? {
-        tx.events.read(at: position, for: reader) { json in
+        tx.events.read(event, for: reader) { json in
             guard let view = EventView(json), view.kind == .bus else { return nil }
             let topic = JSONText.text(canonical: json.extracting(view.address))
             let isInput = topic == Self.topic(of: task, .input)
@@ -142,7 +142,8 @@ extension Tasks {
             }
             // The entries of one log have rising positions, so the cursor skips none.
             cursor.advance(entry.log, to: entry.sequence)
-            guard let json = read(position, about: task, for: reader, tx, { $0.array }) else { continue }
+            guard let json = read(FoundEvent(at: position, tx.events), about: task, for: reader, tx, { $0.array })
+            else { continue }
             tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
             events.append((tx.events.stamp(at: position), json))
         }
@@ -155,6 +156,22 @@ extension Tasks {
             .map(\.0)
     }
 
+    /// Like `newestFirst`, with the archived events that may be from a time on. It throws to wait for the disk.
+    private func events(of task: Name, sinceMs: UInt64, _ tx: borrowing Transaction) throws(NodeError) -> [FoundEvent] {
+        let held = newestFirst(task, tx).map { FoundEvent(at: $0, tx.events) }
+        // The attempt may have begun by the clock of another node.
+        let start = HybridTimestamp(time: (sinceMs - min(sinceMs, 60_000)) << 16, replica: ReplicaID(0))
+        guard tx.mayHaveArchived(from: start.time) else { return held }
+        let page = try tx.archived(ArchiveQuery(.correlation(task.canonical), after: start, most: 1 << 16))
+        guard page.next == nil else {
+            throw NodeError(.tooLarge, "the output of task \(task.shown) is too long to join; send `result`")
+        }
+        let known = Set(held.map(\.stamp))
+        return (held + page.events.map { FoundEvent($0) }.filter { !known.contains($0.stamp) }).sorted {
+            $0.stamp > $1.stamp
+        }
+    }
+
     /// The output of one attempt as one text; nil if there is none, or if it is not all text.
     ///
     /// - Throws: 422 if there is too much of it, and 409 if another node has published a part of it.
@@ -162,16 +179,16 @@ extension Tasks {
         -> JSONValue?
     {
         var texts: [String] = []
-        for position in newestFirst(task, tx) {
+        for found in try events(of: task, sinceMs: attempt.startedMs, tx) {
             try tx.meter.require(for: "joining the task's output to a result (send `result` instead)")
-            guard let event = read(position, about: task, for: Self.reader(tx.caller), tx, tx.meter.parse),
+            guard let event = read(found, about: task, for: Self.reader(tx.caller), tx, tx.meter.parse),
                 event["topic"]?.string == Self.topic(of: task, .output), event["type"]?.string == "chunk",
                 event["data"]?["token"] == attempt.token.json,
                 event["source"]?.string.map({ Name($0) }) == attempt.agent
             else { continue }
             guard let text = event["data"]?["text"]?.string else { return nil }
             // Another node may have died with later pieces in its buffer.
-            guard tx.events.stamp(at: position).replica == tx.cluster.myLog else {
+            guard found.stamp.replica == tx.cluster.myLog else {
                 throw .conflict(
                     "the coordinator of task \(task.shown) has changed, so its output may be incomplete; send `result`")
             }
@@ -185,7 +202,8 @@ extension Tasks {
         var found: [Int] = []
         let slice = tx.meter.slice()
         for position in newestFirst(task, tx) where !tx.meter.isOver(slice) {
-            guard let event = read(position, about: task, for: .node, tx, tx.meter.parse) else { continue }
+            guard let event = read(FoundEvent(at: position, tx.events), about: task, for: .node, tx, tx.meter.parse)
+            else { continue }
             guard event["topic"]?.string == Self.topic(of: task, .input) else {
                 if event["topic"]?.string == Self.topic, event["type"]?.string != TaskEvent.Kind.claimed.rawValue {
                     continue
