@@ -81,6 +81,7 @@ extension Cluster {
         }
         node.secrets = secrets(of: node)
         settings.secrets = node.secrets
+        settings.isSafeMode = node.isInSafeMode
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
         if let bytes = options.documentsBytes { settings.documentsBytes = bytes }
@@ -111,6 +112,9 @@ extension Cluster {
         guard nodes[index].state == .up else { return }
         statistics.add(.leaves)
         nodes[index].state = .leaving
+        if !nodes.contains(where: { $0.state == .up && $0.startedAt + 1_000_000 <= now }) {
+            leavesWithoutSuccessor += 1
+        }
         recorder?.note(.leaving(index), at: now)
         feed(nodes[index], .leave)
     }

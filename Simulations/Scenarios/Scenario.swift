@@ -49,7 +49,7 @@ enum Scenarios {
             ]),
         Group(
             "Random fault schedules",
-            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self]),
+            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, SagasOnBothSides.self]),
         Group(
             "Membership and gossip",
             [
@@ -58,10 +58,13 @@ enum Scenarios {
                 RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
             ]),
         Group(
+            "Health",
+            [InboundBlackHole.self, OutboundBlackHole.self, BlockedLinks.self, BlackHoleEverywhere.self]),
+        Group(
             "Crashes and restarts",
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
-                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, StoppedProcess.self,
+                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, SafeMode.self, StoppedProcess.self,
                 SuspendedMachine.self,
             ]),
         Group(
@@ -106,22 +109,25 @@ enum Scenarios {
                 TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
-                ClonedGrants.self, ReusedTaskID.self,
+                ClonedGrants.self, ReusedTaskID.self, CountersThroughRestarts.self, StrictThroughCrashes.self,
             ]),
         Group(
             "Workflows, schedules and votes",
             [
+                UndoOnOneSide.self,
                 ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,
                 FinishedWhileOff.self, FinishedAtTheLimit.self, DeletedSchedule.self, OverlappingRuns.self,
+                PausedSchedule.self, ChangedSchedule.self, ScheduleChangedOnIdleSide.self,
             ]),
         Group(
             "Credits and budgets",
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
                 LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, ModelLimits.self,
+                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, ModelLimits.self,
+                PaidTwice.self, InterruptedReversal.self,
             ]),
         Group(
             "Keys and tokens",
