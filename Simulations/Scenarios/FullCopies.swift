@@ -155,7 +155,8 @@ struct ArchivedWait: Scenario {
     }
 }
 
-/// A client uses an id again after the deduplication window, when only the archives have the first event.
+/// A client uses an id again after the deduplication window, when only the archives have the first event. A member
+/// is away, so the nodes still remember the id.
 struct ReusedEventID: Scenario {
     static let name = "reused-event-id"
     static let invariant = "An event whose id was last used before the deduplication window is stored."
@@ -164,15 +165,20 @@ struct ReusedEventID: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
+        cluster.crash(2)
         let key = EventKey(&cluster.faults)
         let place = cluster.publish(key, "news", "started", at: 0)
         try cluster.publishEvictedJobs(1, at: 0)
-        try cluster.settle()
+        try cluster.run(milliseconds: 2_000)
         let body = cluster.ledger[place].body
         try cluster.expect(200..<201, "a retry is a duplicate", .postEvent, body, at: 1)
         cluster.jump(milliseconds: 3_600_000)
-        try cluster.settle()
+        try cluster.run(milliseconds: 20_000)
         try cluster.expect(201..<202, Self.invariant, .postEvent, body, at: 1)
+        let listed = try cluster.readHistory(.get("/api/events/topic/news"), at: 1).json.array ?? []
+        try check(cluster, "both events with the id are listed") { _ in
+            ReadConsistency.ids(listed) == [key.text, key.text]
+        }
     }
 }
 

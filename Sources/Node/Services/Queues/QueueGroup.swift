@@ -34,6 +34,8 @@ struct QueueGroup: Sendable {
     /// The entries up to this vector had left the log before this node knew the group, or it has skipped them for a snapshot.
     /// Nothing guarantees that the group's events among them are pinned.
     var unchecked = VersionVector()
+    /// The logs in whose unchecked entries a page has revealed an event that is not in memory.
+    var logsToMark: Set<ReplicaID> = []
     /// Nil if this node has no entries to read in pages.
     var paging: BacklogPaging?
     /// The earliest time for the next progress write.

@@ -76,7 +76,7 @@ extension Queues {
     // MARK: - Requesting
 
     /// Requests the next page of a group, if one is needed.
-    mutating func requestPage(_ name: String, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction) {
+    mutating func requestPage(_ name: String, _ tx: inout Transaction) {
         guard var paging = groups[name]?.paging, paging.due ?? tx.now <= tx.now, let filter = groups[name]?.filter
         else { return }
         guard groups[name]?.decider.isPageUsedUp == true, groups[name]?.decider.pagedBytes ?? 0 < Self.maximumPagedBytes
@@ -95,7 +95,7 @@ extension Queues {
         paging.source = paging.otherSources.popLast()
         paging.due = tx.now.advanced(milliseconds: paging.source == nil ? paging.pauseMs : BacklogPaging.timeoutMs)
         groups[name]?.paging = paging
-        guard let source = paging.source else { return endRound(paging, entries, filter, of: name, &adapter, &tx) }
+        guard let source = paging.source else { return endRound(paging, entries, filter, of: name, &tx) }
         send(.read(entries, filter: Self.hash(filter)), of: name, to: source)
     }
 
@@ -116,7 +116,7 @@ extension Queues {
     /// memory. Spilled ones never are, because they are known to include events.
     private mutating func endRound(
         _ paging: BacklogPaging, _ entries: EntrySet, _ filter: Filter, of name: String,
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) {
         guard let spilled = groups[name]?.decider.spilled else { return }
         let unchecked = entries.subtracting(EntrySet(after: VersionVector(), through: spilled))
@@ -128,7 +128,7 @@ extension Queues {
             }
             let abandoned = isFinal ? unchecked : EntrySet(unchecked.list.filter { crowded.contains($0.replica) })
             let page = tx.retention.keptPage(entries, abandoning: abandoned, filter)
-            if !page.covered.isEmpty, use(page, of: name, &adapter, &tx) {
+            if !page.covered.isEmpty, use(page, of: name, &tx) {
                 groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
                 return
             }
@@ -173,7 +173,7 @@ extension Queues {
 
     mutating func receivePage(
         _ page: consuming BacklogPage, filter hash: UInt64, of name: String, from node: ReplicaID,
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) {
         guard let filter = groups[name]?.filter, Self.hash(filter) == hash, groups[name]?.paging?.source == node else {
             return
@@ -181,7 +181,8 @@ extension Queues {
         tx.retention.complete(&page, filter)
         // Kept events leave gaps in the progress. If this node has them too, a later source may avoid that.
         let isUseful = page.kind != .kept || page.events.contains { tx.events.position(of: EntryKey($0.name)) == nil }
-        if isUseful, use(page, of: name, &adapter, &tx) { return }
+        if isUseful, use(page, of: name, &tx) { return }
+        touch(name)
         groups[name]?.paging?.due = nil
         if page.kind == .failure {
             groups[name]?.paging?.hasFailure = true
@@ -192,7 +193,7 @@ extension Queues {
 
     /// Passes a page to a group. Returns whether it had any unread entry, in which case the next round can begin.
     private mutating func use(
-        _ page: BacklogPage, of name: String, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
+        _ page: BacklogPage, of name: String, _ tx: inout Transaction
     ) -> Bool {
         var found: [(event: ArchivedEvent, affinity: Affinity)] = []
         let isSticky = groups[name]?.options.sharing == .sticky
@@ -203,17 +204,12 @@ extension Queues {
             let json = event.json
             found.append((event, isSticky ? adapter.affinity(of: event.view, json.span.bytes, in: name, tx) : .none))
         }
-        // An event that only an archive has is spilled in effect. The mark keeps it there, even if its log ends.
-        let isUnmarked = found.contains { event, _ in
+        for (event, _) in found {
             let key = EntryKey(event.name)
-            return key.sequence > groups[name]?.decider.spilled[key.log] ?? 0 && tx.events.position(of: key) == nil
-        }
-        if isUnmarked, maySpill(name), let unchecked = groups[name]?.unchecked {
-            var last = VersionVector()
-            for (event, _) in found where unchecked[event.name.log] > 0 {
-                last.advance(event.name.log, to: unchecked[event.name.log])
+            guard key.sequence > groups[name]?.decider.spilled[key.log] ?? 0, tx.events.position(of: key) == nil else {
+                continue
             }
-            spill(name, through: last, &tx)
+            groups[name]?.logsToMark.insert(key.log)
         }
         let unread = groups[name]?.decider.entriesToRead()
         decide(name, .paged(page.covered, found), &tx)
@@ -223,6 +219,16 @@ extension Queues {
         }
         groups[name]?.paging = BacklogPaging()
         return true
+    }
+
+    /// Marks the unchecked entries of a log as spilled once a page has had an event that is not in memory. The mark keeps such
+    /// events in the archives even if their log ends.
+    mutating func markLateEvents(_ name: String, _ tx: inout Transaction) {
+        guard groups[name]?.logsToMark.isEmpty == false, let unchecked = groups[name]?.unchecked else { return }
+        let logs = exchange(&groups[name]!.logsToMark, with: [])
+        var last = VersionVector()
+        for log in logs where unchecked[log] > 0 { last.advance(log, to: unchecked[log]) }
+        if maySpill(name) { spill(name, through: last, &tx) }
     }
 
     /// The event to send ahead of an assignment; nil if the consumer's node is expected to have it.

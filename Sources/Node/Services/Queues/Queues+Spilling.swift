@@ -29,7 +29,7 @@ extension Queues {
     /// Declares a group's entries up to a vector as spilled. It skips a log for which this node lacks some of them, because it
     /// could not read them back.
     package mutating func spill(_ name: String, through last: VersionVector, _ tx: inout Transaction) {
-        guard let decider = groups[name]?.decider, (try? tx.cluster.checkWritable()) != nil else { return }
+        guard let decider = groups[name]?.decider else { return }
         for entry in last.entries where entry.sequence > decider.spilled[entry.replica] {
             let log = entry.replica
             let ranges = decider.unreached(of: log, after: decider.spilled[log], through: entry.sequence)

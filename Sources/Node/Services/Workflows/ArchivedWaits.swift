@@ -96,7 +96,7 @@ struct ArchivedWaits: Sendable {
     }
 
     /// Starts the reads that are due, and discards old pages.
-    mutating func advance(_ tx: borrowing Transaction) {
+    mutating func advance(_ tx: inout Transaction) {
         while let page = pages.first, page.due <= tx.now {
             pages.removeFirst()
             pageBytes -= page.bytes
