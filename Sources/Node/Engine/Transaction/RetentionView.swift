@@ -39,6 +39,9 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Entries before this position are in the archive; nil for a node without one.
     package var archivedThrough: Int? { engine.history.archive?.storedThrough }
 
+    /// The number of events that are in memory although the log has evicted them.
+    package var keptCount: Int { engine.cluster.log.keptCount }
+
     /// The positions of the block that the log must evict now; nil if there is none.
     package var evictableBlock: Range<Int>? { engine.evictableBlock }
 
@@ -63,10 +66,20 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Sets the usage of each rule.
     package func report(_ usage: [RuleUsage]) { engine.history.usage = usage }
 
+    /// Starts a search of the archive for background work, without checking any grant. The result is an
+    /// `Occurrence.archiveSearched`. Call it only if the node has an archive, and limit the searches that run at once.
+    package func search(_ query: ArchiveQuery, ticket: Int) {
+        engine.history.archive?.reads += 1
+        engine.submit(.search(query), for: .backgroundSearch(ticket: ticket), &reaction)
+    }
+
     // MARK: - Backlogs in the archive
 
     /// Sets or removes a queue group's hold.
     package func setHold(_ hold: BacklogHold?, of group: String) { engine.history.holds[group] = hold }
+
+    /// The entries that a queue group's hold protects as spilled; nil if it has no hold.
+    package func spilled(inHoldOf group: String) -> VersionVector? { engine.history.holds[group]?.spilled }
 
     /// Declares that the holds of all queue groups are set. Until then, the archive applies no policy.
     package func confirmHolds() { engine.history.hasHolds = true }
@@ -83,6 +96,11 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Starts reading a page with the oldest of these entries. The result is an `Occurrence.backlogRead`.
     package func readBacklog(_ entries: EntrySet, for reader: BacklogReader) {
         engine.readBacklog(entries, for: reader, &reaction)
+    }
+
+    /// A page with the oldest kept events among these entries. It covers them, and the `abandoned` entries between them.
+    package func keptPage(_ entries: EntrySet, abandoning abandoned: EntrySet, _ filter: Filter) -> BacklogPage {
+        engine.keptPage(entries, abandoning: abandoned, filter)
     }
 
     /// Brings a peer's page up to date with this node's events in memory, purges and erasures.

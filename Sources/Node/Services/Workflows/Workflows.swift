@@ -78,6 +78,7 @@ package struct Workflows: Service {
     var requesters: Set<Name> = []
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
+    var archivedWaits = ArchivedWaits()
     var counters = (started: 0, ended: 0, failed: 0, refused: 0, dropped: 0)
 
     package init() {}
@@ -491,6 +492,7 @@ package struct Workflows: Service {
         awaited.note(change)
         if authors.note(change) {
             cache.widenChanges()
+            archivedWaits.restart()
             documents.recheckLive()
             schedules.recheckLive()
         }
@@ -498,6 +500,7 @@ package struct Workflows: Service {
         case .everything:
             (index, expiredWaits) = (ExecutionIndex(), ExpiredWaits())
             parsed = ParsedWorkflows()
+            archivedWaits.restart()
             (cache, agendas) = (ExecutionCache(), [:])
         case .event(let event):
             func name(at range: Range<Int>) -> Name? {
@@ -528,9 +531,18 @@ package struct Workflows: Service {
         // The report after a partition needs all parts.
         if case .membersChanged = occurrence { cache.widenChanges() }
         if case .stored(.execution, let key) = occurrence { tx.wake(Self.callEnded(of: key)) }
+        if case .historyCopied = occurrence { for key in archivedWaits.restart() { recheckWaits(of: key) } }
+        if case .archiveSearched(let page, let ticket) = occurrence,
+            let key = archivedWaits.receive(page, ticket: ticket, now: tx.now)
+        {
+            recheckWaits(of: key)
+        }
     }
 
-    package static let background: [BackgroundWork<Self>] = [.decide { $0.forgetOldest(&$1) }]
+    package static let background: [BackgroundWork<Self>] = [
+        .serve(wake: { $0.archivedWaits.wake }) { $0.archivedWaits.advance(&$1) },
+        .decide { $0.forgetOldest(&$1) },
+    ]
 
     // MARK: - Metrics
 

@@ -246,7 +246,9 @@ package struct EventIndex: Sendable {
         update(position) { $0.flags.formUnion(freesID ? [.deleted, .forgotten] : .deleted) }
     }
 
-    func isDeleted(_ position: Int) -> Bool { position < records.end && self[position].flags.contains(.deleted) }
+    package func isDeleted(_ position: Int) -> Bool {
+        position < records.end && self[position].flags.contains(.deleted)
+    }
 
     /// Exempts events from the next `drop`. Their positions must be ascending, and after those kept before.
     mutating func keep(_ positions: [Int]) {
@@ -394,6 +396,15 @@ package struct EventIndex: Sendable {
         func isWanted(_ record: Record) -> Bool { record.isEvent && record.kind == kind }
         return keptPositions(where: isWanted)
             + (max(heldStart, records.start)..<records.end).filter { isWanted(records[$0]) }
+    }
+
+    /// Compares an event with the little that is remembered of the one at a position: its kind, address and trace.
+    func mayBeSame(_ position: Int, as event: EventView, _ json: RawSpan) -> Bool {
+        let record = self[position]
+        guard record.isEvent else { return true }
+        return record.kind == event.kind
+            && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(event.kind, json.extracting(event.address)))
+            && record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
     }
 
     /// Whether the event at a position is the canonical copy of its id.
