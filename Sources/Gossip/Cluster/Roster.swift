@@ -140,6 +140,11 @@ extension Cluster {
             })
     }
 
+    /// The other members of the roster that are dead or have left.
+    package var awayMembers: [Member] {
+        membership.awayCount == 0 ? [] : roster.members.filter { !$0.isPresent && $0.replica != membership.me.replica }
+    }
+
     /// Records a newly linked peer's name as shared if this node or another linked peer has it too. A shared name does
     /// not identify a restarted node (see `Member.replaces`).
     mutating func noteName(of peer: Member) {

@@ -166,7 +166,7 @@ struct ClockTests {
         #expect(world.send(1, .postEvent, after: written, event)?.status == 201)
     }
 
-    @Test("drops entries that only a dead log held, and reports them")
+    @Test("waits for the entries of a dead member until it is removed, and then reports and drops them")
     func lost() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
         world.link(0, 1)
@@ -190,6 +190,15 @@ struct ClockTests {
         }
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == false)
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa2))?.isPresent == true)
+        #expect(world.send(0, as: 6, after: all) == nil)
+        world.deliver()
+        world.tick(0, afterMs: 2_000)
+        let late = try #require(world.responses(0, to: 6).first)
+        #expect(late.status == 503 && late.lost.isEmpty && clock(late.behind) == unheard)
+        #expect(late.message.contains("may be at n2") && late.message.contains("hypha members remove"))
+
+        #expect(world.send(0, as: 5, .delete("/api/cluster/members/n2"), after: nil)?.status == 204)
+        world.deliver()
         #expect(world.send(0, as: 8, after: all) == nil, "it is waited for before it is given up")
         #expect(world.send(0, as: 9, .postEvent, after: all, event) == nil)
         world.deliver()
@@ -200,6 +209,18 @@ struct ClockTests {
         let accepted = try #require(world.responses(0, to: 9).first)
         #expect(accepted.status == 201 && accepted.behind.isEmpty && clock(accepted.lost) == unheard)
         #expect(world.metric(0, "clock_lost_total") == 2)
+    }
+
+    @Test("as a cursor that is too long drops retired logs, and keeps the live ones and those that the node lacks")
+    func longCursor() {
+        let logs = (1...900).map { ReplicaID(UInt64($0) << 40) }
+        let (live, late) = (logs[898], logs[899])
+        let implied = VersionVector(Dictionary(uniqueKeysWithValues: logs.dropLast().map { ($0, UInt64(70_000)) }))
+        var cursor = CompactVector(implied)
+        cursor.merge(CompactVector(late, sequence: 70_000))
+        #expect(cursor.isTooLong)
+        cursor.shorten(keepingBeyond: VersionVector([live: 70_000]), implying: implied)
+        #expect(!cursor.isTooLong && [live, late].allSatisfy { log in cursor.entries.contains { $0.matches(log) } })
     }
 
     @Test("declares no entry lost based on a report that is older than the request")

@@ -10,10 +10,11 @@ import JSON
 /// write is accepted anyway. A lost entry is reported and dropped from the token, so that the client waits for it only
 /// once.
 ///
-/// An entry is **lost** if its log belongs to no present member and, according to their latest reports, no linked
-/// present peer has it. A node that has present peers but no link to any of them cannot know, and reports nothing as
-/// lost. The same holds for a node that is behind a peer, because the peer may have read more of any log and then
-/// retired it.
+/// An entry is **lost** only if no member of the roster can have it: all of them are present, its log belongs to none
+/// of them, and their latest reports lack it. While a member is away, every missing entry is merely **late**. That
+/// member may have written it, in a log that this node has never heard of, or may hold the only copy of another node's
+/// write. This includes members without a disk, because a partition looks like a crash. A node that is behind a peer
+/// reports nothing as lost either, because the peer may have read more of any log and then retired it.
 extension Engine {
     /// This node's version vector and its encoded form, cached until the log changes.
     struct ReadPosition: Sendable {
@@ -26,23 +27,21 @@ extension Engine {
     struct PeerKnowledge {
         /// The logs of present members.
         fileprivate let present: [ReplicaID]
-        /// The merged version vector of the peers, and the vector of this node.
-        fileprivate let read: VersionVector, known: VersionVector
-        fileprivate let haveReported: Bool
+        /// The merged version vector of the peers.
+        fileprivate let read: VersionVector
+        /// Whether `read` includes the entries of all present members.
         let haveAllReported: Bool
+        /// Whether this node knows the roster, and all members on it are present.
+        fileprivate let isRosterPresent: Bool
 
         /// Whether peers are ahead of this node. Their vectors may then omit logs that only they know to be retired.
         let isBehind: Bool
 
-        /// Whether it is certain that no present node has written or received any entry of this entry's log.
-        func isUnknownEverywhere(of entry: CompactVector.Entry) -> Bool {
-            haveAllReported && !isBehind && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
-        }
+        /// Whether it is certain that no member has written or received any entry of this entry's log.
+        func isUnknownEverywhere(of entry: CompactVector.Entry) -> Bool { haveLost(entry) && !entry.isNamed(in: read) }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
-            // If this node does not know the entry's log, it may be a new log of a member that has no link to this
-            // node. The entry then counts as lost only once all members have reported their version vectors.
-            let isSure = entry.isNamed(in: known) ? haveReported : haveAllReported
+            let isSure = isRosterPresent && haveAllReported
             return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
     }
@@ -155,7 +154,7 @@ extension Engine {
         return nil
     }
 
-    /// Separates the entries that no present node has from those that may still arrive. A peer's last report may be
+    /// Separates the entries that no member has from those that may still arrive. A peer's last report may be
     /// older than the token, so nothing is lost until all linked peers have answered a poll from `since` or later.
     private mutating func splitLost(
         _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
@@ -173,7 +172,17 @@ extension Engine {
             .clockNotReached,
             "this node has not caught up with Hypha-Clock within \(settings.clockWaitMs) ms (log \(shown)\(more)); "
                 + "retry, use the node that accepted the write, or omit the header to read possibly stale data"
+                + (awayAdvice.map { "; the writes may be at \($0)" } ?? "")
         )
+    }
+
+    /// Names the members that are away, and the way to stop waiting for them. Nil if there is none.
+    private var awayAdvice: String? {
+        let away = cluster.awayMembers.map(\.name).sorted()
+        guard !away.isEmpty else { return nil }
+        let more = away.count > 3 ? " and \(away.count - 3) more" : ""
+        return "\(away.prefix(3).joined(separator: ", "))\(more), which this node cannot reach; if a member will not "
+            + "return, replace it or run `hypha members remove`"
     }
 
     /// The time that a new member's entries need to reach all nodes, in multiples of `Profile.repairDelayMs`.
@@ -183,14 +192,18 @@ extension Engine {
     func peerKnowledge(now: Instant) -> PeerKnowledge {
         var read = VersionVector()
         let present = cluster.membership.members.filter(\.isPresent)
-        var logs = cluster.replication.logs(of: present)
-        var (others, unheard) = (0, [ReplicaID]())
+        var (others, linked) = (0, 0)
         // Find how long ago the last member joined. In a cluster without a full mesh, the neighbours' reports cover a
         // new member only after some time.
         var youngestMs = now.milliseconds(since: awakeSince)
         var isSettled = true
         let settlingMs = settings.profile.repairDelayMs * Self.settlingDelays
         for member in present where member.replica != settings.replica {
+            // A removed node that still runs is impaired for good, so it would never count as having reported.
+            if cluster.removed.contains(member.replica) {
+                if let vector = cluster.replication.vector(of: member.replica) { read.merge(vector) }
+                continue
+            }
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
             youngestMs = min(youngestMs, now.milliseconds(since: member.since))
@@ -198,21 +211,17 @@ extension Engine {
             // is not lost. But it may be behind, so it does not count as having reported.
             let vector = cluster.replication.vector(of: member.replica)
             if let vector { read.merge(vector) }
-            if member.isImpaired || vector == nil { unheard.append(member.replica) }
+            if !member.isImpaired, vector != nil { linked += 1 }
         }
         // Without a full mesh, the neighbours may be as far behind as this node. Only a completed survey of all members
         // shows that this node knows every log.
         let knowsAllMembers =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
-        // Assume that a member that has not reported may still append to any of its logs, even one that this node
-        // considers ended (retired). Only its handshake or a survey of all members can rule that out.
-        if cluster.mesh.isFull || !knowsAllMembers { logs += unheard.flatMap(cluster.log.allLogs) }
-        let linked = others - unheard.count
         return PeerKnowledge(
-            present: logs, read: read, known: cluster.log.everKnown,
-            haveReported: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
+            present: cluster.replication.logs(of: present), read: read,
             haveAllReported: others == linked || !cluster.mesh.isFull && linked > 0 && knowsAllMembers,
+            isRosterPresent: !isAwaitingJoin && cluster.awayMembers.isEmpty,
             isBehind: !cluster.log.hasRead(read))
     }
 

@@ -66,7 +66,7 @@ import CRDT
         package var clock: Range<Int> { range.lowerBound..<range.lowerBound + clockBytes }
         /// The part of the request's clock that was still missing at the timeout (`Hypha-Clock-Behind`).
         package var behind: Range<Int> { clock.upperBound..<clock.upperBound + behindBytes }
-        /// The part of the request's clock that no present node has (`Hypha-Clock-Lost`).
+        /// The part of the request's clock that no member has (`Hypha-Clock-Lost`).
         package var lost: Range<Int> { behind.upperBound..<range.upperBound }
 
         /// Updates the ranges after the values were copied to `start`.

@@ -88,8 +88,20 @@ package struct Resume: Sendable {
         }
         var cursor = CompactVector(shown)
         cursor.merge(seen)
+        if cursor.isTooLong {
+            let position = log.seen(through: next - 1)
+            cursor.shorten(keepingBeyond: position, implying: log.expanded(position))
+        }
         cursor.encode(into: &text)
         return text
+    }
+}
+
+extension CompactVector {
+    /// Makes the cursor of a client fit that has been ahead of its nodes for long, and so has collected every log that was
+    /// retired meanwhile. Drops only logs that the node's own cursor (`position`) omits but implies, if that is enough.
+    mutating func shorten(keepingBeyond position: VersionVector, implying implied: VersionVector) {
+        shorten { $0.isNamed(in: position) || !$0.isRead(in: implied) }
     }
 }
 
@@ -134,10 +146,9 @@ extension Engine {
     /// the logs may still exist there.
     private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
-        guard !unknown.isEmpty, hasJoined, cluster.membership.isComplete else { return [] }
-        // Wait for absent members, which may have these logs, but only until the replay's timeout, because they may
-        // never return.
-        guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
+        // A silent seed may be a member that this node has not met yet. It may also be the address of a former member, so
+        // wait for it only until the replay's timeout.
+        guard !unknown.isEmpty, cluster.membership.isComplete || hasWaited(resume, now: now) else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.isUnknownEverywhere(of: $0) }
     }
@@ -225,14 +236,14 @@ extension Engine {
             mayLackRetirement(resume, now: reaction.now)
         {
             sendLost(session, &resume, &reaction)
-            return suspend(resume, of: session)
+            return awaitRetirement(resume, of: session, &reaction)
         } else if let step = replayArchive(session, &resume, filters, &reaction) {
             _ = suspend(resume, of: session)
             return step
         }
         sendLost(session, &resume, &reaction)
         if resume.lost.isEmpty, isAhead(resume, now: reaction.now), mayLackRetirement(resume, now: reaction.now) {
-            return suspend(resume, of: session)
+            return awaitRetirement(resume, of: session, &reaction)
         }
         while resume.at < resume.positions.count || resume.through < index.end {
             guard resume.at < resume.positions.count else {
@@ -291,11 +302,25 @@ extension Engine {
         guard !peers.isBehind else { return true }
         return writers.contains { writer in
             guard let member = cluster.membership.member(writer), member.isPresent else {
-                return !cluster.membership.isComplete
+                return !cluster.membership.isComplete || cluster.awayMembers.contains { $0.replica == writer }
             }
             return member.incarnation.epoch > 1 && cluster.replication.vector(of: writer) == nil
                 && !peers.haveAllReported
         }
+    }
+
+    /// Suspends a replay while `mayLackRetirement`. The client gets no events meanwhile, and an absence can last for ever.
+    /// So after the replay's timeout, the client is sent away with the reason, and keeps its cursor.
+    private mutating func awaitRetirement(
+        _ resume: Resume, of session: SessionID, _ reaction: inout Reaction
+    ) -> ResumeStep {
+        guard hasWaited(resume, now: reaction.now), !cluster.awayMembers.isEmpty else {
+            return suspend(resume, of: session)
+        }
+        let reason =
+            "this cursor needs entries of an absent member; resume at another node, or run `hypha members remove`"
+        end(session, code: 1_012, reason, &reaction)
+        return .done
     }
 
     /// Saves the progress of a replay that has to wait.
@@ -370,8 +395,10 @@ extension Engine {
     }
 
     /// Whether a client's cursor covers entries that this node lacks but may still receive, from a peer or from a
-    /// member that is unreachable now. Even an unknown log may still arrive: members across a partition appear dead,
-    /// and a node that has just started knows no members. So entries count as lost only after a timeout (`hasWaited`).
+    /// member that is unreachable now. While this holds, the client's cursors keep its position in those logs.
+    ///
+    /// No timer ends the wait for a member of the roster (`PeerKnowledge.haveLost`). The timeout (`hasWaited`) only adds
+    /// to it, for the logs of nodes that this node has not met yet.
     private func isAhead(_ resume: Resume, now: Instant) -> Bool {
         let missing = resume.seen.missing(from: cluster.log.everKnown)
         guard !missing.isEmpty else { return false }

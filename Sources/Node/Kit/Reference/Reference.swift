@@ -24,7 +24,7 @@ package enum Reference {
         ),
         Header(
             name: "Hypha-Clock-Lost", schema: clock,
-            about: "The part of the request's `Hypha-Clock` that only a dead node held. It is not waited for again."),
+            about: "The part of the request's `Hypha-Clock` that no member has. It is not waited for again."),
         Header(
             name: "Hypha-Ack", schema: .text(),
             about: "The number of nodes that have the write, if `ack` required more than one."),
