@@ -116,7 +116,7 @@ struct WaitingShare: Scenario {
         try cluster.isolate([2])
         try cluster.passAYear()
         for node in 0..<2 { try pay(409..<410, "a long absence does not move a share", at: node) }
-        try operate(.delete("/api/cluster/members/n2"), at: 0)
+        try cluster.removeMember(2, at: 0)
         try cluster.run(milliseconds: 5_000)
         try pay(200..<201, "the share of a removed node can be spent", at: 1)
         cluster.heal()

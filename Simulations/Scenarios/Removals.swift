@@ -43,15 +43,35 @@ struct RemovedByBothHalves: Scenario {
     }
 }
 
+/// Two of three nodes are down, and the operator removes them by force. They return one after the other.
+struct ReturnAfterForce: Scenario {
+    static let name = "return-after-force"
+    static let invariant = "A forced removal holds for a node that returns alone, and ends once a majority is back."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.run(milliseconds: 10_000)
+        for node in [0, 1] { cluster.crash(node) }
+        try cluster.run(milliseconds: 30_000)
+        for node in [0, 1] { try cluster.removeMember(node, at: 2, force: true) }
+        cluster.start(0)
+        try cluster.healAndExpect(writers: [2], Self.invariant)
+        cluster.start(1)
+        try cluster.healAndExpect(writers: [0, 1, 2], Self.invariant)
+    }
+}
+
 extension Cluster {
-    /// Heals the network, and checks that exactly these nodes accept writes and are on their rosters. Then restarts all
-    /// nodes, and checks the same.
+    /// Heals the network, and checks that exactly these nodes accept writes and are on their rosters. Then restarts the
+    /// running nodes, and checks the same.
     fileprivate func healAndExpect(writers: [Int], _ guarantee: String) throws(Violation) {
         heal()
         for restarts in [false, true] {
-            if restarts { for node in nodes.indices { try restartNow(node) } }
+            if restarts { for node in running { try restartNow(node.index) } }
             try run(milliseconds: 40_000)
-            for node in nodes.indices {
+            for node in running.map(\.index) {
                 try expect(
                     writers.contains(node) ? 200..<300 : 503..<504, guarantee,
                     .put("/api/context/\(AgentAction.namespace)/\("key")"), Array(#"{"value":1}"#.utf8), at: node)

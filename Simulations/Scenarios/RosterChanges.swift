@@ -46,11 +46,7 @@ struct RosterChanges: Scenario {
         try expectMajority(false, at: 0, "a node that was shut down still counts")
         try cluster.passAYear()
         try expectMajority(false, at: 0, "a long absence does not create a majority")
-        for name in ["n1", "n2"] {
-            try cluster.expect(
-                204..<205, "an operator removes a node", .delete("/api/cluster/members/\(name)"),
-                by: cluster.nodes[0].operatorClaim, [], at: 0)
-        }
+        for node in [1, 2] { try cluster.removeMember(node, at: 0, force: true) }
         try expectMajority(true, at: 0, "a removed node does not count")
         try cluster.restartNow(0)
         try cluster.run(milliseconds: 20_000)

@@ -56,7 +56,7 @@ enum Scenarios {
                 TwoPeers.self, LonePeer.self, ManyPeers.self, LossyLAN.self, LostSeed.self, LateJoiner.self,
                 QuietNewcomer.self, GracefulLeave.self, LeaveWithBacklog.self, BackloggedPeer.self, RosterChanges.self,
                 RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
-                RemovedByMinority.self, RemovedByBothHalves.self,
+                RemovedByMinority.self, RemovedByBothHalves.self, ReturnAfterForce.self,
             ]),
         Group(
             "Health",

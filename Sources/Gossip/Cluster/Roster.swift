@@ -131,7 +131,10 @@ extension Membership {
 
 extension Cluster {
     /// The roster as this node knows it.
-    package var roster: Roster {
+    package var roster: Roster { roster(without: removed) }
+
+    /// The roster if an operator had removed exactly these nodes.
+    package func roster(without removed: Set<ReplicaID>) -> Roster {
         Roster(
             (membership.members + membership.absentMembers).filter { member in
                 guard removed.isEmpty || !removed.contains(member.replica) else { return false }
@@ -165,6 +168,12 @@ extension Cluster {
     /// Replication uses this to decide which data it can garbage-collect.
     var others: Replication.Others {
         var others = membership.others
+        if !removed.isEmpty {
+            // A removal without a majority leaves its member in the table.
+            let gone = removed.subtracting(others.present)
+            others.known.removeAll(where: gone.contains)
+            others.writing.removeAll(where: gone.contains)
+        }
         // A node that has not been admitted yet may not know all members, because the peers that it has met may be just
         // as new. So it assumes that some members are absent.
         let isLooking = !membership.seeds.isEmpty && !membership.hasJoined

@@ -466,9 +466,9 @@ package struct Replication: Sendable {
     package struct Others: Sendable {
         /// Members whose entries may still arrive, directly or through another peer. Members that left stay in it for a
         /// while.
-        package let known: [ReplicaID]
+        package var known: [ReplicaID]
         /// Members that may still write, now or after a restart.
-        package let writing: [ReplicaID]
+        package var writing: [ReplicaID]
         /// Members that are alive or suspect.
         package let present: [ReplicaID]
         /// Whether the roster has members that are not in `known`, or this node has yet to learn the roster.

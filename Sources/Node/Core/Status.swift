@@ -112,7 +112,11 @@ extension NodeCore {
 
     private struct NamedMember: JSONRecord {
         var name = ""
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "The member's name or replica id.")]
+        var isForced = false
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .text, "The member's name or replica id."),
+            .field("force", \.isForced, .bool, "Remove the member although this node reaches no majority.").inQuery,
+        ]
     }
 
     private static var memberRoutes: [Entry] {
@@ -125,14 +129,15 @@ extension NodeCore {
             about: """
                 The member no longer counts toward `ack=majority` and strict requests, and another node takes over \
                 its shares of credits and budgets. If it has already spent them, accounts can be overdrawn. If it \
-                returns, its writes are merged, but it accepts no new ones.
+                returns, its writes are merged, but it accepts no new ones. A removal with `force` is cancelled if the \
+                unreachable voters turn out to be a running majority, or have removed a member themselves.
                 """, label: "cluster", needs: [.manage("members")],
             statuses: [
-                401: forOperator, 404: "There is no such member.",
-                409: "The member is alive, or several dead members have this name.",
+                401: forOperator, 403: "The request is for a tenant.", 404: "There is no such member.",
+                409: "The member is alive, several dead members have this name, or this node reaches no majority.",
             ]
         ) { (core, member: NamedMember, _, reaction) -> Response<NoContent> in
-            try core.engine.remove(member: member.name, &reaction)
+            try core.engine.remove(member: member.name, force: member.isForced, &reaction)
             try core.audit("member.removed", member.name, &reaction)
             return .noContent()
         }
@@ -143,12 +148,14 @@ extension NodeCore {
 
     private struct Rotation: JSONRecord {
         var evicted: String?
+        var isForced = false
         static let fields: [JSONField<Self>] = [
             .field(
                 "evict", \.evicted, .optional(.text(bytes: 1...Int.max)),
                 "The name or replica id of a member to evict. It does not get the new key, and all older keys are "
                     + "dropped at once."
-            ).inQuery
+            ).inQuery,
+            .field("force", \.isForced, .bool, "Evict the member although this node reaches no majority.").inQuery,
         ]
     }
 
@@ -184,15 +191,19 @@ extension NodeCore {
             statuses: [
                 201: "The new key. A machine that is offline when the old key is dropped must be given it by hand.",
                 401: forOperator,
-                404: "There is no such member.", 409: noKeys,
+                404: "There is no such member.", 409: noKeys + " An eviction also needs a majority, or `force`.",
             ]
         ) {
             $0.attachment = KeyMaterial.self
         } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
+            guard rotation.evicted != nil || !rotation.isForced else {
+                throw NodeError.invalid(field: "force", "only an eviction can be forced; add `evict`, or omit `force`")
+            }
             guard let material = request.attachment as? KeyMaterial else {
                 throw NodeError.unavailable("this node has no source of random bytes")
             }
-            let key = try core.engine.rotateKey(random: material.bytes, evicting: rotation.evicted, &reaction)
+            let key = try core.engine.rotateKey(
+                random: material.bytes, evicting: rotation.evicted, force: rotation.isForced, &reaction)
             try core.audit(
                 rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
             return .created(NewKey(key: key))

@@ -87,6 +87,7 @@ package struct Engine: ~Copyable, Sendable {
     var lease = MajorityLease()
     /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
+    var removalState = RemovalState()
     /// Whether the mode allowed reads at the end of the last input.
     private var wasReadable = true
     /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.

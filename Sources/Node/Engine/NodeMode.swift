@@ -18,7 +18,7 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case leaving
     /// An operator has removed the node from the roster.
     case removed
-    /// The cluster has dropped all keys of the node.
+    /// The cluster has dropped all keys of the node, which reaches no majority with them.
     case lockedOut = "locked_out"
     /// The disk has lost entries, which a peer may still have.
     case recovering
@@ -124,7 +124,7 @@ extension Engine {
         switch mode {
         case .leaving: isLeaving
         case .removed: isRemoved
-        case .lockedOut: cluster.isLockedOut
+        case .lockedOut: cluster.isLockedOut && !outvotesLockout()
         case .recovering: recovering != nil
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
         case .diskFull: settings.isDurable && journal?.hasCapacity == false

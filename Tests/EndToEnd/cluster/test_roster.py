@@ -144,8 +144,11 @@ def test_a_removal_reaches_the_roster_of_a_tenant(acme_cluster):
         return first.post("/api/events?ack=majority", bus("jobs"), headers=in_acme(first)).status_code
 
     def remove(node):
+        path = f"/api/cluster/members/{node.name}?force=true"
         node.kill()
-        poll(lambda: first.request("DELETE", f"/api/cluster/members/{node.name}").status_code == 204, 30, "it is removed")
+        refused = first.request("DELETE", path, headers=in_acme(first))
+        assert refused.status_code == 403 and "the cluster's operator" in refused.json()["message"]
+        poll(lambda: first.request("DELETE", path).status_code == 204, 30, "it is removed")
 
     for node in others:
         remove(node)
@@ -279,7 +282,7 @@ def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world
     assert respond(copy, "POST", "/api/accounts/ada/transfers", transfer).status_code == 409
     assert roles(copy) == {"a": "voter", "copy": "pending"}
     assert "100 credits of 1 account are held by a" in hypha("members", "--node", copy.url)
-    hypha("members", "remove", "a", "--node", copy.url)
+    hypha("members", "remove", "a", "--force", "--node", copy.url)
     poll(lambda: copy.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the share and the vote")
 
 
@@ -296,6 +299,22 @@ def test_an_evicted_node_refuses_writes(world, key, is_off):
     status = "locked out" if is_off else "removed"
     poll(lambda: out.get("/health").json()["status"] == status, 20, "it reports its eviction")
     assert out.post("/api/events", bus("jobs")).status_code == 503
+
+
+def test_a_forced_eviction_does_not_lock_out_the_majority(world, key):
+    a, b, laptop = world.launch("a b laptop", "--key-file", key)
+    world.cut([a, b], [laptop])
+    poll(lambda: call(laptop, "GET", "/api/cluster")["reachable"] == 1, 20, "the laptop is alone")
+    operator = {"Authorization": "Bearer " + hypha("key", "show", "--token", "--data", str(laptop.data)).strip()}
+    refused = laptop.request("POST", "/api/cluster/keys?evict=a", headers=operator)
+    assert refused.status_code == 409 and "--force" in refused.json()["message"]
+    hypha("key", "rotate", "--data", str(laptop.data), "--node", laptop.url, "--evict", "a", "--force")
+    world.heal()
+    # A node that restarts contacts all members at once, so the laptop refuses its key.
+    b.end()
+    b.start()
+    poll(lambda: b.post("/api/events?ack=majority", bus("jobs")).ok, 20, "the majority accepts writes")
+    assert [node.get("/health").json()["status"] for node in (a, b)] == ["ok", "ok"]
 
 
 def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(world, key):

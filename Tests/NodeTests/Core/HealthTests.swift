@@ -71,6 +71,24 @@ struct HealthTests {
         #expect(!world.coordinates(2, at: 0))
     }
 
+    @Test("A removal without a majority needs force, and the majority cancels it without refusing a write")
+    func forcedRemoval() throws {
+        var world = try NodeWorld.three()
+        world.cutOff = [2]
+        world.run(milliseconds: 10_000)
+        let refusal = world.send(2, .delete("/api/cluster/members/n0"))
+        #expect(refusal.status == 409 && refusal.message.contains("--force"))
+        #expect(world.send(2, .delete("/api/cluster/members/n0?force=true")).status == 204)
+        #expect(world.roster(at: 2) == ["n1", "n2"])
+
+        world.cutOff = []
+        for _ in 0..<1_000 {
+            world.run(milliseconds: 20)
+            try #require(!world.nodes[0].engine.isRemoved && world.roster(at: 1).count == 3)
+        }
+        #expect(world.roster(at: 2) == ["n0", "n1", "n2"])
+    }
+
     @Test("A node with a full disk coordinates nothing and serves no stale reads until it has space again")
     func fullDisk() throws {
         var world = try NodeWorld.three(withJournals: true)

@@ -123,7 +123,7 @@ struct AckTests {
         #expect(world.responses(0, to: 8).map(\.status) == [504])
         world.run(milliseconds: 40_000)
         #expect(world.write(0, as: 9, "mem:2") == nil, "no timer takes it off the roster")
-        #expect(world.send(0, .delete("/api/cluster/members/n2")).status == 204)
+        #expect(world.send(0, .delete("/api/cluster/members/n2?force=true")).status == 204)
         #expect(world.write(0, as: 10, "mem:2")?.status == 409, "it is removed")
     }
 

@@ -28,6 +28,7 @@ struct KeyListCommand: AsyncCommand {
 struct KeyRotateCommand: AsyncCommand {
     var settings = OperatorOptions()
     var evicted: String?
+    var isForced = false
 
     static let page = HelpPage(
         name: "key rotate", summary: "Rotate the cluster key without a restart.",
@@ -41,13 +42,17 @@ struct KeyRotateCommand: AsyncCommand {
             ("key rotate --data ~/hypha --evict node-3", "rotate the key and evict node-3"),
         ])
     static var flags: [Flag<Self>] {
-        [.value("evict", "NODE", \.evicted, "Evict this member by withholding the new key", variable: false, Read.text)]
+        [
+            .value(
+                "evict", "NODE", \.evicted, "Evict this member by withholding the new key", variable: false, Read.text),
+            .toggle("force", \.isForced, "Evict the member without a majority", variable: false),
+        ]
             + OperatorOptions.flags(\.settings, includesTenant: false)
     }
 
     func execute() async throws {
         let response = try await settings.client().request(
-            .post, Client.Path("/api/cluster/keys").query(["evict": evicted]))
+            .post, Client.Path("/api/cluster/keys").query(["evict": evicted, "force": isForced ? "true" : nil]))
         guard !settings.options.json else { return printOutput(line(response)) }
         printOutput("the cluster's new key is \(response["id"]?.plain ?? "")\n")
         if evicted != nil { printOutput("members that were offline need this key: \(response["key"]?.plain ?? "")\n") }

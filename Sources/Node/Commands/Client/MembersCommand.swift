@@ -46,16 +46,27 @@ struct MembersCommand: AsyncCommand {
 struct MembersRemoveCommand: AsyncCommand {
     var settings = OperatorOptions()
     var member = ""
+    var isForced = false
 
     static let page = HelpPage(
         name: "members remove", summary: "Permanently remove a dead member from the roster.",
-        detail: "Majorities no longer count it, and another node takes over its shares of credits and budgets.",
-        examples: [("members remove node-3", "by name, or by replica id if the name is ambiguous")])
-    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }
+        detail: """
+            Majorities no longer count it, and another node takes over its shares of credits and budgets. The node that
+            receives the command must reach a majority. Use --force only if the unreachable members have stopped for good.
+            """,
+        examples: [
+            ("members remove node-3", "by name, or by replica id if the name is ambiguous"),
+            ("members remove node-3 --force", "after the loss of most nodes"),
+        ])
+    static var flags: [Flag<Self>] {
+        [.toggle("force", \.isForced, "Remove the member without a majority", variable: false)]
+            + OperatorOptions.flags(\.settings, includesTenant: false)
+    }
     static var operands: [Operand<Self>] { [Operand("NAME", \.member, "The member's name or replica")] }
 
     func execute() async throws {
-        try await settings.client().request(.delete, "/api/cluster/members/\(member)")
+        let path: Client.Path = "/api/cluster/members/\(member)"
+        try await settings.client().request(.delete, path.query(["force": isForced ? "true" : nil]))
         printOutput("removed the member \(member)\n")
     }
 }

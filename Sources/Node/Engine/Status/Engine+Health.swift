@@ -104,21 +104,8 @@ struct DiskWatch: Sendable {
     }
 }
 
-/// A node that an operator has removed. It has another id in each tenant, so tenants find it by name and address.
-package struct RemovedNode: Equatable, Sendable {
-    package let name: String
-    package let address: Address
-    /// Whether the node was still on the roster when it was removed. If not, a member on the roster with the same name
-    /// and address is its replacement, and must not be removed.
-    let wasOnRoster: Bool
-}
-
 /// The health of this node, and its place on the roster.
 extension Engine {
-    /// The name of the document that lists the removed nodes. It has one field per replica id, with the node's name as
-    /// the value.
-    private static let removals = DocumentKind.roster.name("removed")
-
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
     package var problem: HealthProblem? {
         if isIn(.leaving) { return .leaving }
@@ -133,38 +120,9 @@ extension Engine {
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
-    /// Whether an operator has removed this node from the roster.
-    var isRemoved: Bool { !cluster.removed.isEmpty && cluster.removed.contains(replica) }
-
-    /// Writes an entry that removes a node from the roster at all nodes.
-    mutating func removeFromRoster(_ member: Member, _ reaction: inout Reaction) throws(NodeError) {
-        try checkWritable()
-        let name = DocumentMap.Change.set(
-            field: member.replica.description, value: JSONValue.string(member.name).encoded())
-        let node = RemovedNode(
-            name: member.name, address: member.gossip, wasOnRoster: cluster.roster.contains(member.replica))
-        try putOrCreate(Self.removals, [name], &reaction)
-        reaction.effects.append(.removed(node))
-    }
-
-    /// Removes the members that a removed node ran in this tenant.
-    package mutating func removeMembers(of node: RemovedNode, _ reaction: inout Reaction) {
-        let roster = cluster.roster
-        for member in others(named: node.name) where member.gossip == node.address {
-            if !node.wasOnRoster, roster.contains(member.replica) { continue }
-            do throws(NodeError) { try removeFromRoster(member, &reaction) } catch {
-                reaction.log(.error, "\(member.name) stays on the roster of this tenant: \(error.message)")
-            }
-        }
-    }
-
-    /// Reloads the set of removed nodes from the `removals` document.
-    mutating func readRemovals() {
-        cluster.removed = Set(documents.fields(of: Self.removals, prefix: "").compactMap { ReplicaID(text: $0.name) })
-    }
-
     /// Notifies the cluster when this node has become a voter, or its health has changed.
     mutating func announceStatus(_ reaction: inout Reaction) {
+        vetoRemovals(&reaction)
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, problem) = (cluster.membership.me, problem)
@@ -181,9 +139,4 @@ extension Engine {
         }
         receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)
     }
-}
-
-extension DocumentKind {
-    /// Documents that record changes to the roster, the list of members that count towards a majority.
-    static let roster = DocumentKind(rawValue: "roster")
 }

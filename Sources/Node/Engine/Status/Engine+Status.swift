@@ -17,32 +17,11 @@ extension Engine {
         listedMembers.filter { $0.replica != replica && ($0.name == name || $0.replica.description == name) }
     }
 
-    /// The members that `/api/cluster` lists, sorted by replica id: the membership table, plus the absent members that
-    /// were not removed.
+    /// The members that `/api/cluster` lists, sorted by replica id: the membership table and the absent members,
+    /// except those that are down and were removed.
     var listedMembers: [Member] {
         let absent = cluster.membership.absentMembers.filter { !cluster.removed.contains($0.replica) }
-        return (cluster.membership.members + absent).sorted { $0.replica < $1.replica }
-    }
-
-    /// Permanently removes a dead member from the roster, by its name or id.
-    package mutating func remove(member name: String, _ reaction: inout Reaction) throws(NodeError) {
-        let named = others(named: name)
-        guard name != settings.name || !named.isEmpty else {
-            throw .conflict("\(name.shown) is the node that received this request, and it is alive")
-        }
-        guard !named.isEmpty else {
-            throw .notFound("no member is named \(name.shown); GET /api/cluster lists the members")
-        }
-        let gone = named.filter { !$0.isPresent }
-        guard let member = gone.first else {
-            throw .conflict("\(name.shown) is \(named[0].state), and only dead members can be removed; stop it first")
-        }
-        guard gone.count == 1 else {
-            throw .conflict(
-                "\(gone.count) dead members are named \(name.shown); use one of the replica ids: "
-                    + gone.map(\.replica.description).joined(separator: ", "))
-        }
-        try removeFromRoster(member, &reaction)
-        receive(.remove(member.replica), RawSpan(), &reaction)
+        let known = cluster.membership.members.filter { $0.isPresent || !removalState.forcedOut.contains($0.replica) }
+        return (known + absent).sorted { $0.replica < $1.replica }
     }
 }

@@ -5,9 +5,9 @@ import JSON
 /// Operator commands for the cluster's keys.
 extension Engine {
     /// Adds a key made of these random bytes, and returns it. With `evicting`, that member is evicted and all other
-    /// keys are dropped immediately.
+    /// keys are dropped immediately. Like any removal, that needs a majority or `force`.
     package mutating func rotateKey(
-        random: [UInt8], evicting name: String?, _ reaction: inout Reaction
+        random: [UInt8], evicting name: String?, force: Bool, _ reaction: inout Reaction
     ) throws(NodeError) -> ClusterKey {
         try checkHasKeys()
         guard cluster.keys.count < KeyRing.limit || name != nil else {
@@ -31,12 +31,16 @@ extension Engine {
             )
         }
         // Remove the member first, so that it receives the entry and learns the reason before its link closes.
-        if let member { try removeFromRoster(member, &reaction) }
+        if let member { try removeFromRoster(member, force: force, &reaction) }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
         return key
     }
+
+    /// Whether this node and its live peers are a majority. They then keep working with their keys although another
+    /// node refuses those, which has evicted a member by force.
+    @inline(never) func outvotesLockout() -> Bool { cluster.membership.aliveCount > 1 && majority.isHere }
 
     /// Applies a change of the cluster keys from which a tenant's keys are derived.
     package mutating func follow(_ ring: KeyRing, _ reaction: inout Reaction) {

@@ -59,9 +59,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Increases whenever a member changes.
     package var memberChangeCount: Int { engine.cluster.memberChanges }
 
-    /// Whether a member is suspect or dead.
+    /// Whether a member is suspect or dead, and was not removed.
     package var isMemberMissing: Bool {
-        engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left }
+        engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left && !isRemoved($0.replica) }
     }
 
     /// The number of members that count towards a majority.

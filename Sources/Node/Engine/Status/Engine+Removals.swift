@@ -1,0 +1,153 @@
+import CRDT
+import Gossip
+import JSON
+
+/// A node that an operator has removed. It has another id in each tenant, so tenants find it by name and address.
+package struct RemovedNode: Equatable, Sendable {
+    package let name: String
+    package let address: Address
+    /// Whether the node was still on the roster when it was removed. If not, a member on the roster with the same name
+    /// and address is its replacement, and must not be removed.
+    let wasOnRoster: Bool
+    /// Whether the removal had no majority in the cluster.
+    let isForced: Bool
+}
+
+/// The removals that this node has applied, and their effect here.
+struct RemovalState: Sendable {
+    var removals = Removals()
+    /// The forced removals whose veto this node has yet to write. They already have no effect here.
+    var opposed: [Removal] = []
+    /// The members that are off the roster only because of forced removals.
+    var forcedOut: Set<ReplicaID> = []
+    /// The value of `Cluster.memberChanges` for which the above was computed.
+    var seenMembers = 0
+}
+
+/// Takes members off the roster. `Removals` has the rules, and docs/internals/replication.md the reasons.
+extension Engine {
+    private static let removalsDocument = DocumentKind.roster.name("removed")
+
+    /// Whether an operator has removed this node from the roster.
+    var isRemoved: Bool { !cluster.removed.isEmpty && cluster.removed.contains(replica) }
+
+    /// Removes a dead member from the roster, by its name or id.
+    package mutating func remove(member name: String, force: Bool, _ reaction: inout Reaction) throws(NodeError) {
+        if let tenant = settings.tenant {
+            throw .forbidden(
+                "the members of tenant \(tenant) are the cluster's; ask the cluster's operator to remove one")
+        }
+        let named = others(named: name)
+        guard name != settings.name || !named.isEmpty else {
+            throw .conflict("\(name.shown) is the node that received this request, and it is alive")
+        }
+        guard !named.isEmpty else {
+            throw .notFound("no member is named \(name.shown); GET /api/cluster lists the members")
+        }
+        let gone = named.filter { !$0.isPresent }
+        guard let member = gone.first else {
+            throw .conflict("\(name.shown) is \(named[0].state), and only dead members can be removed; stop it first")
+        }
+        guard gone.count == 1 else {
+            throw .conflict(
+                "\(gone.count) dead members are named \(name.shown); use one of the replica ids: "
+                    + gone.map(\.replica.description).joined(separator: ", "))
+        }
+        // Gossip cannot be taken back, so a removal that may be cancelled leaves the member table alone.
+        guard try !removeFromRoster(member, force: force, &reaction).isForced else { return }
+        receive(.remove(member.replica), RawSpan(), &reaction)
+    }
+
+    /// Writes an entry that removes a node from the roster at all nodes, and in all tenants. Throws 409 if this node
+    /// has no majority, unless `force` is set.
+    @discardableResult
+    mutating func removeFromRoster(
+        _ member: Member, force: Bool, _ reaction: inout Reaction
+    ) throws(NodeError) -> Removal {
+        try checkWritable()
+        let majority = majority
+        guard force || majority.isHere else {
+            throw .conflict(
+                "this node reaches \(majority.reachable) of the \(majority.needed) nodes that a majority needs, so "
+                    + "\(member.name.shown) may be running on the other side of a partition; use a node on that side, "
+                    + "or, if the unreachable members have stopped for good, add --force (force=true)")
+        }
+        let wasOnRoster = cluster.roster.contains(member.replica)
+        let removal = try write(removalOf: member.replica, isForced: !majority.isHere, &reaction)
+        reaction.effects.append(
+            .removed(
+                RemovedNode(
+                    name: member.name, address: member.gossip, wasOnRoster: wasOnRoster, isForced: removal.isForced)))
+        return removal
+    }
+
+    /// Removes the members that a removed node ran in this tenant.
+    package mutating func removeMembers(of node: RemovedNode, _ reaction: inout Reaction) {
+        let roster = cluster.roster
+        for member in others(named: node.name) where member.gossip == node.address {
+            if !node.wasOnRoster, roster.contains(member.replica) { continue }
+            do throws(NodeError) {
+                try checkWritable()
+                _ = try write(removalOf: member.replica, isForced: node.isForced, &reaction)
+            } catch {
+                reaction.log(.error, "\(member.name) stays on the roster of this tenant: \(error.message)")
+            }
+        }
+    }
+
+    /// A majority that exists only because of earlier forced removals gives no mandate either. Otherwise a minority
+    /// could force out some members, and then remove the others for good.
+    private mutating func write(
+        removalOf member: ReplicaID, isForced: Bool, _ reaction: inout Reaction
+    ) throws(NodeError) -> Removal {
+        let (roster, me) = (cluster.roster(without: removalState.removals.agreed), replica)
+        func isReached(_ other: Member) -> Bool { other.state == .alive || other.replica == me }
+        let (reachable, needed) = roster.votes(where: isReached)
+        let forced = Removal.Mandate.forced(
+            side: Set(roster.members.filter(isReached).map(\.replica)).subtracting([member]),
+            absent: Set(roster.electorate.filter { !isReached($0) }.map(\.replica)), needed: needed)
+        let removal = removalState.removals.next(
+            of: member, by: me, isForced || reachable < needed ? forced : .majority)
+        try putOrCreate(Self.removalsDocument, [.set(field: removal.field, value: removal.json.encoded())], &reaction)
+        return removal
+    }
+
+    /// Reloads the removals from their document.
+    mutating func readRemovals() {
+        removalState.removals = Removals(fields: documents.fields(of: Self.removalsDocument))
+        applyRemovals()
+    }
+
+    /// Sets `Cluster.removed`. A removal that this node must veto is left out at once, so that a majority does not
+    /// refuse a single write while the veto is on its way.
+    private mutating func applyRemovals() {
+        let (counting, agreed) = (removalState.removals.counting, removalState.removals.agreed)
+        var opposed: [Removal] = []
+        if counting.contains(where: \.isForced), !agreed.contains(replica) {
+            let down = Set(cluster.roster(without: agreed).members.filter { $0.state != .alive }.map(\.replica))
+            opposed = counting.filter { $0.mayVeto(at: replica, isDown: down.contains) }
+        }
+        cluster.removed = Set(counting.filter { !opposed.contains($0) }.map(\.member))
+        removalState.opposed = opposed
+        removalState.forcedOut = cluster.removed.subtracting(agreed)
+        removalState.seenMembers = cluster.memberChanges
+    }
+
+    /// Vetoes the forced removals that a running majority has not agreed to.
+    mutating func vetoRemovals(_ reaction: inout Reaction) {
+        guard !removalState.forcedOut.isEmpty || !removalState.opposed.isEmpty else { return }
+        if removalState.seenMembers != cluster.memberChanges { applyRemovals() }
+        guard let removal = removalState.opposed.first, allows(.write) else { return }
+        let veto = DocumentMap.Change.set(field: removal.vetoField, value: JSONValue.string(settings.name).encoded())
+        // After a failure, the removal stays opposed, and the next call tries again.
+        guard (try? putOrCreate(Self.removalsDocument, [veto], &reaction)) != nil else { return }
+        let name = listedMembers.first { $0.replica == removal.member }?.name ?? removal.member.description
+        reaction.log(
+            .warning, "the forced removal of \(name) is cancelled, because a majority was not asked and is running")
+    }
+}
+
+extension DocumentKind {
+    /// Documents that record changes to the roster, the list of members that count towards a majority.
+    static let roster = DocumentKind(rawValue: "roster")
+}
