@@ -46,25 +46,25 @@ package struct RetentionView: ~Copyable, EngineView {
     package var evictableBlock: Range<Int>? { engine.evictableBlock }
 
     /// Evicts `evictableBlock`, except the events at these ascending positions. They stay readable until `release`.
-    package func evictBlock(keeping positions: [Int]) { engine.evictBlock(keeping: positions) }
+    package mutating func evictBlock(keeping positions: [Int]) { engine.evictBlock(keeping: positions) }
 
     /// Drops kept events from memory.
-    package func release(_ positions: [Int]) { engine.release(positions) }
+    package mutating func release(_ positions: [Int]) { engine.release(positions) }
 
     /// Deletes events at this node. Their ids stay known, so that a retry is still a duplicate.
-    package func delete(_ positions: [Int]) { engine.delete(positions, freesIDs: false) }
+    package mutating func delete(_ positions: [Int]) { engine.delete(positions, freesIDs: false) }
 
     /// Deletes events at every node, and the `dropped` ones among them also in the archives. It does nothing in a mode that
     /// forbids writes.
-    package func recordDeletion(of positions: [Int], dropped: Set<Int>) {
+    package mutating func recordDeletion(of positions: [Int], dropped: Set<Int>) {
         engine.recordDeletion(of: positions, dropped: dropped, &reaction)
     }
 
     /// Sets the backlogs for which new events are refused.
-    package func refuse(_ backlogs: [FullBacklog]) { engine.history.backlogs = backlogs }
+    package mutating func refuse(_ backlogs: [FullBacklog]) { engine.history.backlogs = backlogs }
 
     /// Sets the usage of each rule.
-    package func report(_ usage: [RuleUsage]) { engine.history.usage = usage }
+    package mutating func report(_ usage: [RuleUsage]) { engine.history.usage = usage }
 
     /// Starts a search of the archive for background work, without checking any grant. The result is an
     /// `Occurrence.archiveSearched`. Call it only if the node has an archive, and limit the searches that run at once.
@@ -76,13 +76,13 @@ package struct RetentionView: ~Copyable, EngineView {
     // MARK: - Backlogs in the archive
 
     /// Sets or removes a queue group's hold.
-    package func setHold(_ hold: BacklogHold?, of group: String) { engine.history.holds[group] = hold }
+    package mutating func setHold(_ hold: BacklogHold?, of group: String) { engine.history.holds[group] = hold }
 
     /// The entries that a queue group's hold protects as spilled; nil if it has no hold.
     package func spilled(inHoldOf group: String) -> VersionVector? { engine.history.holds[group]?.spilled }
 
     /// Declares that the holds of all queue groups are set. Until then, the archive applies no policy.
-    package func confirmHolds() { engine.history.hasHolds = true }
+    package mutating func confirmHolds() { engine.history.hasHolds = true }
 
     /// The size of the events that each queue group holds in this node's archive, by rule. It lags by about a second.
     package var heldBytes: [String: [Int: Int]] { engine.history.archive?.contents?.heldBytes ?? [:] }
@@ -122,7 +122,7 @@ package struct RetentionView: ~Copyable, EngineView {
     }
 
     /// Announces that pending events of a consumer were dropped. `kind` is `group`, `mailbox` or `execution`.
-    package func announceDrop(of count: Int, kind: String, name: Name) throws(NodeError) {
+    package mutating func announceDrop(of count: Int, kind: String, name: Name) throws(NodeError) {
         try engine.publish(
             topic: SystemTopic.cluster, "events.dropped", source: engine.settings.name,
             [("kind", .string(kind)), ("name", .name(name)), ("count", .number(count))], &reaction)

@@ -183,7 +183,13 @@ package struct Transaction: ~Copyable {
     package var events: LogReader { _read { yield LogReader(scope: scope) } }
 
     /// The retention rules, and control over the events in memory.
-    package var retention: RetentionView { _read { yield RetentionView(scope: scope) } }
+    package var retention: RetentionView {
+        _read { yield RetentionView(scope: scope) }
+        _modify {
+            var view = RetentionView(scope: scope)
+            yield &view
+        }
+    }
 
     /// Accepts the events of clients.
     package var posting: EventWriter {

@@ -77,7 +77,7 @@ extension Queues {
         groups[name]?.decider.options = options
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
-        renewHold(of: name, tx)
+        renewHold(of: name, &tx)
         guard isNewer else { return }
         // Earlier entries may now belong to the group, or the buffered ones have left the memory. Discard them, and scan the log again.
         groups[name]?.decider.startOver()

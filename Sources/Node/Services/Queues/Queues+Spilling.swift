@@ -71,7 +71,7 @@ extension Queues {
     }
 
     /// Tells the archive which events a group still needs.
-    func renewHold(of name: String, _ tx: borrowing Transaction) {
+    func renewHold(of name: String, _ tx: inout Transaction) {
         guard maySpill(name), let group = groups[name],
             tx.retention.archivedThrough != nil || !group.decider.spilled.entries.isEmpty
         else { return tx.retention.setHold(nil, of: name) }

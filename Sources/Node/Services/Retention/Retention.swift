@@ -112,7 +112,7 @@ package struct Retention: Service {
 
     /// Evicts and sweeps. The sweep deletes only what the node's mode allows (`RetentionView.enforcedPolicies`).
     private mutating func manageMemory(_ tx: inout Transaction) {
-        if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, $1) } }
+        if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, &$1) } }
         if newBytes > last.bytes / 8 + (64 << 10) { scheduleSweep(at: tx.now) }
         if sweep == nil, let due = sweepDue, due <= tx.now, trackedThrough == tx.events.index.end || newBytes > 0 {
             (sweepDue, newBytes) = (nil, 0)
@@ -213,7 +213,7 @@ package struct Retention: Service {
     // MARK: - Evicting
 
     /// Lets the log evict its overdue blocks, and keeps the pending and reserved events among them.
-    private mutating func evict(_ consumers: inout Consumers, _ tx: borrowing Transaction) {
+    private mutating func evict(_ consumers: inout Consumers, _ tx: inout Transaction) {
         var budget = Self.eventsPerTurn
         while budget > 0, let block = tx.retention.evictableBlock {
             track(through: block.upperBound, tx)
