@@ -21,7 +21,7 @@ struct ExecutionMergeTests {
         case cancel, expire, orphan(Bool)
         /// The coordinator writes the ending that is due.
         case end
-        case impose(Execution.Status)
+        case abort
     }
 
     enum Side: UInt64, Sendable { case a = 1, b = 2 }
@@ -112,12 +112,8 @@ struct ExecutionMergeTests {
             during: [(.a, .orphan(true)), (.a, .complete("undo.reserve")), (.a, .end), (.b, .orphan(false))],
             status: .cancelled),
         Row(
-            testDescription: "a scheduled run that one side has cancelled undoes the work of the other", before: [],
-            during: [(.a, .impose(.cancelled)), (.b, .complete("reserve"))], undos: ["undo.reserve"], status: .cancelled
-        ),
-        Row(
             testDescription: "an abort ends an execution that still has undos", before: [],
-            during: [(.a, .cancel), (.a, .end), (.b, .complete("reserve")), (.b, .impose(.failed))],
+            during: [(.a, .cancel), (.a, .end), (.b, .complete("reserve")), (.b, .abort)],
             status: .failed, lost: "cancelled"),
         Row(
             testDescription: "work that followed an overruled approval is undone",
@@ -182,7 +178,7 @@ struct ExecutionMergeTests {
             case .end:
                 let end = try #require(execution.outcome)
                 return ("end/\(node)/\(end.status.rawValue)", end.encoded())
-            case .impose(let status): return ("end/\(node)/\(status.rawValue)", ExecutionEnd(status: status).encoded())
+            case .abort: return ("end/\(node)/failed", ExecutionEnd(status: .failed).encoded())
             }
         }
     }

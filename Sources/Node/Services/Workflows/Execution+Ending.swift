@@ -15,8 +15,8 @@ import Tasks
 extension Execution {
     /// Why an execution undoes its steps instead of completing. If several reasons apply, the first case counts.
     enum Reversal: Equatable, Sendable {
-        /// A client has cancelled it, or a node has cancelled a scheduled run.
-        case cancelled(reason: String, atMs: UInt64)
+        /// A client or its schedule has cancelled it.
+        case cancelled(by: Name, atMs: UInt64)
         /// Its deadline has passed.
         case expired(atMs: UInt64)
         /// Its parent no longer needs it.
@@ -77,10 +77,7 @@ extension Execution {
     func findReversal(_ evidence: Evidence) -> Reversal? {
         if let cancellation {
             guard cancellation.state == .cancelled else { return .expired(atMs: cancellation.atMs) }
-            return .cancelled(reason: "cancelled by \(cancellation.by)", atMs: cancellation.atMs)
-        }
-        if let imposed = ends.values.filter({ $0.basis == nil && $0.status == .cancelled }).earliest {
-            return .cancelled(reason: imposed.error ?? "cancelled", atMs: imposed.atMs)
+            return .cancelled(by: cancellation.by, atMs: cancellation.atMs)
         }
         if let orphanedMs { return .orphaned(atMs: orphanedMs) }
         if !evidence.failures.isEmpty { return .stepFailed }
@@ -128,7 +125,7 @@ extension Execution {
     /// The ending that the coordinator has to write when no part is open.
     private func dueEnd(_ evidence: Evidence, completion: ExecutionEnd?) -> ExecutionEnd? {
         switch reversal {
-        case .cancelled(let reason, _): return ExecutionEnd(status: .cancelled, error: reason, basis: .start)
+        case .cancelled(let by, _): return ExecutionEnd(status: .cancelled, error: "cancelled by \(by)", basis: .start)
         case .orphaned: return ExecutionEnd(status: .cancelled, error: "its parent no longer needs it", basis: .start)
         case .expired:
             let error =

@@ -261,8 +261,8 @@ struct ExecutionWish: JSONRecord {
 struct ExecutionEnd: JSONRecord {
     var status = Execution.Status.failed
     var error: String?
-    /// The basis of a completion, or of a step's failure. `start` for a cancellation or a deadline. Nil for an ending
-    /// that the node has imposed, which always holds. An imposed cancellation undoes finished steps like any other.
+    /// The basis of a completion, or of a step's failure. `start` for a cancellation or a deadline. Nil for an abort,
+    /// which always holds.
     var basis: Basis?
     /// It rests on a timeout or a pause, so it yields to an earlier cancellation.
     var isProvisional = false
@@ -270,7 +270,7 @@ struct ExecutionEnd: JSONRecord {
     var stamp = HybridTimestamp.none
 
     /// The execution could not continue, for example because its author has lost access. It undoes nothing.
-    var isAbort: Bool { basis == nil && status == .failed }
+    var isAbort: Bool { basis == nil }
 
     static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
