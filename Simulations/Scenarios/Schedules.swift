@@ -56,6 +56,8 @@ struct ScheduleChangedOnIdleSide: Scenario {
         try payroll.pass(days: 1)
         try payroll.work(seconds: 3)
         try payroll.pass(days: 1)
+        // Until the merge, node 0 would hand out its own run of the second day.
+        try cluster.healAndConverge()
         try payroll.healAndExpect(["1 first", "2 second"], Self.invariant)
     }
 }
