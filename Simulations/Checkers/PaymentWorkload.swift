@@ -82,12 +82,19 @@ final class PaymentWorkload: Workload {
     private func send(_ payment: Payment, to node: Node) {
         guard let order = payment.orders.last else { return }
         payment.requests += 1
-        let path = order.isGrant ? "\(order.payee)/grants" : "\(Self.payer)/transfers"
+        let request: Request =
+            order.isGrant
+            ? .post("/api/accounts/\(order.payee)/grants") : .post("/api/accounts/\(Self.payer)/transfers")
         let body =
             #"{"id":"\#(payment.id)","amount":\#(order.amount)\#(order.isGrant ? "" : #","to":"\#(order.payee)""#)}"#
-        cluster.send(.post("/api/accounts/\(path)"), body, by: node.operatorClaim, to: node) { response in
-            if response.isSuccess { payment.successes.append(response.source) }
-            if (400..<500).contains(response.status) { payment.refusals += 1 }
+        cluster.send(request, body, by: node.operatorClaim, to: node) { (response) throws(Violation) in
+            switch response.status {
+            case 200: payment.successes.append(response.source)
+            // The node has lost the agents, does not know the operator's key yet, or cannot reach the credits.
+            case 401, 404, 409: payment.refusals += 1
+            case 503, 504, 507: break
+            default: throw Violation("a payment succeeds or is refused with a known status", "\(response.json)")
+            }
         }
     }
 
