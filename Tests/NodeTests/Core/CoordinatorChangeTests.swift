@@ -106,7 +106,7 @@ struct CoordinatorChangeTests {
     mutating func reserved() throws {
         let agent = try name { $0 }
         let take = Request.post("/api/bus/mailbox/\(agent)/take?max=1")
-        world.begin(take, at: 1, id: 9)
+        world.begin(take, at: 1, id: 8)
         world.begin(.post("/api/bus/messages"), message(1, to: agent), at: 1, id: 9)
         world.run(milliseconds: 200)
         world.begin(take, at: 2)
