@@ -127,7 +127,7 @@ struct HealthTests {
         #expect(world.coordinates(2, at: 0))
     }
 
-    @Test("A node whose writes no peer applies is not replicating, and its peers take over as coordinators")
+    @Test("A node whose writes no peer applies is not replicating, and stops coordinating")
     func notReplicating() throws {
         var world = try NodeWorld.three()
         // The peers do not learn that they lack an entry, so they do not report being far behind.
@@ -135,7 +135,7 @@ struct HealthTests {
         #expect(world.post(0, event(1)).status == 201)
         world.run(milliseconds: 8_000)
         #expect(world.health() == ["503 not replicating", "200 ok", "200 ok"])
-        #expect(!world.coordinates(0, at: 1))
+        #expect(!world.coordinates(0, at: 0))
 
         world.lostFrames = [:]
         for peer in 1...2 { world.unlink(0, peer) }
