@@ -107,6 +107,36 @@ struct LateGroupConsumer: Scenario {
     }
 }
 
+/// A cut-off node without a disk accepts a job, and evicts it before it knows the group. The client repeats the job at a node
+/// that has the group and an archive.
+struct EvictedOriginal: Scenario {
+    static let name = "evicted-original"
+    static let invariant = "An acknowledged job is listed and delivered, even if an older copy of it is gone."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.history(&rng)
+        (options.disks, options.skewMs) = (3, 0)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.isolate([2])
+        try cluster.createGroup()
+        let key = EventKey(&cluster.faults)
+        let place = cluster.publish(key, "tasks.build", "started", at: 2)
+        try cluster.publishEvictedJobs(0, at: 2)
+        cluster.begin(.event(place, other: false), agent: 0, at: 0, level: .local)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.healAndConverge()
+        for node in 0...1 {
+            let status = try cluster.readHistory(.get("/api/events/\(key.text)"), at: node).status
+            try check(cluster, "an archive keeps the last copy of an event") { _ in status == 200 }
+        }
+        try cluster.drainJobs([key.text], by: cluster.openConsumer(at: 2), "the last copy of a job is delivered")
+    }
+}
+
 /// One payment is archived before its execution starts. Others are archived at a cut-off node that does not know their
 /// executions, of which one runs out of time meanwhile.
 struct ArchivedWait: Scenario {

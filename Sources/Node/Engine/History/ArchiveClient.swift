@@ -52,8 +52,9 @@ struct ArchiveClient: Sendable {
     var isAwaited = false
     var copying = HistoryCopying()
     var reads = 0, failedReads = 0
-    /// `ArchiveContext.duplicates`, and the version of the index that they were read from.
-    var duplicates: (version: Int, all: [EntryName: ArchiveContext.Duplicate]) = (0, [:])
+    /// `ArchiveContext.duplicates`, and the version of the index that they were read from. They are incomplete while some
+    /// original is missing.
+    var duplicates: (version: Int, all: [EntryName: ArchiveContext.Duplicate], isComplete: Bool) = (0, [:], true)
 
     /// No event in the archive has a later hybrid time.
     var newestTime: UInt64 { contents.map { $0.newestTime ?? 0 } ?? .max }
@@ -88,12 +89,20 @@ extension Engine {
         (context.dropped, context.holdsAtErasure) = (history.archive?.dropped ?? EntrySet(), history.holdsAtErasure)
         (context.holds, context.activeLogs) = (history.hasHolds && !isLeaving ? history.holds : nil, Set(nonEmptyLogs))
         if history.archive?.duplicates.version != index.lateDuplicatesVersion {
-            var all: [EntryName: ArchiveContext.Duplicate] = [:]
+            var (all, isComplete) = ([EntryName: ArchiveContext.Duplicate](), true)
             for (copy, original) in index.lateDuplicates where min(copy, original) >= cluster.log.remembered {
                 guard let id = index.id(at: copy) else { continue }
-                all[entryName(at: copy)] = ArchiveContext.Duplicate(id: id, original: entryName(at: original))
+                // A copy gives way only to an original that this node has. Otherwise it may be the last one.
+                let name = entryName(at: original)
+                if cluster.log.holds(original)
+                    || history.archive?.contents?.intact.contains(name.log, name.sequence) == true
+                {
+                    all[entryName(at: copy)] = ArchiveContext.Duplicate(id: id, original: name)
+                } else {
+                    isComplete = false
+                }
             }
-            history.archive?.duplicates = (index.lateDuplicatesVersion, all)
+            history.archive?.duplicates = (index.lateDuplicatesVersion, all, isComplete)
         }
         context.duplicates = history.archive?.duplicates.all ?? [:]
         if allows(.deleteByAge) { context.nowMs = nowMs(reaction) }
@@ -142,7 +151,8 @@ extension Engine {
             let (stamp, copies) = (log.stamp(at: position), index.hasCopies ? copies(of: position) : [])
             readEvent(at: position) { json in
                 ArchivedEvent.encode(
-                    name, time: stamp.time, wallMs: wallMs(of: stamp), isCanonical: index.isCanonical(position),
+                    name, time: stamp.time, wallMs: wallMs(of: stamp),
+                    isCanonical: index.isCanonicalOrStandIn(position),
                     copies: copies.map { entryName(at: $0) }, json: json, into: &events)
             }
         }
@@ -212,6 +222,7 @@ extension Engine {
 
     private mutating func adopt(_ contents: ArchiveContents, now: Instant) {
         let old = exchange(&history.archive!.contents, with: contents)
+        if history.archive?.duplicates.isComplete == false { history.archive?.duplicates.version = -1 }
         if contents.needsRepair, history.archive?.maintenanceDue != nil { history.archive?.maintenanceDue = now }
         guard old.map({ !$0.covered.subtracting(contents.covered).isEmpty }) ?? true else { return }
         // Entries were lost to damage. Some may still be in memory, and peers may have the others.

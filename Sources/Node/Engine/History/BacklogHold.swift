@@ -181,9 +181,9 @@ extension Engine {
         return page
     }
 
-    /// A copy of the event at a position, if it is held and canonical and matches a filter.
+    /// A copy of the event at a position, if it is held, is no mere duplicate, and matches a filter.
     private func event(at position: Int, matching filter: Filter) -> ArchivedEvent? {
-        guard position < index.end, holds(position), index.isCanonical(position),
+        guard position < index.end, holds(position), index.isCanonicalOrStandIn(position),
             withAddress(at: position, { filter.kind == $0 && filter.address?.matches($1) != false }) == true,
             let event = ArchivedEvent(at: position, in: self), event.matches(.filter(filter))
         else { return nil }

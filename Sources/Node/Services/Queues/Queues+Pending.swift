@@ -27,7 +27,7 @@ extension Queues {
     package func awaits(_ position: Int, in name: String, _ tx: borrowing Transaction) -> Bool {
         let key = tx.events.entryKey(at: position)
         return groups[name]?.awaits(key, timeMs: tx.events.stamp(at: position).milliseconds) == true
-            && tx.events.index.isCanonical(position)
+            && tx.events.index.isCanonicalOrStandIn(position)
             && !Receipts.isExpired(key.log, key.sequence, tx)
     }
 
@@ -81,7 +81,8 @@ extension Queues {
             item.wasTried || key.sequence > decider.paged[key.log],
             "group \(name) has taken \(key) from memory, although it reads pages up to \(decider.paged[key.log])")
         precondition(
-            tx.events.holds(position) || tx.events.index.isDeleted(position) || !tx.events.index.isCanonical(position)
+            tx.events.holds(position) || tx.events.index.isDeleted(position)
+                || !tx.events.index.isCanonicalOrStandIn(position)
                 || decider.isSettled(key) || Receipts.isExpired(key.log, key.sequence, tx),
             "\(key) is pending for group \(name), but has left the memory")
     }

@@ -194,7 +194,9 @@ extension Queues {
     private mutating func handOut(_ name: String, _ tx: inout Transaction) {
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ entry: EntryKey, _ position: Int?) -> Bool {
-            if let position, !tx.events.holds(position) || !tx.events.index.isCanonical(position) { return false }
+            if let position, !tx.events.holds(position) || !tx.events.index.isCanonicalOrStandIn(position) {
+                return false
+            }
             // Skip the events of logs that were declared expired. A node that was restored from an old backup may have
             // queued such events before it learned of the expiry.
             return !Receipts.isExpired(entry.log, entry.sequence, tx)
@@ -424,7 +426,7 @@ extension Queues {
         guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
         var affinity: Affinity?
         if groups[name]?.includes(key, timeMs: tx.events.stamp(at: position).milliseconds) == true,
-            tx.events.index.isCanonical(position)
+            tx.events.index.isCanonicalOrStandIn(position)
         {
             let (filter, isSticky) = (groups[name]?.filter, groups[name]?.options.sharing == .sticky)
             affinity = tx.events.read(at: position, for: .node) { json in

@@ -25,6 +25,8 @@ package struct EventIndex: Sendable {
         static var forgotten: Flags { Flags(rawValue: 4) }
         /// A bus event whose topic starts with `hypha.`.
         static var system: Flags { Flags(rawValue: 8) }
+        /// The oldest copy that this node has received, while it knows only the id of the canonical one.
+        static var standIn: Flags { Flags(rawValue: 16) }
     }
 
     /// Identifies one hash chain.
@@ -89,8 +91,8 @@ package struct EventIndex: Sendable {
     private var busTraces = TraceIndex()
     /// Whether any event has ever had a duplicate.
     private(set) var hasCopies = false
-    /// Maps the position of a duplicate to that of its canonical copy, if the copy arrived later. An archive may still hold
-    /// such a duplicate as canonical.
+    /// Maps the position of a duplicate to that of its canonical copy, if an archive may hold the duplicate as canonical:
+    /// the copy arrived later, or the duplicate stands in for it.
     private(set) var lateDuplicates: [Int: Int] = [:]
     /// Increases when `lateDuplicates` changes.
     private(set) var lateDuplicatesVersion = 0
@@ -198,13 +200,16 @@ package struct EventIndex: Sendable {
         var first: StampOrder.Key?
         var members: [Int] = []
         for key in sorted {
+            self[key.position].flags.remove(.standIn)
             if let opening = first, key.stamp.milliseconds <= opening.stamp.milliseconds + Self.sameEventMs {
+                let isStandIn = self[key.position].isEvent && !members.contains { self[$0].isEvent }
                 members.append(key.position)
-                if self[key.position].isCanonical || self[key.position].json == Self.notHeld {
+                if self[key.position].isCanonical || self[key.position].json == Self.notHeld || isStandIn {
                     lateDuplicates[key.position] = opening.position
                     lateDuplicatesVersion += 1
                 }
                 set(key.position, canonical: false, &outcome)
+                if isStandIn { self[key.position].flags.insert(.standIn) }
             } else {
                 if members.contains(new) { outcome.sibling = sibling(of: new, among: members, log) }
                 first = key
@@ -409,6 +414,12 @@ package struct EventIndex: Sendable {
 
     /// Whether the event at a position is the canonical copy of its id.
     package func isCanonical(_ position: Int) -> Bool { self[position].isCanonical }
+
+    /// Whether the event at a position is canonical, or stands in for a canonical copy that this node has never received. That copy may
+    /// be gone with a short log, so queue groups and the archive must not drop this one.
+    package func isCanonicalOrStandIn(_ position: Int) -> Bool {
+        !self[position].flags.isDisjoint(with: [.canonical, .standIn])
+    }
 
     /// The positions of all non-canonical copies. Scans every record.
     package func copies() -> [Int] {
