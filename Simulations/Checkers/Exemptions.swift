@@ -96,6 +96,8 @@ extension Cluster {
     /// a copy at a node with an archive, and no archive has reached its size limit since.
     func isArchived(_ posting: PostedEvent, by given: Acknowledgement) -> Bool {
         guard !mayExceedArchive(posting) else { return false }
+        // A 200 refers to an earlier copy, of which the node may have only the id.
+        if posting.repeats.contains(given) { return losses.isEmpty && nodes.allSatisfy { hasArchive($0) } }
         let node = nodes[given.node]
         if hasArchive(node), node.history == given.history { return true }
         // Assume the worst case: the other copies are on the machines without an archive, or that have lost state.
@@ -111,14 +113,19 @@ extension Cluster {
     }
 
     /// Whether an event may have been evicted for good before any node knew both it and a queue group. Retention is
-    /// short, no archive has to have the event, and the nodes that accepted it had not received the group yet.
+    /// short, no archive has to have the event, and the nodes that stored it had not received the group yet.
     /// `foundings` has the entries that each node had applied when it confirmed a subscription to the group.
     func cannotPin(_ posting: PostedEvent, for foundings: [VersionVector]) -> Bool {
         guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince,
             !posting.acknowledgements.contains(where: { isArchived(posting, by: $0) })
         else { return false }
-        return !posting.readAtAcceptance.contains { read in
-            foundings.contains { $0.entries.allSatisfy { read[$0.replica] >= $0.sequence } }
+        let unaware = posting.stored.filter { _, read in
+            !foundings.contains { $0.entries.allSatisfy { read[$0.replica] >= $0.sequence } }
+        }
+        // A 200 may refer to any copy, also to one whose node has died before it responded.
+        return posting.acknowledgements.allSatisfy { given in
+            posting.repeats.contains(given)
+                ? posting.stored.isEmpty || !unaware.isEmpty : unaware.contains { $0.node == given.node }
         }
     }
 

@@ -68,7 +68,7 @@ enum FinalStateInvariants {
 
     static let approximations = "hypha_signal_approximations_total"
 
-    private static func sameCopies(_ first: FinalState, _ other: FinalState) throws(Violation) {
+    static func sameCopies(_ first: FinalState, _ other: FinalState) throws(Violation) {
         var copies: [String: JSON] = [:]
         for event in try events(first) { copies[event["id"]?.text ?? ""] = event }
         for event in try events(other) {
@@ -325,8 +325,10 @@ extension Cluster {
             $0 + ($1.metrics[FinalStateInvariants.approximations] ?? 0)
         }
         let areExact = !forgetsIDs && (approximations == 0 || !hadLateWrites)
+        // With archives, `checkHistory` compares the copies of events.
         try FinalStateInvariants.agree(
-            finalStates, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles || forgetsIDs, areExact: areExact)
+            finalStates, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles || forgetsIDs || options.archiveBytes > 0,
+            areExact: areExact)
         let events = try FinalStateInvariants.events(finalStates[0])
         let survives: (Acknowledgement) -> Bool = { self.survives($0, leftGracefully: leftGracefully) }
         if keepAll {

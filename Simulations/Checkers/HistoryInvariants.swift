@@ -35,6 +35,15 @@ extension Cluster {
         // A node copies history only from its neighbours, which may all lack an archive.
         let canCopy = options.meshLimit >= nodes.count || archives.count == nodes.count
         var lack: Violation?
+        // An archive lists its own copy of an event until it has got an older one, which a node without an archive cannot give it.
+        for state in states where !hadHoles && !forgetsIDs && options.archiveBytes > 0 {
+            let isArchive = hasArchive(nodes[state.node])
+            guard let first = states.first(where: { hasArchive(nodes[$0.node]) == isArchive }),
+                first.node != state.node,
+                !isArchive || canCopy && archiveFullAt == nil
+            else { continue }
+            do throws(Violation) { try FinalStateInvariants.sameCopies(first, state) } catch { lack = error }
+        }
         for (place, posting) in ledger.postings.enumerated() where !posting.body.isEmpty {
             let witness =
                 posting.acknowledgements.first { isArchived(posting, by: $0) && nodes[$0.node].isRunning }?.node

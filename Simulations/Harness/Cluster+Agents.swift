@@ -172,6 +172,7 @@ extension Cluster {
         }
         guard isNew else { return }
         ledger[place].copies += 1
+        ledger[place].stored.append((node.index, node.read))
         if ledger[place].copies == 2 { statistics.add(.copies) }
     }
 
@@ -299,7 +300,7 @@ extension Cluster {
             }
             if response.status == 200 { statistics.add(.repeats) }
             ledger[place].acknowledgements.append(call.acknowledgement(nodes.count))
-            ledger[place].readAtAcceptance.append(nodes[call.node].read)
+            if response.status == 200 { ledger[place].repeats.insert(call.acknowledgement(nodes.count)) }
             if let request = workerPool.responses[place] { answered(request, isTaken: true) }
             clientPool.remember(place)
             remember(.event(place), response, call)

@@ -11,8 +11,10 @@ struct PostedEvent {
     var otherBody: [UInt8]?
     /// The successful responses that agents have received.
     var acknowledgements: [Acknowledgement] = []
-    /// For each of those responses, the entries that its node had applied.
-    var readAtAcceptance: [VersionVector] = []
+    /// Those among them with the status 200, which have stored no copy.
+    var repeats: Set<Acknowledgement> = []
+    /// For each copy that a node is known to have stored: that node, and the entries that it had applied.
+    var stored: [(node: Int, read: VersionVector)] = []
     /// The number of nodes that accepted the event as new, whether or not their response arrived.
     var copies = 0
     /// The simulated time of the first request.
