@@ -265,6 +265,11 @@ package struct Replication: Sendable {
     /// A linked peer's version vector, according to its reports; nil without a link.
     package func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
+    /// Whether a linked peer is receiving a snapshot from this node, or waits for one.
+    package func needsSnapshot(_ peer: ReplicaID) -> Bool {
+        links.contains { $0.peer == peer && $0.phase.needsSnapshot }
+    }
+
     /// The logs that these members may have written: each member's first log, its logs in the version vector, and the
     /// log that it named in its handshake.
     package func logs(of members: [Member]) -> [ReplicaID] {
@@ -466,9 +471,9 @@ package struct Replication: Sendable {
     package struct Others: Sendable {
         /// Members whose entries may still arrive, directly or through another peer. Members that left stay in it for a
         /// while.
-        package let known: [ReplicaID]
+        package var known: [ReplicaID]
         /// Members that may still write, now or after a restart.
-        package let writing: [ReplicaID]
+        package var writing: [ReplicaID]
         /// Members that are alive or suspect.
         package let present: [ReplicaID]
         /// Whether the roster has members that are not in `known`, or this node has yet to learn the roster.

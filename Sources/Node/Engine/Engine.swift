@@ -85,8 +85,10 @@ package struct Engine: ~Copyable, Sendable {
     var staleness = Staleness()
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
+    var handover: Handover
     /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
+    var removalState = RemovalState()
     /// Whether the mode allowed reads at the end of the last input.
     private var wasReadable = true
     /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.
@@ -114,6 +116,7 @@ package struct Engine: ~Copyable, Sendable {
         origin = JSONText.canonical(settings.name)
         signals = SignalMap(lambda: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
+        handover = Handover(settings.profile)
         cluster = Cluster(
             settings, nonce: rng.next(), wallMs: wallMilliseconds, now: now, rng: SeededRandom(seed: rng.next()))
         self.rng = rng
@@ -186,6 +189,7 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func receive(_ input: Cluster.Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         cluster.handle(input, bytes, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(bytes, &reaction)
+        if handover.seenMembers != cluster.memberChanges { followCoordinators(now: reaction.now) }
         applyNewEntries(&reaction)
         if recovering != nil { advanceRecovery(&reaction) }
         if transfers.merge != nil, transfers.mergeTurn != reaction.now {
@@ -199,6 +203,7 @@ package struct Engine: ~Copyable, Sendable {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // Announce membership changes immediately, so that a new node can vote without waiting for the next tick.
         if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
+        if handover.wake != nil { advanceHandover(&reaction) }
         if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
@@ -243,6 +248,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
         consider(lease.wake)
+        consider(handover.wake)
         consider(partitions.due)
         consider(leaveDue)
         consider(wake)
@@ -255,12 +261,12 @@ package struct Engine: ~Copyable, Sendable {
     package var isLeaving: Bool { if case .leaving = departure { true } else { false } }
 
     /// When the node has to begin leaving; nil unless that was requested and has not begun.
-    package var leaveDue: Instant? { if case .requested(let due) = departure { due } else { nil } }
+    package var leaveDue: Instant? { departure.due }
 
     /// Starts the departure that the operator has requested.
     package mutating func requestLeave(_ reaction: inout Reaction) {
         // The departure is due now. A repeated request therefore cancels any postponement.
-        if !isLeaving { departure = .requested(due: reaction.now) }
+        if !isLeaving { departure = .requested(at: reaction.now) }
         notifications.occurrences.append(.leaving)
     }
 

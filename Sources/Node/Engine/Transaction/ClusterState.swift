@@ -59,9 +59,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Increases whenever a member changes.
     package var memberChangeCount: Int { engine.cluster.memberChanges }
 
-    /// Whether a member is suspect or dead.
+    /// Whether a member is suspect or dead, and was not removed.
     package var isMemberMissing: Bool {
-        engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left }
+        engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left && !isRemoved($0.replica) }
     }
 
     /// The other nodes on the roster that have a disk, including absent ones, in order.
@@ -91,6 +91,13 @@ package struct ClusterState: ~Copyable, EngineView {
         return Availability(
             available: reachable.subtracting(unfit), roster: Set(engine.cluster.roster.members.map(\.replica)),
             hasMajority: engine.majority { reachable.contains($0.replica) }.isHere)
+    }
+
+    /// Whether a majority is reachable, and this node has applied the entries that its peers had when their links opened.
+    /// False if it knows of present members but has no link yet.
+    package var isCaughtUpWithMajority: Bool {
+        let isAlone = engine.cluster.membership.presentCount == 1
+        return (engine.cluster.replication.hasReadHandshakes ?? isAlone) && availability.hasMajority
     }
 
     /// Whether a node is absent, all its logs have ended, and retention has dropped all their entries.
@@ -163,7 +170,8 @@ package struct ClusterState: ~Copyable, EngineView {
     // MARK: - Coordinators
 
     /// The node that makes exclusive decisions for a key: the preferred node, or the writer of the preferred log, while
-    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one.
+    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one. It is this
+    /// node only once the previous coordinator has handed over.
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
     }
@@ -186,6 +194,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The quorum for a decision that requires a majority. Only members that have granted this node the `MajorityLease`
     /// count as reachable.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
+
+    /// Since when this node has held the `MajorityLease` without a break, in milliseconds since the Unix epoch.
+    package var leasedSinceMs: UInt64 { engine.lease.heldSinceMs }
 
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
     /// and `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).

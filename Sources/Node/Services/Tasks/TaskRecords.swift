@@ -35,6 +35,9 @@ enum TaskField {
     static let returned = Table(.task, "back", FencingToken.jsonType)
     /// The name of the shared counter that holds the reserved reward.
     static let reward = "reward"
+    /// By the node that has reserved a reward: the agent whose credits those are. Both sides of a partition may have
+    /// posted the task, for different agents.
+    static let posters = Table<Name>(.task, "poster", .anyName)
 }
 
 extension JSONType<UInt64> {
@@ -113,6 +116,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
 
     /// Whether an agent knows of this claim, or is about to.
     package var isGranted: Bool { state == .claimed && proposal != .claim }
+    /// Whether the agent's node, which did not make this claim, may still return it instead of sending it to the agent.
+    package var mayBeUndelivered: Bool { seat.map { $0.node != node } == true && !hasHeartbeats && startedMs == atMs }
     var namedAgent: Name? { agent.isEmpty ? nil : agent }
     package var isProposal: Bool { proposal != nil }
     package var isFinal: Bool { state == .cancelled || state == .failed && isReported }

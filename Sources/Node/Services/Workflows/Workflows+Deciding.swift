@@ -30,6 +30,7 @@ extension Workflows {
             if let parent = index.all[key]?.parent { wake(parent, tx) }
             index.note(key, nil)
             unreported.remove(key)
+            unreportedEndings.remove(key)
             expiredWaits.note(key, [])
             archivedWaits.forget(key)
             listeners.remove(key)
@@ -68,6 +69,7 @@ extension Workflows {
         let (key, changes, keptUntilMs) = (loaded.key, loaded.changes, loaded.keptUntilMs)
         let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
         unreported.remove(key)
+        if unreportedEndings.remove(key) != nil { tx.cluster.noteConflict(execution.endingConflict) }
         if let since = tx.cluster.partitionedSinceMs {
             let isWide = changes.isWide || changes.parts.isEmpty || loaded.isUnreported
             for conflict in execution.conflicts(in: isWide ? execution.begunParts : changes.parts, sinceMs: since) {
@@ -121,7 +123,7 @@ extension Workflows {
         let execution = decider.execution
         do throws(NodeError) {
             let mandate = try mandate(of: execution.terms, tx)
-            if let end = Self.cancellation(ofStrayRun: execution, tx) { return try carryOut([end], of: decider, &tx) }
+            if try cancelIfOutdated(execution, &tx) { return true }
             // Claims and attempts count too, and may exceed the limit for results.
             try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
             let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
@@ -143,6 +145,7 @@ extension Workflows {
         }
         if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
         index.note(key, entry)
+        reviewRivals(of: execution, tx)
         // The end of one element of a `for_each` is not a wide change, but ends its calls.
         let endsCalls = changes.parts.contains { execution.openParts[$0] == nil && execution.calls.parts.contains($0) }
         if changes.isWide || endsCalls { reviewChildren(of: execution, tx) }
@@ -163,6 +166,13 @@ extension Workflows {
             case .request: requesters.insert(key)
             default: break
             }
+        }
+        if let since = tx.cluster.partitionedSinceMs, !entry.overruled.isEmpty {
+            // Both endings may be older than `since`, because a partition begins before any member is declared dead.
+            let hasChanged = before.map { $0.overruled != entry.overruled } ?? (execution.activeUntilMs >= since)
+            if hasChanged || entry.overruled.contains(where: { $0.atMs >= since }) { unreportedEndings.insert(key) }
+        } else {
+            unreportedEndings.remove(key)
         }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
             if parent.call == nil || entry.isAwaited { wake(parent, tx) }

@@ -16,6 +16,7 @@ package struct Workflows: Service {
     package static let reconcilers = [
         Reconciler<Self>(\.definitions, decide: { (service, name, _, tx) in try service.collect(name, &tx) }),
         Reconciler<Self>(\.schedules, decide: { try $0.checkSchedule($1, $2, &$3) }),
+        Reconciler<Self>(\.histories, decide: { try $0.checkHistory($1, &$3) }),
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) }),
     ]
@@ -53,16 +54,23 @@ package struct Workflows: Service {
 
     var documents = ReconcileQueue(.execution)
     var schedules = ReconcileQueue(.schedule)
+    var histories = ReconcileQueue(.scheduleHistory)
+    /// For each schedule, a hash of the changes in its history when that was last read.
+    var scheduleChanges: [Name: Basis] = [:]
     private var definitions = ReconcileQueue(.workflow)
     var index = ExecutionIndex()
 
     var authors = Authors()
     private var parsed = ParsedWorkflows()
     var cache = ExecutionCache()
+    /// The execution that was last updated in the cache, for `checkInvariants`.
+    private(set) var lastUpdate: (id: Name, at: Instant)?
     /// For the large executions that this node coordinates.
     var agendas: [Name: Agenda] = [:]
     /// The executions that have changed during a partition, until their conflicts are reported.
     var unreported: Set<Name> = []
+    /// Those of them in which a merge has overruled an ending.
+    var unreportedEndings: Set<Name> = []
     /// The changes that `Tasks` has not taken yet.
     var taskChanges = SourceChanges()
     var listeners = Listeners()
@@ -352,6 +360,7 @@ package struct Workflows: Service {
         {
             try entry.execution.update(fields, tx.meter)
             entry.version = version
+            lastUpdate = (id, tx.now)
             cache.insert(entry)
         }
         if let known = cache[id] {
@@ -417,7 +426,7 @@ package struct Workflows: Service {
                 throw .conflict("execution \(id.shown) is not waiting for an answer in step \(step.shown)")
             }
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
-            let result = PartResult(token: token, agent: agent, value: value, basis: known.resultBasis(step)).stored
+            let result = PartResult(token: token, agent: agent, value: value, basis: known.basis(part)).stored
             try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
             try ExecutionField.result.put(result, part: step, of: id, &tx)
             Self.announce(step, by: agent, error: nil, known, &tx)
@@ -514,9 +523,6 @@ package struct Workflows: Service {
                 taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
         case .document(.quarantine, _): cache.widenChanges()
-        case .document(.schedule, let key):
-            // Runs that this node began after the deletion have to be cancelled.
-            if !tx.documents.exists(DocumentKind.schedule.name(key)) { documents.recheckLive() }
         case .document: break
         }
     }
