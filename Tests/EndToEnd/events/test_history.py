@@ -505,8 +505,8 @@ def test_an_import_with_a_refused_line_exits_with_1(one, tmp_path):
 
 def test_an_archived_event_is_still_compared_with_another_under_its_id(make_cluster):
     node = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0]
-    event = call(node, "POST", "/api/events", bus("orders", data="first"))
-    retry = bus("orders", data="first", id=event["id"])
+    retry = bus("orders", data="first", id=str(uuid.uuid4()))
+    event = call(node, "POST", "/api/events", retry)
     flood(node)
     assert respond(node, "POST", "/api/events", retry).status_code == 200
     assert respond(node, "POST", "/api/events", retry | {"data": "second"}).status_code == 409

@@ -23,7 +23,7 @@ package struct EventWriter: ~Copyable, EngineView {
 
     /// Accepts one SEMP or bus event and responds with it, without copying it.
     package mutating func post(_ json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
-        let posted = try engine.postComparingWithArchive(json, &reaction)
+        let posted = try engine.postEvent(json, &reaction)
         reaction.reply(id, posted: posted)
     }
 
@@ -44,7 +44,7 @@ package struct EventWriter: ~Copyable, EngineView {
         _ json: RawSpan, ack level: AckLevel, confirmingTo session: SessionID, ref: [UInt8]?
     ) throws(NodeError) {
         let goal = try engine.goal(of: level)
-        let (_, body) = try engine.postComparingWithArchive(json, &reaction)
+        let (_, body) = try engine.postEvent(json, &reaction)
         guard let id = EventView(reaction.bytes.span.bytes.extracting(body))?.id else { return }
         engine.confirmPublished(session, ref: ref, id, goal, &reaction)
     }

@@ -29,8 +29,6 @@ extension Engine {
         var events: Set<UUID> = []
         /// The signal patterns that the new events update.
         var patterns: Set<[UInt8]> = []
-        /// The events that were taken for duplicates of events that are not in memory.
-        var evictedRepeats: [[UInt8]] = []
         /// The writes so far; nil unless this is a transaction.
         var staged: [StagedWrite]?
     }

@@ -41,7 +41,6 @@ extension Engine {
                     throw error.located(at: "[\(i)]")
                 }
             }
-            try compareWithArchive(dryRun?.evictedRepeats ?? [], &reaction)
         }
         if !drafts.semp.isEmpty { try checkCapacity() }
         var out = [UInt8(ascii: "[")]

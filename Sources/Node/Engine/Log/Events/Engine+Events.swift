@@ -226,9 +226,9 @@ extension Engine {
             : index.mayBeSame(known, as: view, scratch.span.bytes)
         guard isSame else {
             reaction.bytes.removeLast(json.count)
-            throw .reusedID(id)
+            throw .conflict(
+                "event \(id.text) already exists with different content; use a new id for a different event")
         }
-        if !isHeld, dryRun != nil { dryRun?.evictedRepeats.append(scratch) }
         counters.repeated += 1
         guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
         // The caller may not read the stored event, which can have fields that the comparison ignores, such as its
@@ -242,42 +242,6 @@ extension Engine {
     /// case. The index may remember an id for much longer, for example while a member is away.
     func isInWindow(_ position: Int, _ reaction: borrowing Reaction) -> Bool {
         holds(position) || nowMs(reaction) <= cluster.log.stamp(at: position).milliseconds + EventIndex.sameEventMs
-    }
-
-    /// Compares events that were taken for duplicates with their originals, if only the archive has those. Throws if one differs,
-    /// or to wait for the disk, so call it before any write.
-    mutating func compareWithArchive(_ repeats: [[UInt8]], _ reaction: inout Reaction) throws(NodeError) {
-        guard history.archive != nil else { return }
-        var claims: [UUID: (stamp: HybridTimestamp, json: [UInt8])] = [:]
-        for json in repeats {
-            guard let id = EventView(json.span.bytes)?.id, let known = index.newest(id, log: cluster.log),
-                !holds(known),
-                !index.isDeleted(known)
-            else { continue }
-            claims[id] = (cluster.log.stamp(at: known), json)
-        }
-        guard !claims.isEmpty else { return }
-        let query = ArchiveQuery(.ids(Set(claims.keys)), before: nil, most: claims.count)
-        for original in try archived(query, &reaction).events {
-            guard let (stamp, json) = claims[original.view.id], stamp == original.stamp else { continue }
-            let stored = original.json
-            meter.charge(bytes: 4 * json.count)
-            guard Self.isSameEvent(json.span.bytes, stored.span.bytes) else { throw .reusedID(original.view.id) }
-        }
-    }
-
-    /// Like `postEvent`, for a client that can wait for the archive.
-    @inline(__always) mutating func postComparingWithArchive(
-        _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
-        let posted = try postEvent(bytes, &reaction)
-        guard posted.status == 200 else { return posted }
-        do { try compareWithArchive([Array(reaction.bytes[posted.body])], &reaction) } catch {
-            reaction.bytes.removeLast(posted.body.count)
-            counters.repeated -= 1
-            throw error
-        }
-        return posted
     }
 
     /// Whether two copies have the same content, ignoring the fields that the accepting nodes added.
@@ -571,11 +535,5 @@ extension HybridTimestamp {
         } else {
             return nil
         }
-    }
-}
-
-extension NodeError {
-    fileprivate static func reusedID(_ id: UUID) -> NodeError {
-        .conflict("event \(id.text) already exists with different content; use a new id for a different event")
     }
 }

@@ -40,6 +40,8 @@ package struct EventIndex: Sendable {
         var idLow: UInt64 = 0
         var scopeHash: UInt32 = 0
         var traceHash: UInt32 = 0
+        /// Tells a retry from a different event once the entry is gone. Zero if this node has generated the id.
+        var contentHash: UInt32 = 0
         /// The offset of the JSON in the entry; zero if the entry is not an event.
         var json: UInt32 = 0
         /// The offset of the address in the JSON; zero if it does not fit.
@@ -149,13 +151,16 @@ package struct EventIndex: Sendable {
         _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: borrowing ReplicatedLog
     ) -> Outcome? {
         let (position, others) = (records.end, copies(of: event.id, besides: stamp, log: log))
-        append(event, json, jsonOffset: jsonOffset, log.record(at: position), isFirstCopy: others.isEmpty)
+        append(
+            event, json, jsonOffset: jsonOffset, log.record(at: position), isFirstCopy: others.isEmpty,
+            contentHash: Self.hash(json.extracting(event.content)))
         return others.isEmpty ? nil : settle(others + [position], new: position, log: log)
     }
 
     /// Adds an event at the next position without checking for duplicates. `entry` is its record in the log.
     mutating func append(
-        _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true
+        _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true,
+        contentHash: UInt32 = 0
     ) {
         let address = json.extracting(event.address)
         let hash = Self.hash(event.kind, address)
@@ -171,7 +176,8 @@ package struct EventIndex: Sendable {
             Record(
                 idHigh: event.id.high, idLow: event.id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
                 traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
-                json: UInt32(jsonOffset), address: UInt16(exactly: event.address.lowerBound) ?? 0,
+                contentHash: contentHash, json: UInt32(jsonOffset),
+                address: UInt16(exactly: event.address.lowerBound) ?? 0,
                 flags: isFirstCopy ? flags.union(.canonical) : flags, kind: event.kind))
     }
 
@@ -403,10 +409,11 @@ package struct EventIndex: Sendable {
             + (max(heldStart, records.start)..<records.end).filter { isWanted(records[$0]) }
     }
 
-    /// Compares an event with the little that is remembered of the one at a position: its kind, address and trace.
+    /// Compares an event with the hashes that are remembered of the one at a position. A snapshot has none.
     func mayBeSame(_ position: Int, as event: EventView, _ json: RawSpan) -> Bool {
         let record = self[position]
         guard record.isEvent else { return true }
+        guard record.contentHash == 0 else { return record.contentHash == Self.hash(json.extracting(event.content)) }
         return record.kind == event.kind
             && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(event.kind, json.extracting(event.address)))
             && record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
