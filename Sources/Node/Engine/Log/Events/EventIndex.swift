@@ -25,6 +25,8 @@ package struct EventIndex: Sendable {
         static var forgotten: Flags { Flags(rawValue: 4) }
         /// A bus event whose topic starts with `hypha.`.
         static var system: Flags { Flags(rawValue: 8) }
+        /// The oldest copy that this node has received, while it knows only the id of the canonical one.
+        static var standIn: Flags { Flags(rawValue: 16) }
     }
 
     /// Identifies one hash chain.
@@ -38,6 +40,8 @@ package struct EventIndex: Sendable {
         var idLow: UInt64 = 0
         var scopeHash: UInt32 = 0
         var traceHash: UInt32 = 0
+        /// Tells a retry from a different event once the entry is gone. Zero if this node has generated the id.
+        var contentHash: UInt32 = 0
         /// The offset of the JSON in the entry; zero if the entry is not an event.
         var json: UInt32 = 0
         /// The offset of the address in the JSON; zero if it does not fit.
@@ -89,8 +93,8 @@ package struct EventIndex: Sendable {
     private var busTraces = TraceIndex()
     /// Whether any event has ever had a duplicate.
     private(set) var hasCopies = false
-    /// Maps the position of a duplicate to that of its canonical copy, if the copy arrived later. An archive may still hold
-    /// such a duplicate as canonical.
+    /// Maps the position of a duplicate to that of its canonical copy, if an archive may hold the duplicate as canonical:
+    /// the copy arrived later, or the duplicate stands in for it.
     private(set) var lateDuplicates: [Int: Int] = [:]
     /// Increases when `lateDuplicates` changes.
     private(set) var lateDuplicatesVersion = 0
@@ -147,13 +151,16 @@ package struct EventIndex: Sendable {
         _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: borrowing ReplicatedLog
     ) -> Outcome? {
         let (position, others) = (records.end, copies(of: event.id, besides: stamp, log: log))
-        append(event, json, jsonOffset: jsonOffset, log.record(at: position), isFirstCopy: others.isEmpty)
+        append(
+            event, json, jsonOffset: jsonOffset, log.record(at: position), isFirstCopy: others.isEmpty,
+            contentHash: Self.hash(json.extracting(event.content)))
         return others.isEmpty ? nil : settle(others + [position], new: position, log: log)
     }
 
     /// Adds an event at the next position without checking for duplicates. `entry` is its record in the log.
     mutating func append(
-        _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true
+        _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true,
+        contentHash: UInt32 = 0
     ) {
         let address = json.extracting(event.address)
         let hash = Self.hash(event.kind, address)
@@ -169,7 +176,8 @@ package struct EventIndex: Sendable {
             Record(
                 idHigh: event.id.high, idLow: event.id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
                 traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
-                json: UInt32(jsonOffset), address: UInt16(exactly: event.address.lowerBound) ?? 0,
+                contentHash: contentHash, json: UInt32(jsonOffset),
+                address: UInt16(exactly: event.address.lowerBound) ?? 0,
                 flags: isFirstCopy ? flags.union(.canonical) : flags, kind: event.kind))
     }
 
@@ -198,13 +206,16 @@ package struct EventIndex: Sendable {
         var first: StampOrder.Key?
         var members: [Int] = []
         for key in sorted {
+            self[key.position].flags.remove(.standIn)
             if let opening = first, key.stamp.milliseconds <= opening.stamp.milliseconds + Self.sameEventMs {
+                let isStandIn = self[key.position].isEvent && !members.contains { self[$0].isEvent }
                 members.append(key.position)
-                if self[key.position].isCanonical || self[key.position].json == Self.notHeld {
+                if self[key.position].isCanonical || self[key.position].json == Self.notHeld || isStandIn {
                     lateDuplicates[key.position] = opening.position
                     lateDuplicatesVersion += 1
                 }
                 set(key.position, canonical: false, &outcome)
+                if isStandIn { self[key.position].flags.insert(.standIn) }
             } else {
                 if members.contains(new) { outcome.sibling = sibling(of: new, among: members, log) }
                 first = key
@@ -398,10 +409,11 @@ package struct EventIndex: Sendable {
             + (max(heldStart, records.start)..<records.end).filter { isWanted(records[$0]) }
     }
 
-    /// Compares an event with the little that is remembered of the one at a position: its kind, address and trace.
+    /// Compares an event with the hashes that are remembered of the one at a position. A snapshot has none.
     func mayBeSame(_ position: Int, as event: EventView, _ json: RawSpan) -> Bool {
         let record = self[position]
         guard record.isEvent else { return true }
+        guard record.contentHash == 0 else { return record.contentHash == Self.hash(json.extracting(event.content)) }
         return record.kind == event.kind
             && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(event.kind, json.extracting(event.address)))
             && record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
@@ -409,6 +421,12 @@ package struct EventIndex: Sendable {
 
     /// Whether the event at a position is the canonical copy of its id.
     package func isCanonical(_ position: Int) -> Bool { self[position].isCanonical }
+
+    /// Whether the event at a position is canonical, or stands in for a canonical copy that this node has never received. That copy may
+    /// be gone with a short log, so queue groups and the archive must not drop this one.
+    package func isCanonicalOrStandIn(_ position: Int) -> Bool {
+        !self[position].flags.isDisjoint(with: [.canonical, .standIn])
+    }
 
     /// The positions of all non-canonical copies. Scans every record.
     package func copies() -> [Int] {
