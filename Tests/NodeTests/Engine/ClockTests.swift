@@ -205,7 +205,7 @@ struct ClockTests {
         world.tick(0, afterMs: 2_000)
         let response = try #require(world.responses(0, to: 8).first)
         #expect(response.status == 200 && response.behind.isEmpty && clock(response.lost) == unheard)
-        #expect(clock(response.clock)?.entries.map(\.sequence) == [1])
+        #expect(clock(response.clock) == CompactVector(VersionVector([ReplicaID(0xa1): 2, ReplicaID(0xa2): 1])))
         let accepted = try #require(world.responses(0, to: 9).first)
         #expect(accepted.status == 201 && accepted.behind.isEmpty && clock(accepted.lost) == unheard)
         #expect(world.metric(0, "clock_lost_total") == 2)
