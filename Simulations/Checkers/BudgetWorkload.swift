@@ -16,9 +16,11 @@ final class BudgetWorkload: Workload {
         /// The highest amount that any node was sent.
         var highest = 0
         var acknowledgements: [Acknowledgement] = []
-        /// How often the budget was created after a node that had it lost its data. It may have been lost altogether,
-        /// and then begins again.
+        /// How often the budget was created again, where a node that had it before has lost its data. It may have been
+        /// lost altogether, and then begins again.
         var recreations = 0
+        /// For each other creation, the number of earlier acknowledgements. They may still be lost later.
+        var creations: [Int] = []
         var billed: [(tokens: Int, period: UInt64, source: Acknowledgement)] = []
 
         init(agent: String, isDaily: Bool, earlierSetBacks: Int) {
@@ -59,11 +61,16 @@ final class BudgetWorkload: Workload {
         cluster.send(.put("/api/budgets/agent/\(budget.agent)"), body, by: node.operatorClaim, to: node) {
             [self] response in
             guard response.isSuccess else { return }
-            if response.status == 201, budget.acknowledgements.contains(where: { !cluster.survives($0) }) {
-                budget.recreations += 1
-            }
+            if response.status == 201 { budget.creations.append(budget.acknowledgements.count) }
             budget.acknowledgements.append(response.source)
+            countRecreations(of: budget)
         }
+    }
+
+    private func countRecreations(of budget: Budget) {
+        guard let lost = budget.acknowledgements.firstIndex(where: { !cluster.survives($0) }) else { return }
+        budget.recreations += budget.creations.count { $0 > lost }
+        budget.creations.removeAll { $0 > lost }
     }
 
     private func note(_ bill: SimulatedGateway.Bill) throws(Violation) {
@@ -79,6 +86,7 @@ final class BudgetWorkload: Workload {
         }
         guard let period = period(of: budget) else { return }
         budget.billed.append((bill.tokens, period, bill.source))
+        countRecreations(of: budget)
         let sum = budget.billed.filter { $0.period == period }.reduce(0) { $0 + $1.tokens }
         guard sum > budget.highest * (1 + budget.recreations + cluster.setBackDisks - budget.earlierSetBacks) else {
             return
