@@ -220,7 +220,9 @@ extension Cluster {
     /// its id with a clone, or a late start has kept it off the node's roster so far.
     func mayOverlook(_ holder: Node, at node: Node) -> Bool {
         if removedByOperator.contains(holder.replica) || statistics[.clones] > 0 { return true }
-        guard hadStrangers || holder.isUnexpected && holder.startedAt > 0 else { return false }
+        // `hadStrangers` covers a second cluster only once the holder has returned.
+        let isStranger = hadStrangers || (!holder.isRunning || holder.isPaused) && isFoundedAgain(without: holder)
+        guard isStranger || holder.isUnexpected && holder.startedAt > 0 else { return false }
         return node.core?.engine.cluster.roster.contains(holder.replica) == false
     }
 
@@ -242,15 +244,20 @@ extension Cluster {
     }
 
     /// Sets `wasFoundedAgain` if a node returns with its state and finds that other nodes have founded a second cluster
-    /// meanwhile. That requires two nodes that have started without state, do not know this node, and have spent most
-    /// of their three-second search for an existing cluster.
+    /// meanwhile.
     func noteReturn(of node: Node) {
-        guard node.life > 0, node.disk != nil || node.isRunning else { return }
+        if isFoundedAgain(without: node) { wasFoundedAgain = true }
+    }
+
+    /// Whether other nodes have founded a second cluster while this node keeps its state. That requires two nodes that
+    /// have started without state, do not know this node, and have spent most of their three-second search for an
+    /// existing cluster.
+    private func isFoundedAgain(without node: Node) -> Bool {
+        guard node.life > 0, node.disk != nil || node.isRunning else { return false }
         let new = nodes.filter { $0 !== node && $0.startedAt > 0 && (!$0.hasRecovered || $0.diskDamage.wasEverDamaged) }
         let isKnown = running.contains { $0 !== node && $0.core?.engine.cluster.roster.contains(node.replica) == true }
-        if !isKnown, new.count(where: { $0.startedAt + 2_000_000 <= now }) >= 2, new.contains(where: \.isRunning) {
-            wasFoundedAgain = true
-        }
+        return !isKnown && new.count(where: { $0.startedAt + 2_000_000 <= now }) >= 2
+            && new.contains(where: \.isRunning)
     }
 
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
