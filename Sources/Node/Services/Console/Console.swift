@@ -45,7 +45,7 @@ package struct Console: Service {
 
     private func response(after round: Int) -> Response<Views> {
         guard rounds == round else { return .ok(result) }
-        // `advance` ends the round long before this time limit.
+        // `endRoundIfDue` ends the round long before this time limit.
         return .wait(for: Self.roundEnded, ms: 10_000, else: try .refused(.catchingUp)) { (console: inout Self, _) in
             console.response(after: round)
         }

@@ -29,7 +29,7 @@ extension Models {
             agent: tx.caller.agent ?? Name(tx.caller.subject ?? "operator"))
         byteCount += body.byteCount
         counters.calls += 1
-        // The call continues in `advance`, once the engine has deferred its response.
+        // The call continues in `serveCalls`, once the engine has deferred its response.
         waiting.insert(id)
         isDirty = true
     }
