@@ -43,7 +43,7 @@ def passed(*command, **options) -> str:
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):
-    """The folder with all packages."""
+    """The folder with all packages. Compressing them takes minutes, so their tests are `soak` tests."""
     made = tmp_path_factory.mktemp("packages")
     passed(*BUILD.split(), made, cwd=ROOT)
     return made
@@ -57,10 +57,12 @@ def installed(packages, tmp_path_factory):
     return root
 
 
+@pytest.mark.soak
 def test_the_debian_package_has_no_errors(packages):
     assert "E:" not in passed("lintian", "--allow-root", next(packages.glob("*.deb")))
 
 
+@pytest.mark.soak
 def test_the_package_declares_all_dependencies_of_the_binary(packages, installed):
     program = installed / "usr" / "bin" / "hypha"
     libraries = set(re.findall(r"^\s*(\S+\.so\S*)", passed("ldd", program), re.M))
@@ -73,6 +75,7 @@ def test_the_package_declares_all_dependencies_of_the_binary(packages, installed
     assert newest <= (2, 35)
 
 
+@pytest.mark.soak
 def test_the_archive_runs_as_the_guide_says(packages):
     with tarfile.open(next(packages.glob("*.tar.xz"))) as archive:
         assert all(member.uid == member.gid == 0 for member in archive)
@@ -88,6 +91,7 @@ def test_the_archive_runs_as_the_guide_says(packages):
     assert cluster.returncode == 0
 
 
+@pytest.mark.soak
 def test_the_wheel_is_enough_for_the_tutorial(packages):
     passed("bash", "-ec", INSTALL_WHEEL, cwd=packages, env=clean_environment(PATH="/usr/bin:/bin"))
     if problem := pages.sandbox_problem():
@@ -96,6 +100,7 @@ def test_the_wheel_is_enough_for_the_tutorial(packages):
     passed(sys.executable, "-m", "programs.pages", ROOT / "docs/tutorials/refund-desk.md", cwd=SUITE, env=environment)
 
 
+@pytest.mark.soak
 def test_systemd_accepts_the_unit_and_rates_it_as_sandboxed(installed, tmp_path):
     unit = tmp_path / "hypha.service"
     unit.write_text((installed / "lib/systemd/system/hypha.service").read_text()
@@ -107,6 +112,7 @@ def test_systemd_accepts_the_unit_and_rates_it_as_sandboxed(installed, tmp_path)
     assert float(exposure[1]) <= 1.5
 
 
+@pytest.mark.soak
 def test_the_packaged_config_file_is_valid(installed):
     text = (installed / "etc/hypha/hypha.conf").read_text()
     names = set(re.findall(r"^#([a-z-]+) = ", text, re.M))

@@ -3,6 +3,7 @@
 import json
 import time
 
+from support.cluster import poll
 from support.probes.inputs import (
     ALL,
     DAY,
@@ -292,6 +293,18 @@ def nats_line(t):
     assert client.exchange(b"SUB a".ljust(4_094) + b"1\r\n") == b"PONG\r\n"
     client.send(b"SUB a".ljust(4_095) + b"2\r\n")
     assert client.rest().startswith(b"-ERR")
+
+
+@probe("time to [move to another node](../guides/nats.md#move-clients-before-a-node-stops) after the lame-duck notice", peer=True)
+def nats_client_that_does_not_move(t):
+    leaving = t.cluster[1]
+    poll(lambda: "connect_urls" in t.nats(leaving).info, 10, "the node advertises its peer")
+    client = t.nats(leaving, protocol=1)
+    client.exchange("SUB jobs 1\r\n")
+    leaving.child.terminate()
+    assert b'"ldm":true' in client.rest()
+    t.disconnect(t.attached)
+    assert leaving.child.wait(10) == 0
 
 
 @probe("payload of a message")
