@@ -31,7 +31,7 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case safe
     /// The node has just started or resumed, and may lack the entries written meanwhile (`Staleness`).
     case stale
-    /// The node's clock is far ahead of its peers', or it has no peer to compare it with.
+    /// The node's clock is far ahead of its peers', or it has reached none of them since its start.
     case clockInDoubt = "clock_in_doubt"
     case active
 
