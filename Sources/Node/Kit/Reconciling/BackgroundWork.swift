@@ -26,12 +26,12 @@ package struct BackgroundWork<Owner: Sendable>: Sendable {
         Self(level: .read, wake: wake, run: work)
     }
 
-    /// Writes down what has happened at this node, such as a delivery or a refused login.
+    /// Writes local facts to the log, such as a delivery or a refused login.
     package static func record(wake: Wake? = nil, _ work: @escaping Work) -> Self {
         Self(level: .write, wake: wake, run: work)
     }
 
-    /// Acts on the cluster's state: hands out work, ends what is overdue, or deletes.
+    /// Changes the cluster's state without a request: assigns work, ends overdue leases, or deletes.
     package static func decide(wake: Wake? = nil, _ work: @escaping Work) -> Self {
         Self(level: .decide, wake: wake, run: work)
     }

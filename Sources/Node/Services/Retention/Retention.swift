@@ -110,7 +110,7 @@ package struct Retention: Service {
         track(through: min(tx.events.index.end, trackedThrough + Self.eventsPerTurn), tx)
     }
 
-    /// Evicts and sweeps. The sweep deletes only what the node's mode allows (`RetentionView.enforcedPolicies`).
+    /// Evicts and sweeps. The sweep applies `RetentionView.enforcedPolicies`, which depend on the node's mode.
     private mutating func manageMemory(_ tx: inout Transaction) {
         if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, &$1) } }
         if newBytes > last.bytes / 8 + (64 << 10) { scheduleSweep(at: tx.now) }
