@@ -182,7 +182,7 @@ extension Cluster {
     func open(_ node: Node, _ settings: NodeSettings, _ rng: SeededRandom) -> Bool {
         let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
         var opening = Engine.Opening(freshReplica: node.replica)
-        opening.renewsReplica = node.diskDamage.isRestored
+        opening.source = node.diskDamage.isRestored ? .restored : .own
         opening.acceptsLoss = node.diskDamage.isAccepted
         node.disk!.mount()
         while true {

@@ -143,6 +143,7 @@ extension Cluster {
         (outbox, tableSenders, cofounders, rollCall, hashedRoster) = (Outbox(), [], [], RollCall(), nil)
         notices.begin(as: membership.me, inPlaceOf: old)
         membershipWake = now
+        memberChanges += 1
         return links
     }
 }

@@ -31,8 +31,8 @@ package struct Cluster: Sendable {
         case seeds([Address])
         /// An operator has removed this dead member permanently.
         case remove(ReplicaID)
-        /// This node has become a voter, or its health has changed.
-        case declare(isPending: Bool, isImpaired: Bool)
+        /// This node's admission or health has changed.
+        case declare(Admission, isImpaired: Bool)
         /// Starts a graceful leave.
         case leave
     }
@@ -85,6 +85,8 @@ package struct Cluster: Sendable {
         case resumed
         /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
         case cloned(Address)
+        /// This joining node has found its cluster at this address. Call `assume` with that id.
+        indirect case clusterFound(ClusterID, at: Address)
         /// Call `handle` with `tick` at this time or earlier.
         case wake(at: Instant)
         /// Use these keys for links from now on, and store them for the next start. Links under dropped keys close
@@ -99,6 +101,10 @@ package struct Cluster: Sendable {
     package struct Settings: Sendable {
         package var me: Member
         package var name: String
+        /// Nil until the node has founded or found its cluster.
+        package var id: ClusterID?
+        /// Whether the node was told where to join. Its seeds may not be resolved yet.
+        package var joins = false
         /// Addresses at which this node looks for other members.
         package var seeds: [Address]
         package var profile: Profile
@@ -173,6 +179,7 @@ package struct Cluster: Sendable {
     package private(set) var badFrames = 0
 
     let meshLimit: Int
+    let joins: Bool
     /// Until this time, the node keeps a partial mesh even if it knows few members, because a peer has reported a large
     /// cluster.
     var expectsManyUntil = Instant(microseconds: 0)
@@ -198,6 +205,7 @@ package struct Cluster: Sendable {
     /// clock offset in its log.
     var needsWriterEntry = false
     private var skewLogThrottle = LogThrottle<ReplicaID>()
+    var foreignLogThrottle = LogThrottle<ReplicaID>()
 
     /// Creates a starting node, which knows only its seeds and the members that it stored before a restart.
     package init(_ settings: Settings, wallMs: UInt64, now: Instant, rng: SeededRandom) {
@@ -212,7 +220,7 @@ package struct Cluster: Sendable {
                 secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing, profile: settings.profile)
         }
         maxSkewMs = settings.replication.maxSkewMs
-        meshLimit = settings.meshLimit
+        (meshLimit, joins) = (settings.meshLimit, settings.joins)
         clock = DisciplinedClock(wallMs: wallMs, monotonicMs: now.milliseconds, maxSkewMs: maxSkewMs)
         startedMs = clock.milliseconds(monotonicMs: now.milliseconds)
         membershipWake = now
@@ -227,7 +235,7 @@ package struct Cluster: Sendable {
         if settings.secrets != nil { membership.datagramBytes -= DatagramSeal.overhead }
         membership.searchesNetwork = settings.searchesNetwork
         let mesh = Mesh(
-            me: settings.me.replica, protocols: settings.me.protocols, cluster: settings.name,
+            me: settings.me.replica, protocols: settings.me.protocols, cluster: settings.name, clusterID: settings.id,
             profile: settings.profile, rng: second)
         return (membership, mesh)
     }
@@ -346,10 +354,10 @@ package struct Cluster: Sendable {
             forwardToMembership(.seeds(addresses), bytes, now: now, into: &effects, &out)
         case .remove(let replica):
             forwardToMembership(.remove(replica), bytes, now: now, into: &effects, &out)
-        case .declare(let isPending, let isImpaired):
-            if !isPending, membership.me.isPending { endRollCall(now: now, into: &effects, &out) }
+        case .declare(let admission, let isImpaired):
+            if admission == .voter, membership.me.isPending { endRollCall(now: now, into: &effects, &out) }
             forwardToMembership(
-                .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
+                .declare(admission, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave: beginLeaving(now: now, into: &effects, &out)
         }
         flush(now: now, into: &effects, &out)
@@ -570,6 +578,7 @@ package struct Cluster: Sendable {
                 linkUp(link, to: hello.member, into: &effects, &out)
                 effects.append(.log(.info, "linked to \(hello.member.name) (\(hello.member.replica))"))
             case .clone(let other): resolveClone(other, now: now, into: &effects, &out)
+            case .foreign(let hello, let dialled): meetForeign(hello, dialled: dialled, now: now, into: &effects)
             case .own(let address): forwardToMembership(.own(address), RawSpan(), now: now, into: &effects, &out)
             case .down(let link, let peer):
                 replication.linkDown(link, into: &replicationEffects)
@@ -644,7 +653,7 @@ package struct Cluster: Sendable {
     private mutating func retire(
         _ replica: ReplicaID, last: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        guard phase == .running else { return }
+        guard keepsBooks else { return }
         let time = nextStamp(now: now).time
         replication.write(own: .retirement, time: time, body: Retirement.body(replica, last: last))
         push(now: now, into: &effects, &out)
@@ -654,7 +663,7 @@ package struct Cluster: Sendable {
         _ result: Survey.Result, of known: [ReplicaID], now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
-        guard phase == .running else { return }
+        guard keepsBooks else { return }
         var body: [UInt8] = []
         result.encode(into: &body)
         let time = nextStamp(now: now).time

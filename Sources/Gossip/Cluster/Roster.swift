@@ -75,11 +75,12 @@ extension Member {
 
     /// Whether this running member replaces another on the roster. A member without a disk is replaced by one with its
     /// address, or with its name unless several nodes share that name. A durable member can return at another address,
-    /// so both name and address must match.
+    /// so both name and address must match. It is replaced only by another durable member, because a start without its
+    /// disk does not show that the disk is lost.
     func replaces(_ other: Member, isNameShared: Bool) -> Bool {
         let (hasName, hasAddress) = (name == other.name, gossip == other.gossip)
         return replica != other.replica
-            && (other.isDurable ? hasName && hasAddress : hasName && !isNameShared || hasAddress)
+            && (other.isDurable ? isDurable && hasName && hasAddress : hasName && !isNameShared || hasAddress)
     }
 }
 
@@ -120,9 +121,9 @@ extension Membership {
     }
 
     /// Updates this node's flags, and gossips them under a new incarnation.
-    mutating func declare(isPending: Bool, isImpaired: Bool, into effects: inout Effects) {
+    mutating func declare(_ admission: Admission, isImpaired: Bool, into effects: inout Effects) {
         guard phase == .present, me.incarnation.counter < .max else { return }
-        (me.isPending, me.isImpaired) = (isPending, isImpaired)
+        (me.admission, me.isImpaired) = (admission, isImpaired)
         me.incarnation.counter += 1
         gossipSelf()
         effects.list.append(.changed(me, was: me.state))

@@ -63,8 +63,7 @@ package struct Member: Equatable, Sendable {
     package var state: MemberState
     /// Whether the member's log is on a disk.
     package var isDurable: Bool
-    /// Whether the member is new, and does not vote yet (`Roster`).
-    package var isPending = false
+    package var admission = Admission.voter
     /// Whether the member cannot write or is far behind. Healthy members are then preferred as coordinators.
     package var isImpaired = false
     /// A random number chosen at each process start. Two nonces for one incarnation indicate a copied data directory.
@@ -118,6 +117,9 @@ package struct Member: Equatable, Sendable {
         default: return "\(scheme)\(place)"
         }
     }
+
+    /// Whether the member is new, and does not vote yet (`Roster`).
+    package var isPending: Bool { admission != .voter }
 
     /// Whether the member is alive or suspect.
     package var isPresent: Bool { state <= .suspect }

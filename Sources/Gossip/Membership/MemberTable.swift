@@ -41,7 +41,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         let finding: Membership.Finding
         let isUDPBlocked: Bool
         let isVerified: Bool
-        let isPending: Bool
+        let admission: Admission
         let isImpaired: Bool
         let since: Instant
         let accuser: ReplicaID
@@ -51,7 +51,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
             (incarnation, state, since) = (record.member.incarnation, record.member.state, record.member.since)
             (finding, isUDPBlocked, isVerified) = (record.finding, record.isUDPBlocked, record.isVerified)
             (accuser, forgetAt) = (record.accuser, record.forgetAt)
-            (isPending, isImpaired) = (record.member.isPending, record.member.isImpaired)
+            (admission, isImpaired) = (record.member.admission, record.member.isImpaired)
         }
 
         var isPresent: Bool { state <= .suspect }
@@ -88,7 +88,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
                 incarnation: observedState.incarnation, state: observedState.state, isDurable: entry.isDurable,
                 nonce: entry.nonce,
                 since: observedState.since, protocols: entry.protocols, extra: entry.extra)
-            (member.isPending, member.isImpaired) = (observedState.isPending, observedState.isImpaired)
+            (member.admission, member.isImpaired) = (observedState.admission, observedState.isImpaired)
             return Record(
                 member: member, finding: observedState.finding, accuser: observedState.accuser,
                 forgetAt: observedState.forgetAt,

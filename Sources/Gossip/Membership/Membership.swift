@@ -51,8 +51,8 @@ package struct Membership: Sendable {
         case seeds([Address])
         /// An operator has removed this dead member permanently.
         case remove(ReplicaID)
-        /// This node has become a voter, or its health has changed.
-        case declare(isPending: Bool, isImpaired: Bool)
+        /// This node's admission or health has changed.
+        case declare(Admission, isImpaired: Bool)
         /// Asks a member to confirm that it has stored the member list with this hash, or with `isResponse` sends that
         /// confirmation (`RollCall`).
         case roll(ReplicaID, roster: UInt64, isResponse: Bool)
@@ -344,8 +344,8 @@ package struct Membership: Sendable {
             for i in seeds.indices where seeds[i].address == address { seeds[i].isMe = true }
         case .seeds(let addresses): setSeeds(addresses, now: now)
         case .remove(let replica): remove(replica, now: now, into: &effects)
-        case .declare(let isPending, let isImpaired):
-            declare(isPending: isPending, isImpaired: isImpaired, into: &effects)
+        case .declare(let admission, let isImpaired):
+            declare(admission, isImpaired: isImpaired, into: &effects)
         case .roll(let replica, let roster, let isResponse):
             guard phase == .present, let address = member(replica)?.gossip else { break }
             let message: Message = isResponse ? .recorded(roster: roster) : .rollCall(roster: roster)
@@ -433,8 +433,19 @@ extension Membership {
 
     /// Whether no member is dead, and every seed is either this node or a present member.
     package var isComplete: Bool {
-        (census.present == records.count || !records.observedStates.contains { $0.state == .dead })
-            && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.respondedBy) }
+        (census.present == records.count || !records.observedStates.contains { $0.state == .dead }) && hasMetSeeds
+    }
+
+    /// Whether every seed is either this node or a present member.
+    package var hasMetSeeds: Bool {
+        seeds.allSatisfy {
+            $0.isMe || $0.address == me.gossip || isPresent(at: $0.address) || isPresent($0.respondedBy)
+        }
+    }
+
+    /// Whether a peer is one of the seeds. `dialled` is the address at which this node has called it, if it has.
+    func isSeed(_ peer: Member, dialled: Address?) -> Bool {
+        seeds.contains { $0.address == dialled || $0.address == peer.gossip || $0.claimedBy == peer.replica }
     }
 
     func isPresent(at address: Address) -> Bool {

@@ -11,6 +11,7 @@ import CRDT
 /// | 8          | nonce of that start                                                                        |
 /// | 1          | bits 0–2 state (alive, suspect, dead, left, removed); bit 3 durable; bit 4 with cookie;    |
 /// |            | bit 5 pending; bit 6 impaired                                                              |
+/// | 1          | `Admission`; only with bit 5                                                               |
 /// | 2          | the lowest and the highest protocol version it supports                                    |
 /// | 18         | address for datagrams and links                                                            |
 /// | 1 + ≤ 64   | name                                                                                       |
@@ -44,6 +45,7 @@ struct Rumor: Equatable, Sendable {
         out.append(littleEndian: member.nonce)
         let standing: UInt8 = (member.isPending ? 32 : 0) | (member.isImpaired ? 64 : 0)
         out.append(member.state.rawValue | (member.isDurable ? 8 : 0) | (cookie != 0 ? 16 : 0) | standing)
+        if member.isPending { out.append(member.admission.byte) }
         out.append(versions: member.protocols)
         member.gossip.encode(into: &out)
         out.append(text: member.name)
@@ -75,6 +77,7 @@ struct Rumor: Equatable, Sendable {
         let nonce = try inner.u64(bytes)
         let flags = try inner.u8(bytes)
         guard let state = MemberState(rawValue: flags & 7) else { throw .badValue(field: "state") }
+        let admission = flags & 32 == 0 ? .voter : try Admission(byte: try inner.u8(bytes))
         let protocols = try inner.versions(bytes)
         let gossip = try Address(&inner, bytes)
         let name = try inner.text(bytes, limit: Member.nameLimit)
@@ -88,6 +91,6 @@ struct Rumor: Equatable, Sendable {
             replica: replica, name: name, gossip: gossip, http: http,
             incarnation: Incarnation(epoch: epoch, counter: UInt32(counter)), state: state, isDurable: flags & 8 != 0,
             nonce: nonce, protocols: protocols, extra: extra)
-        (member.isPending, member.isImpaired) = (flags & 32 != 0, flags & 64 != 0)
+        (member.admission, member.isImpaired) = (admission, flags & 64 != 0)
     }
 }

@@ -67,7 +67,7 @@ package enum Frame {
     }
 
     /// The protocol versions of this build, on links and in datagrams.
-    package static let protocols: Versions = 4...4
+    package static let protocols: Versions = 5...5
     /// The maximum frame size. A larger frame closes the link.
     package static let maximumBytes = 16 << 20
 
@@ -111,8 +111,11 @@ package struct Hello: Sendable {
     /// "HYPH" as a little-endian number.
     static let magic: UInt32 = 0x4850_5948
 
+    /// The name of the sender's cluster.
     package var cluster: String
-    /// The sender: replica, versions, addresses, incarnation, nonce, and whether it is durable, pending or impaired.
+    /// Nil if the sender belongs to no cluster yet.
+    package var clusterID: ClusterID?
+    /// The sender: replica, versions, addresses, incarnation, nonce, and admission, and whether it is durable or impaired.
     package var member: Member
     /// The secret token that datagrams to the sender must carry (`Membership.cookie`).
     package var cookie: UInt64 = 0
@@ -147,12 +150,13 @@ package struct Hello: Sendable {
         out.append(versions: protocols)
         out.append(text: cluster)
         out.append(replica: member.replica)
+        ClusterID.encode(clusterID, into: &out)
         out.append(varint: member.incarnation.epoch)
         out.append(varint: UInt64(member.incarnation.counter))
         out.append(littleEndian: member.nonce)
         out.append(littleEndian: cookie)
-        let standing: UInt8 = (member.isPending ? 2 : 0) | (member.isImpaired ? 4 : 0)
-        out.append((member.isDurable ? 1 : 0) | standing)
+        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0))
+        out.append(member.admission.byte)
         out.append(text: member.name)
         out.append(text: member.http)
         member.gossip.encode(into: &out)
@@ -181,18 +185,19 @@ package struct Hello: Sendable {
                 protocols: protocols)
             return
         }
+        clusterID = try ClusterID.decode(&cursor, bytes)
         let epoch = try cursor.varint(bytes)
         let counter = UInt32(truncatingIfNeeded: try cursor.varint(bytes))
         let nonce = try cursor.u64(bytes)
         cookie = try cursor.u64(bytes)
-        let flags = try cursor.u8(bytes)
+        let (flags, admission) = (try cursor.u8(bytes), try Admission(byte: try cursor.u8(bytes)))
         let name = try cursor.text(bytes, limit: Member.nameLimit)
         let http = try cursor.text(bytes, limit: Member.httpLimit)
         member = Member(
             replica: replica, name: name, gossip: try Address(&cursor, bytes), http: http,
             incarnation: Incarnation(epoch: epoch, counter: counter), isDurable: flags & 1 != 0, nonce: nonce,
             protocols: protocols)
-        (member.isPending, member.isImpaired) = (flags & 2 != 0, flags & 4 != 0)
+        (member.admission, member.isImpaired) = (admission, flags & 2 != 0)
         clockMs = try cursor.u64(bytes)
         lastTime = try cursor.u64(bytes)
         startedMs = try cursor.u64(bytes)

@@ -18,6 +18,9 @@ package struct Mesh: Sendable {
         case up(LinkID, Hello, sent: Hello)
         /// Another process runs under this node's id.
         case clone(Hello)
+        /// A handshake was refused because the peer has another `ClusterID`, or only one side has any. `dialled` is the
+        /// address that this node dialled.
+        case foreign(Hello, dialled: Address?)
         /// A connection to this address led back to this node.
         case own(Address)
         /// A link is closed after its handshake had succeeded.
@@ -117,6 +120,8 @@ package struct Mesh: Sendable {
     let me: ReplicaID
     let protocols: Versions
     private let cluster: String
+    /// The cluster of this node and of all linked peers; nil if none of them belongs to one yet.
+    let clusterID: ClusterID?
     let profile: Profile
     private var rng: SeededRandom
     var links: [Link] = [] { didSet { due = nil } }
@@ -145,11 +150,12 @@ package struct Mesh: Sendable {
     private static let maximumVisits = 256
 
     package init(
-        me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, profile: Profile, rng: SeededRandom
+        me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, clusterID: ClusterID? = nil,
+        profile: Profile, rng: SeededRandom
     ) {
         self.me = me
         self.protocols = protocols
-        self.cluster = cluster
+        (self.cluster, self.clusterID) = (cluster, clusterID)
         self.profile = profile
         self.rng = rng
     }
@@ -269,7 +275,7 @@ package struct Mesh: Sendable {
         }
         serial += 1
         var hello = Hello(cluster: cluster, greeting: greeting, log: log)
-        hello.serial = serial
+        (hello.clusterID, hello.serial) = (clusterID, serial)
         let start = Frame.begin(.hello, into: &out)
         hello.encode(into: &out)
         effects.append(.write(id, Frame.end(start, into: &out)))
@@ -322,7 +328,7 @@ package struct Mesh: Sendable {
         me < target.replica ? profile.dialIntervalMs / 4 : profile.dialIntervalMs
     }
 
-    /// Handles a peer's hello: checks its cluster name, protocol versions and id, and resolves duplicate links.
+    /// Handles a peer's hello: checks its cluster, protocol versions and id, and resolves duplicate links.
     package mutating func greeted(
         _ id: LinkID, _ hello: Hello, now: Instant, into effects: inout [Effect]
     ) {
@@ -353,6 +359,11 @@ package struct Mesh: Sendable {
                 effects.append(.own(address))
             }
             if hello.member.nonce != links[at].sent.member.nonce { effects.append(.clone(hello)) }
+            return close(id, now: now, into: &effects)
+        }
+        guard hello.clusterID == clusterID else {
+            if hello.clusterID != nil, clusterID != nil { refused += 1 }
+            effects.append(.foreign(hello, dialled: links[at].dialled))
             return close(id, now: now, into: &effects)
         }
         let dialler = links[at].dialled != nil ? me : peer

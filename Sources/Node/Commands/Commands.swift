@@ -9,7 +9,8 @@ package struct CommandGroup {
 /// The commands of this module, by group.
 package enum Commands {
     package static let nodes: [any Command.Type] = [
-        ClusterCommand.self, MembersCommand.self, MembersRemoveCommand.self, HealthCommand.self, DemoCommand.self,
+        InitCommand.self, ClusterCommand.self, MembersCommand.self, MembersRemoveCommand.self, HealthCommand.self,
+        DemoCommand.self,
     ]
     package static let events: [any Command.Type] = [
         EmitCommand.self, EventsCommand.self, WatchCommand.self, SignalsCommand.self, GroupsCommand.self,

@@ -17,8 +17,8 @@ package struct ServerStatus: Sendable {
     let connections: Int
     /// The longest event loop iteration of the last ten seconds.
     let longestTurnMicroseconds: UInt64
-    /// A disk fault that a tenant's core has found. It is passed in because the node's own core notices a fault only
-    /// when it writes.
+    /// The data that a tenant's core still lacks, or a disk fault that it has found. The node's own core notices such a
+    /// fault only when it writes.
     let tenantProblem: HealthProblem?
     let writeMetrics: @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
 
@@ -119,10 +119,28 @@ extension NodeCore {
         ]
     }
 
+    private struct Founded: JSONView {
+        let id: ClusterID
+
+        static let fields: [JSONField<Self>] = [.computed("cluster_id", \.id.description, .text)]
+    }
+
     private static var memberRoutes: [Entry] {
         let list = route(.get, "/api/cluster", "List the members", label: "cluster", needs: [.read(.cluster, "status")])
         {
             (core, _: NoInput, _, _) in .ok(MemberList(core.engine))
+        }
+        let found = route(
+            .post, "/api/cluster", "Found a cluster",
+            about: """
+                Makes this empty node the first voter of a new cluster, which other nodes can then join. Send it once, \
+                to one node. Two clusters never merge.
+                """, label: "cluster", needs: [.manage("members")],
+            statuses: [201: "The cluster is founded.", 401: forOperator, 409: "The node already belongs to a cluster."]
+        ) { (core, _: NoInput, _, reaction) -> Response<Founded> in
+            let id = try core.engine.found(&reaction)
+            try core.audit("cluster.founded", id.description, &reaction)
+            return .created(Founded(id: id))
         }
         let remove = route(
             .delete, "/api/cluster/members/{name}", "Remove a dead member",
@@ -141,7 +159,7 @@ extension NodeCore {
             try core.audit("member.removed", member.name, &reaction)
             return .noContent()
         }
-        return [list, remove]
+        return [list, found, remove]
     }
 
     // MARK: - Keys

@@ -83,6 +83,7 @@ package struct Engine: ~Copyable, Sendable {
     var recovering: Recovering?
     var lag = ReplicationLag()
     var staleness = Staleness()
+    var joining = JoinProgress()
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
     var handover: Handover
@@ -117,9 +118,12 @@ package struct Engine: ~Copyable, Sendable {
         signals = SignalMap(lambda: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
         handover = Handover(settings.profile)
+        let affiliation = Affiliation(settings)
         cluster = Cluster(
-            settings, nonce: rng.next(), wallMs: wallMilliseconds, now: now, rng: SeededRandom(seed: rng.next()))
+            Cluster.Settings(settings, affiliation, nonce: rng.next()), wallMs: wallMilliseconds, now: now,
+            rng: SeededRandom(seed: rng.next()))
         self.rng = rng
+        joining.isProvisional = affiliation.isProvisional
         staleness.until = settledAt
         if declarations.evictsBlocks { cluster.evictOnRequest() }
         if !allows(.delete) { cluster.suspendExpiry() }
@@ -209,6 +213,7 @@ package struct Engine: ~Copyable, Sendable {
         advancePresence(&reaction)
         advancePartitions(&reaction)
         if settings.isDurable, history.archive != nil { advanceArchive(&reaction) }
+        if !admission.isComplete { announceStatus(&reaction) }
         if cluster.log.overdueBlock != nil, evictableBlock != nil { note(.evictionDue) }
         if wasReadable != allows(.read) {
             wasReadable.toggle()
@@ -248,6 +253,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
         consider(lease.wake)
+        if !isLeaving { consider(joining.linksUntil) }
         consider(handover.wake)
         consider(partitions.due)
         consider(leaveDue)
@@ -293,6 +299,7 @@ package struct Engine: ~Copyable, Sendable {
                 list.removeAll(keepingCapacity: true)
                 spareEffects = list
             }
+            var found: (id: ClusterID, address: Address)?
             for effect in list {
                 switch effect {
                 case .datagram(let to, let range): reaction.effects.append(.datagram(to: to, range))
@@ -333,9 +340,12 @@ package struct Engine: ~Copyable, Sendable {
                     // Peers learn of a new log only in a handshake, and a clone would share the open links, so close
                     // all links and reconnect.
                     for link in cluster.mesh.linkIDs { close(link, &reaction) }
+                case .clusterFound(let id, let address): found = (id, address)
                 case .cloned(let other): return takeNewID(besides: other, &reaction)
                 }
             }
+            // This comes last, because the other effects belong to the membership that it replaces.
+            if let found { join(found.id, at: found.address, &reaction) }
         }
     }
 

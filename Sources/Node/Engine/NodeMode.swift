@@ -4,10 +4,10 @@ import JSON
 
 /// The state of a node that decides what it may do. `/health` shows it as `mode`.
 ///
-///     start ──► recovering ──► catchingUp ──► stale ──► clockInDoubt ◄──► active ◄──► throttled ◄──► diskFull
-///                                  ▲            ▲                          │  │
-///                                  │            └──── a long pause ────────┘  │
-///                                  └───────────────── a peer's snapshot ──────┘
+///     start ──► recovering ──► joining ──► catchingUp ──► stale ──► copying ──► clockInDoubt ◄──► active ◄──► throttled
+///                                              ▲            ▲                                      │  │           ▲
+///                                              │            └────────── a long pause ──────────────┘  │           ▼
+///                                              └─────────────────────── a peer's snapshot ────────────┘        diskFull
 ///
 ///     any mode ──► leaving, removed or lockedOut
 ///
@@ -22,6 +22,8 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case lockedOut = "locked_out"
     /// The disk has lost entries, which a peer may still have.
     case recovering
+    /// The node is new, wiped or restored, and has not merged with a member yet (`Admission`).
+    case joining
     /// The node's state is incomplete: it merges a snapshot, or has just started after a long absence.
     case catchingUp = "catching_up"
     case diskFull = "disk_full"
@@ -31,6 +33,8 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case safe
     /// The node has just started or resumed, and may lack the entries written meanwhile (`Staleness`).
     case stale
+    /// The node has joined, and still copies the archive (`Admission`).
+    case copying
     /// The node's clock is far ahead of its peers', or it has reached none of them since its start.
     case clockInDoubt = "clock_in_doubt"
     case active
@@ -58,7 +62,7 @@ package enum NodeMode: String, CaseIterable, Sendable {
         case (.leaving, .read), (.leaving, .delete): true
         case (.removed, .read), (.removed, .delete): true
         case (.lockedOut, .read), (.lockedOut, .delete): true
-        case (.recovering, .delete): true
+        case (.recovering, .delete), (.joining, .delete): true
         case (.catchingUp, .vote), (.catchingUp, .delete): true
         // Deleting is how such a node gets its space back.
         case (.diskFull, .read), (.diskFull, .vote), (.diskFull, .delete), (.diskFull, .deleteByAge): true
@@ -66,6 +70,7 @@ package enum NodeMode: String, CaseIterable, Sendable {
         // The operator needs requests to cancel or delete what is harmful.
         case (.safe, .read), (.safe, .write), (.safe, .coordinate), (.safe, .vote): true
         case (.stale, .read), (.stale, .write), (.stale, .vote), (.stale, .delete): true
+        case (.copying, _): activity != .vote
         case (.clockInDoubt, _): activity != .deleteByAge
         case (.active, _): true
         default: false
@@ -104,6 +109,9 @@ extension Engine {
                 + "another node")
     }
 
+    /// Throws 503 if this node is joining. It then knows no token, and must not call a valid one invalid.
+    package func checkJoined() throws(NodeError) { if isIn(.joining) { throw refusal(in: .joining) } }
+
     /// Every post calls this. It is unrolled so that the compiler keeps only the tests that concern the activity.
     @inline(__always) private func mode(forbidding activity: NodeMode.Activity) -> NodeMode? {
         @inline(__always) func forbids(_ mode: NodeMode) -> Bool { !mode.allows(activity) && isIn(mode) }
@@ -111,11 +119,13 @@ extension Engine {
         if forbids(.removed) { return .removed }
         if forbids(.lockedOut) { return .lockedOut }
         if forbids(.recovering) { return .recovering }
+        if forbids(.joining) { return .joining }
         if forbids(.catchingUp) { return .catchingUp }
         if forbids(.diskFull) { return .diskFull }
         if forbids(.throttled) { return .throttled }
         if forbids(.safe) { return .safe }
         if forbids(.stale) { return .stale }
+        if forbids(.copying) { return .copying }
         if forbids(.clockInDoubt) { return .clockInDoubt }
         return nil
     }
@@ -126,11 +136,13 @@ extension Engine {
         case .removed: isRemoved
         case .lockedOut: cluster.isLockedOut && !outvotesLockout()
         case .recovering: recovering != nil
+        case .joining: !admission.hasState
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
         case .diskFull: settings.isDurable && journal?.hasCapacity == false
         case .throttled: settings.isDurable && (isArchiveBehind || journal?.isBehind == true)
         case .safe: settings.isSafeMode
         case .stale: staleness.isStale
+        case .copying: if case .copying = admission { true } else { false }
         case .clockInDoubt: !cluster.trustsClock
         case .active: true
         }
@@ -147,7 +159,8 @@ extension Engine {
                 "the disk of this node is full, so it is read-only; free some space, or send the request to another node"
             )
         case .throttled: throttling
-        case .recovering, .catchingUp, .safe, .stale, .clockInDoubt, .active: .catchingUp
+        case .joining: NodeError(.catchingUp, joiningProblem.reason)
+        case .recovering, .catchingUp, .safe, .stale, .copying, .clockInDoubt, .active: .catchingUp
         }
     }
 }

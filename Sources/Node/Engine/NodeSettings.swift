@@ -42,6 +42,8 @@ package struct NodeSettings: Sendable {
     package var pubSubAddress = ""
     /// Whether the node should join an existing cluster, whose addresses may not be known yet.
     package var joins = false
+    /// When the node may found a cluster if it has no data.
+    package var founding: Founding
     /// The cluster's keys. If nil, any node that can reach the cluster may join.
     package var secrets: Cluster.Secrets?
     /// Whether the node discovers peers by multicast while it is alone.
@@ -94,7 +96,8 @@ package struct NodeSettings: Sendable {
     package static let mailboxSizes = 10...100_000
     package static let mailboxHistories = 0...1_000_000
 
-    /// Settings with the defaults of `hypha serve`.
+    /// Settings with the defaults of `hypha serve`, except that all such nodes belong to one cluster, which those without
+    /// seeds have founded.
     package init(
         name: String, replica: ReplicaID, advertise: Address, httpAddress: String = "", cluster: String = "hypha",
         epoch: UInt64 = 1, seeds: [Address] = [], profile: Profile = .lan, decay: Double = 0.95,
@@ -108,6 +111,7 @@ package struct NodeSettings: Sendable {
         self.httpAddress = httpAddress
         self.seeds = seeds
         joins = !seeds.isEmpty
+        founding = .shared(ClusterID(origin: 1), isFounder: seeds.isEmpty)
         self.profile = profile
         self.decay = decay
         self.replication = replication

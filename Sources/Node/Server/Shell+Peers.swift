@@ -29,10 +29,13 @@ extension Shell: LinksHandler, DatagramHandler {
         let host = SocketAddress(high: remote.high, low: remote.low, port: 0)
         let isNews = loop.now >= strangers[host, default: 0] && strangers.count < 1_024
         if isNews { strangers[host] = loop.now + 600_000_000 }
+        let remedy =
+            own.core.engine.cluster.id == nil
+            ? "if this node should join that one, restart it with the key that `hypha key show` prints there (HYPHA_KEY)"
+            : "to let it join, give it the key that `hypha key show` prints here"
         log(
             isNews ? .warning : .debug,
-            "\(remote) connected to the gossip port without a key of this cluster (\(reason)); to let it join, "
-                + "give it the key that `hypha key show` prints here")
+            "\(remote) connected to the gossip port without a key of this cluster (\(reason)); \(remedy)")
         if strangers.count >= 1_024 { strangers = strangers.filter { $0.value > loop.now } }
     }
 

@@ -9,7 +9,9 @@ import Transport
 extension Shell {
     /// Starts the cores of new tenants, and lets those of removed ones leave.
     func use(tenants identities: [TenantIdentity]) {
-        guard let secrets = certificates.secrets, let library = try? OpenSSL.shared.get() else { return }
+        guard let secrets = certificates.secrets, let library = try? OpenSSL.shared.get(),
+            let clusterID = own.core.engine.cluster.id
+        else { return }
         let removed = tenants.current.values.filter { old in !identities.contains { $0.id == old.id } }
         tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
         // The node's own core refuses further posts of a removed tenant. Stop pipelining them, so that the refusals do
@@ -32,6 +34,7 @@ extension Shell {
             (settings.anonymous, settings.networkAnonymous) = (.none, .none)
             (settings.seeds, settings.clusterSize) = (peers, tenantClusterSize)
             settings.joins = settings.joins || !peers.isEmpty
+            settings.founding = .shared(clusterID, isFounder: isFounder(of: identity))
             do {
                 guard let number = tenants.freeNumber else {
                     throw Problem("too many removed tenants are still stopping; restart this node")
@@ -48,6 +51,22 @@ extension Shell {
                 log(.error, "cannot serve the tenant \(identity.name): \(error)")
             }
         }
+    }
+
+    /// Whether this node's core of a tenant has nobody to join: the node has created the tenant, or is the whole cluster.
+    private func isFounder(of identity: TenantIdentity) -> Bool {
+        let (cluster, me) = (own.core.engine.cluster, own.core.engine.replica)
+        return identity.creators.contains { cluster.log.node(of: $0) == me } || cluster.roster.members.count == 1
+    }
+
+    /// A problem of a tenant's core that makes the whole node unfit. Joining a tenant that was created while this node
+    /// was running is none, or each new tenant would take all other nodes out of service for a moment.
+    var tenantProblem: HealthProblem? {
+        let problems = tenants.current.values.compactMap { identity -> HealthProblem? in
+            let problem = tenants.instances[identity.id]?.core.engine.problem
+            return (problem == .joining || problem == .copying) && identity.createdMs > startedMs ? nil : problem
+        }
+        return [.diskFull, .diskStuck, .joining, .copying].first(where: problems.contains)
     }
 
     /// The cluster size for tenants' majorities. A tenant's core knows only the nodes that it has met, so the size

@@ -98,6 +98,8 @@ final class Shell {
     private var hasDrained = false
     private var exitCode: Int32 = 0
     private let acceptsLoss: Bool
+    /// When this process started, in milliseconds since the Unix epoch.
+    let startedMs = WallClock.milliseconds()
 
     /// Opens the sockets and the data directory. The node takes part in the cluster once `run` is called.
     init(_ options: ServeCommand, descriptors: Int, log: Log) throws {
@@ -146,7 +148,7 @@ final class Shell {
         settings.timeZoneFile = TimeZoneFiles.contents
         traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint) { log(.warning, $0) }
         settings.exportsTraces = traces != nil
-        settings.joins = !options.join.isEmpty
+        (settings.joins, settings.founding) = (!options.join.isEmpty, options.founding)
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
         settings.isInsecure =
@@ -210,6 +212,12 @@ final class Shell {
         log(.info, "node \(options.name) (\(own.core.engine.replica)) serves \(addresses), gossip on \(bound)")
         if options.isSafeMode {
             log(.warning, "safe mode: this node makes no decisions until it starts without --safe-mode")
+        }
+        if own.core.engine.cluster.id == nil, options.founding == .onRequest, options.join.isEmpty,
+            options.clusterSize == 1
+        {
+            let data = found.secrets == nil || options.data.isEmpty ? "" : " --data \(shellQuoted(options.data))"
+            log(.info, "this node is empty; if it is the first of a new cluster, run `hypha init\(data)`")
         }
         if found.isNew, let key = found.secrets?.ring.live.first {
             printJoinInstructions(key, options, port: bound.port)
@@ -518,8 +526,7 @@ final class Shell {
             turns: turns, longestTurnMicroseconds: loop.longestTurn(), processorMicroseconds: ProcessorClock.now(),
             disk: instance.store?.health, traces: traces?.counts ?? TraceExporter.Counts(),
             certificateExpiryMs: certificates.expiryMs)
-        let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
-        return metrics.status(tenantProblem: [.diskFull, .diskStuck].first(where: problems.contains))
+        return metrics.status(tenantProblem: tenantProblem)
     }
 
     /// Notifies the client side and the tenants' cores when the set of nodes has changed.

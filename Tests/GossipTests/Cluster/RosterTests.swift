@@ -8,7 +8,7 @@ private func roster(_ letters: String) -> Roster {
     Roster(
         letters.enumerated().map { i, letter in
             var member = peer(UInt64(i + 1), durable: letter.isUppercase)
-            member.isPending = "Pp".contains(letter)
+            member.admission = "Pp".contains(letter) ? .pending : .voter
             return member
         })
 }

@@ -180,7 +180,8 @@ struct NodeWorld {
     /// Adds a node. With `hasNetwork`, it uses node 0 as its seed.
     mutating func add(
         aheadMs: Int64 = 0, replication: Replication.Settings = .init(), profile: Profile = .lan,
-        clockWaitMs: UInt64 = 2_000, replica: ReplicaID? = nil, isDurable: Bool = false, documentsBytes: Int = 1 << 30
+        clockWaitMs: UInt64 = 2_000, replica: ReplicaID? = nil, isDurable: Bool = false, documentsBytes: Int = 1 << 30,
+        with change: (inout NodeSettings) -> Void = { _ in }
     ) {
         let i = nodes.count
         var settings = NodeSettings(
@@ -189,6 +190,7 @@ struct NodeWorld {
             seeds: hasNetwork && i > 0 ? [address(0)] : [], profile: profile, replication: replication,
             clockWaitMs: clockWaitMs)
         (settings.isDurable, settings.documentsBytes) = (isDurable, documentsBytes)
+        change(&settings)
         let elapsed = now.milliseconds - 1_000
         nodes.append(
             RunningNode(

@@ -83,7 +83,7 @@ func membersText(_ cluster: JSONValue) -> String {
         let state = member["impaired"] == nil ? cell("state") : cell("roster") == "none" ? "removed" : "impaired"
         table.add([
             cell("name") + mark, state, cell("url"), cell("gossip"), cell("incarnation"), read(member["read"]),
-            cell("replica"), cell("found"), cell("roster"),
+            cell("replica"), cell("found"), cell("roster") + (member["copied_percent"].map { " \($0.plain)%" } ?? ""),
         ])
     }
     let roster = members.filter { $0["roster"]?.plain != "none" }

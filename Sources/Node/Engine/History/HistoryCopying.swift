@@ -27,7 +27,10 @@ struct HistoryCopying: Sendable {
     fileprivate(set) var due: Instant?
     /// Whether missing entries may still arrive soon. Replays wait for them instead of reporting a gap.
     fileprivate(set) var isActive = true
-    fileprivate(set) var copied = 0
+    /// Whether nothing is missing that a member of `JoinProgress.sources` could have.
+    fileprivate(set) var isComplete = false
+    /// The number of entries that were copied, and that were missing at the last request.
+    fileprivate(set) var copied = 0, missing = 0
     /// `copied` when the last round ended.
     fileprivate var announced = 0
     /// The peers that have nothing more in this round.
@@ -41,7 +44,7 @@ struct HistoryCopying: Sendable {
 
     /// Begins a new round, because more entries may be missing or another peer is reachable.
     mutating func restart() {
-        (exhausted, failures, pauseMs, isActive) = ([], 0, Self.pausesMs.lowerBound, true)
+        (exhausted, failures, pauseMs, isActive, isComplete) = ([], 0, Self.pausesMs.lowerBound, true, false)
         if peer == nil, !isStoring { due = Instant(microseconds: 0) }
     }
 }
@@ -70,6 +73,8 @@ extension Engine {
             history.archive?.storedThrough ?? 0 >= cluster.log.unorderedEnd
         else { return }
         let missing = missingHistory
+        copying.missing = missing.count
+        copying.isComplete = missing.isEmpty || !awaitsHistory(besides: copying.exhausted)
         guard !missing.isEmpty else { return (copying.due, copying.isActive) = (nil, false) }
         let peers = cluster.mesh.linkedPeers.filter {
             cluster.membership.member($0)?.isDurable == true && !copying.exhausted.contains($0)
@@ -82,6 +87,8 @@ extension Engine {
             }
             (copying.exhausted, copying.failures, copying.isActive) = ([], 0, false)
             copying.due = now.advanced(milliseconds: copying.pauseMs)
+            // A new node cannot vote until it is done, so it does not slow down.
+            guard admission.isComplete else { return }
             return copying.pauseMs = min(2 * copying.pauseMs, HistoryCopying.pausesMs.upperBound)
         }
         let peer = peers[copying.failures % peers.count]

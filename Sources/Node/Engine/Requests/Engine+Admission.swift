@@ -62,7 +62,7 @@ extension Engine {
     }
 
     /// The decision about an incoming request.
-    package enum Admission {
+    package enum RequestAdmission {
         /// Handle the request now.
         case respond(UnmetToken)
         /// Hold the request until `nextWaiter` returns it.
@@ -75,7 +75,7 @@ extension Engine {
     package mutating func admit(
         _ id: RequestID, _ traits: RequestTraits, after token: CompactVector?, _ ack: AckLevel, bodyBytes: Int,
         _ reaction: inout Reaction
-    ) -> Admission {
+    ) -> RequestAdmission {
         guard let token, !token.isEmpty, traits.kind == .read || traits.kind == .write else {
             return .respond(UnmetToken())
         }

@@ -8,12 +8,16 @@ package enum HealthProblem: String, Sendable {
     case removed
     case lockedOut = "locked out"
     case recovering = "recovering lost entries from peers"
+    case withoutCluster, joining, copying
     case catchingUp = "catching up"
     case returning
     case diskFull = "read-only"
     case diskStuck = "disk stuck"
     case farBehind = "far behind"
     case notReplicating = "not replicating"
+
+    /// The value of `status` in `/health`.
+    var status: String { (self == .withoutCluster ? .joining : self).rawValue }
 
     /// The cause and its remedy, for `/health` and error messages.
     package var reason: String {
@@ -28,6 +32,15 @@ package enum HealthProblem: String, Sendable {
         case .recovering:
             "the data directory is damaged, and an absent member may have the lost entries; start all members, or start "
                 + "this node with --accept-loss"
+        case .withoutCluster:
+            "this node is empty and has not found its cluster; check --join and the cluster key, and that the other "
+                + "nodes run. Only for a new cluster: run `hypha init` on one node, or start as many as --cluster-size"
+        case .joining:
+            "this node has not received the cluster's state yet; check that a member runs and is reachable. If all "
+                + "members are lost, restore one with `hypha data restore --new-cluster`"
+        case .copying:
+            "this node is copying the cluster's history, so stop no other node yet; `hypha members` shows the progress. "
+                + "If a member has gone down meanwhile, start it or remove it"
         case .catchingUp: "this node is reading a peer's state, and will serve requests when it has finished"
         case .returning:
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"
@@ -76,29 +89,31 @@ extension Engine {
         if isIn(.recovering) { return .recovering }
         if isIn(.diskFull) { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
+        if isIn(.joining) { return joiningProblem }
+        if isIn(.copying) { return .copying }
         if isIn(.catchingUp), !postponesClients { return .catchingUp }
         // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster
         // has a key, because clients of other clusters rarely use tokens.
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
-    /// Notifies the cluster when this node has become a voter, or its health has changed.
+    /// Notifies the cluster when this node's admission or health has changed.
     mutating func announceStatus(_ reaction: inout Reaction) {
         vetoRemovals(&reaction)
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)
+        advanceAdmission(&reaction)
         let (me, problem) = (cluster.membership.me, problem)
-        let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
         // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would
         // end leases and deadlines early. It stays impaired until it has applied the decisions that others made in its
         // place.
         let isImpaired =
             problem?.impairs ?? false || cluster.clock.isFarAhead == true
             || me.isImpaired && cluster.replication.isBehindPeer && lag.state != .lastResort
-        guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
+        guard !isLeaving, isImpaired != me.isImpaired else { return }
         if let problem, problem.impairs, !me.isImpaired {
             reaction.log(.warning, "other nodes are replacing this node as coordinator: \(problem.reason)")
         }
-        receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)
+        receive(.declare(admission, isImpaired: isImpaired), RawSpan(), &reaction)
     }
 }

@@ -4,7 +4,7 @@ import JSON
 
 extension Engine {
     /// Whether this node has reached the cluster that it is configured to join; true for a node that founds one.
-    var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
+    var hasJoined: Bool { admission.hasState && (!settings.joins || cluster.membership.hasJoined) }
 
     /// Whether this node is configured to join a cluster, and has never met a member of it.
     var isAwaitingJoin: Bool { cluster.membership.me.isPending && !hasJoined }

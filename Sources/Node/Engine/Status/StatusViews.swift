@@ -38,12 +38,16 @@ package struct EngineHealth: JSONView {
 
     package static let fields: [JSONField<Self>] = [
         .computed(
-            "status", { $0.problem?.rawValue ?? "ok" }, .text,
-            "`ok`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
+            "status", { $0.problem?.status ?? "ok" }, .text,
+            "`ok`, `joining`, `copying`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
         .computed("reason", \.problem?.reason, .optional(.text), "The problem and how to fix it.").omittingNull,
         .computed("mode", \.mode, .choice, "The state that decides what the node may do; usually `active`."),
         .computed("version", { _ in Engine.version }, .text), .computed("name", \.settings.name, .text),
         .computed("replica", \.settings.replica, .replica), .computed("cluster", \.settings.cluster, .text),
+        .computed(
+            "cluster_id", \.cluster.id?.description, .optional(.text),
+            "Absent until the node has founded or found its cluster."
+        ).omittingNull,
         .computed("uptime_ms", \.uptimeMs, .count),
         .computed(
             "joined", \.hasJoined, .bool, "Whether the node has reached the cluster that it is configured to join."),
@@ -80,16 +84,19 @@ package struct EngineHealth: JSONView {
 /// The members of the cluster, as this node sees them.
 package struct MemberList: JSONView {
     private let settings: NodeSettings
+    private let id: ClusterID?
     private let members: [Entry]
     private let reachable: Int
 
     private struct Entry: JSONView {
-        enum Role: String, CaseIterable { case voter, pending, nonvoter, none }
+        enum Role: String, CaseIterable { case voter, pending, copying, joining, nonvoter, none }
 
         let member: Member
         let role: Role
         let finding: String?
         let read: [(key: Name, value: UInt64)]
+
+        var copiedPercent: Int? { if case .copying(let percent) = member.admission { Int(percent) } else { nil } }
 
         static let schemaName: String? = "Member"
         static let fields: [JSONField<Self>] = [
@@ -97,11 +104,15 @@ package struct MemberList: JSONView {
             .computed("state", { "\($0.member.state)" }, .oneOf(["alive", "suspect", "dead", "left"])),
             .computed(
                 "roster", \.role, .choice,
-                "Whether the member counts toward majorities. A new node is `pending` until it has met a majority. A "
+                "Whether the member counts toward majorities. A new node is `joining` until it has the state, `copying` "
+                    + "until it has the history, and `pending` until it has met a majority. A "
                     + "node without a disk is a `nonvoter` if another node has one. A node that was removed or "
                     + "replaced has `none`."),
             .computed(
-                "impaired", { $0.member.isImpaired && $0.member.isPresent }, .bool,
+                "copied_percent", \.copiedPercent, .optional(.count), "How much of the history a `copying` member has."
+            ).omittingNull,
+            .computed(
+                "impaired", { $0.member.isImpaired && $0.member.isPresent && $0.member.admission.isComplete }, .bool,
                 "The member cannot write or is far behind, so it is not a coordinator."
             ).omitting(json: "false"),
             .computed("url", \.member.url, .optional(.text), "The member's URL for clients on other machines.")
@@ -124,6 +135,9 @@ package struct MemberList: JSONView {
         .computed("members", \.members, .record),
         .computed("reachable", \.reachable, .count, "Members that are alive."),
         .computed("cluster", \.settings.cluster, .text),
+        .computed(
+            "cluster_id", \.id?.description, .optional(.text), "Absent until the node has founded or found its cluster."
+        ).omittingNull,
     ]
 
     package init(_ engine: borrowing Engine) {
@@ -133,6 +147,9 @@ package struct MemberList: JSONView {
         for member in roster.members { roles[member.replica] = .nonvoter }
         for member in roster.electorate { roles[member.replica] = .pending }
         for member in roster.voters { roles[member.replica] = .voter }
+        for member in roster.members where !member.admission.isComplete {
+            roles[member.replica] = member.admission.hasState ? .copying : .joining
+        }
         members = engine.listedMembers.map { member in
             let read = member.replica == me ? cluster.log.vector : cluster.replication.vector(of: member.replica)
             return Entry(
@@ -140,7 +157,7 @@ package struct MemberList: JSONView {
                 finding: cluster.membership.finding(member.replica)?.rawValue,
                 read: read?.entries.map { (Name($0.replica.description), $0.sequence) } ?? [])
         }
-        (settings, reachable) = (engine.settings, cluster.membership.aliveCount)
+        (settings, id, reachable) = (engine.settings, cluster.id, cluster.membership.aliveCount)
     }
 }
 

@@ -24,6 +24,8 @@ package struct DataReport: Sendable {
     /// How many times the node has started.
     package var epoch: UInt64 = 0
     package var cluster = ""
+    /// Nil if the node belongs to no cluster yet.
+    package var clusterID: ClusterID?
     /// The last sequence number of each log.
     package var logs: [(replica: ReplicaID, head: UInt64)] = []
     /// The number of stored SEMP events.
@@ -51,7 +53,7 @@ package struct DataReport: Sendable {
         let recovery = try Recovery.offline(
             &directory, cluster: report.cluster, secrets, Declarations(evictsBlocks: true))
         report.replica = recovery.node
-        report.epoch = recovery.epoch
+        (report.epoch, report.clusterID) = (recovery.epoch, recovery.clusterID)
         let log = recovery.engine.cluster.log
         report.logs = log.everKnown.entries.map { ($0.replica, $0.sequence) }
         report.events = recovery.engine.index.eventCount

@@ -5,10 +5,19 @@ import Gossip
 extension Engine {
     /// Options for opening a data directory.
     package struct Opening: Sendable {
+        /// Where the data in the directory come from.
+        package enum Source: Sendable {
+            /// This node has written them.
+            case own
+            /// A backup or a copy. The node takes a new id, and joins its cluster.
+            case restored
+            /// Like `restored`, but the node founds a new generation of the cluster, because all members are lost.
+            case newCluster
+        }
+
         /// The id of this start's log. It is also the node's id if the directory is new, restored or damaged.
         package var freshReplica: ReplicaID
-        /// Set if the directory was restored or copied, so that the node takes a new id.
-        package var renewsReplica = false
+        package var source = Source.own
         /// Continue even if data is damaged and no known peer could have it.
         package var acceptsLoss = false
         /// The command that sets `acceptsLoss`, for error messages.
@@ -48,13 +57,19 @@ extension Engine {
 
     /// Ends recovery: the engine takes the given node id, and starts a new journal segment.
     mutating func begin(
-        _ journal: Journal, node: ReplicaID, epoch: UInt64, remembered: [Member], now: Instant
+        _ journal: Journal, node: ReplicaID, epoch: UInt64, _ affiliation: Affiliation, remembered: [Member],
+        now: Instant
     ) {
         (settings.replica, settings.epoch) = (node, epoch)
         _ = cluster.assume(
-            Cluster.Settings(settings, nonce: rng.next(), remembered: remembered), now: now,
+            Cluster.Settings(settings, affiliation, nonce: rng.next(), remembered: remembered), now: now,
             rng: SeededRandom(seed: rng.next()))
         self.journal = journal
+        joining.isProvisional = affiliation.isProvisional
+        // The node has forgotten which members it had reached before it stopped.
+        if case .copying = admission {
+            joining.sources = Set(remembered.filter { $0.isDurable && $0.replica != node }.map(\.replica))
+        }
         let hasPeers = remembered.contains { $0.replica != node }
         let awayMs = cluster.stampMs(now) - cluster.hybrid.last >> 16
         let wasLongAway = hasPeers && awayMs > Staleness.longAbsenceMs

@@ -45,9 +45,11 @@ package enum Record {
         case snapshotEnd
         /// An encrypted record: `RecordSeal`.
         case sealed
+        /// The node has founded or found its cluster: a `ClusterID`.
+        case cluster
     }
 
-    package static let version: UInt32 = 3
+    package static let version: UInt32 = 4
     static let preambleBytes = 16
     package static let headBytes = 12
     /// The size limit of a record. The largest item that is stored in one record is a peer's frame.
@@ -142,6 +144,8 @@ struct SegmentHead: Equatable {
     var lastTime: UInt64
     /// The cluster's name.
     var cluster: String
+    /// Nil if the node belongs to no cluster yet.
+    var clusterID: ClusterID?
 
     func encode(into out: inout [UInt8]) {
         out.append(replica: replica)
@@ -149,6 +153,7 @@ struct SegmentHead: Equatable {
         out.append(varint: follows)
         out.append(littleEndian: lastTime)
         out.append(text: cluster)
+        ClusterID.encode(clusterID, into: &out)
     }
 
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
@@ -157,6 +162,7 @@ struct SegmentHead: Equatable {
         follows = try cursor.varint(bytes)
         lastTime = try cursor.u64(bytes)
         cluster = try cursor.text(bytes, limit: 256)
+        clusterID = try ClusterID.decode(&cursor, bytes)
     }
 
     /// The head for the node's current state. `follows` is the number of commits so far.
@@ -165,7 +171,7 @@ struct SegmentHead: Equatable {
         epoch = settings.epoch
         self.follows = follows
         lastTime = cluster.hybrid.last
-        self.cluster = settings.cluster
+        (self.cluster, clusterID) = (settings.cluster, cluster.id)
     }
 }
 

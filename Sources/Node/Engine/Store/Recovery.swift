@@ -45,6 +45,8 @@ struct Recovery: ~Copyable {
     package private(set) var epoch: UInt64 = 0
     /// The node's id, as the last readable record gives it.
     package private(set) var node: ReplicaID
+    /// The cluster's id, as the last readable record gives it.
+    private(set) var clusterID: ClusterID?
     /// True while the segments that precede the snapshot are read. The snapshot already includes their effects, so
     /// their entries are only put back into the log.
     private var isBeforeSnapshot = false
@@ -121,8 +123,8 @@ struct Recovery: ~Copyable {
         guard preamble != .older else {
             throw StoreError(
                 .olderFormat,
-                "\(file) was written by Hypha 0.1.0, whose format this version cannot read; start the node with an empty "
-                    + "--data directory, or run 0.1.0 to copy the data out through its API")
+                "\(file) was written by an earlier Hypha, whose format this version cannot read; start the node with an "
+                    + "empty --data directory, or run that version to copy the data out through its API")
         }
         guard case .newer(let version) = preamble else { return }
         throw StoreError(
@@ -233,7 +235,7 @@ struct Recovery: ~Copyable {
                         guard try cursor.varint(bytes) == UInt64(records) else { return "records are missing" }
                         isBeforeSnapshot = true
                         return nil
-                    case .entry, .commit, .settled, .forked, .renewed, .epoch:
+                    case .entry, .commit, .settled, .forked, .renewed, .epoch, .cluster:
                         return "unexpected \(kind) record"
                     }
                 } catch {
@@ -323,7 +325,7 @@ struct Recovery: ~Copyable {
     }
 
     private mutating func enter(_ head: SegmentHead) {
-        (node, epoch) = (head.replica, head.epoch)
+        (node, epoch, clusterID) = (head.replica, head.epoch, head.clusterID)
         engine.cluster.observe(head.lastTime, now: now)
     }
 
@@ -440,6 +442,7 @@ struct Recovery: ~Copyable {
         case .forked: engine.cluster.restoreFork(of: try cursor.replica(bytes))
         case .renewed: (node, epoch) = (try cursor.replica(bytes), 1)
         case .epoch: epoch = max(epoch, try cursor.varint(bytes))
+        case .cluster: clusterID = try ClusterID.decode(&cursor, bytes)
         case .members: try readMembers(bytes)
         case .snapshotEnd, .sealed: throw .badValue(field: "record in a segment")
         }
@@ -470,6 +473,8 @@ struct Recovery: ~Copyable {
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
         let (name, address) = (engine.settings.name, engine.settings.advertise)
         func isEarlierSelf(_ member: Member) -> Bool { member.name == name && member.gossip == address }
+        // A directory with one member is that member's, even if the process ended just after storing a new id.
+        let own = remembered.count == 1 ? remembered.first : remembered.first { [node] in $0.replica == node }
         // Forget this node's earlier ids: members with its name and address but another id. One can remain if the
         // process ended after storing a new id and before storing the member list.
         remembered.removeAll { [node] in $0.replica != node && isEarlierSelf($0) }
@@ -483,10 +488,16 @@ struct Recovery: ~Copyable {
                     + ". Start the node with --join and the address of a peer that has the data, or continue with "
                     + "the remaining data: \(opening.commandToAcceptLoss)")
         }
+        let stored = Affiliation.Stored(
+            id: clusterID, admission: own?.admission, hasEntries: !engine.cluster.log.everKnown.entries.isEmpty,
+            source: opening.source, isDamaged: isDamaged, hasPeers: remembered.contains { $0.replica != own?.replica },
+            hasMoved: own.map { !isEarlierSelf($0) } ?? false)
+        let affiliation = Affiliation(engine.settings, stored, random: opening.freshReplica.rawValue)
+        if !affiliation.keepsRoster { remembered = [] }
         // After damage or a restore, take a new id. The node may have lost its own writes, and could otherwise spend
         // its share of a distributed counter twice. If its name or address has changed, the old id stays in the member
         // list, because the original node may still be running.
-        if opening.renewsReplica || isDamaged {
+        if opening.source != .own || isDamaged {
             remembered.removeAll(where: isEarlierSelf)
             (node, epoch) = (opening.freshReplica, 0)
         }
@@ -518,7 +529,7 @@ struct Recovery: ~Copyable {
                 ))
         }
         engine.begin(
-            Journal(found, limits: limits), node: node, epoch: epoch + 1,
+            Journal(found, limits: limits), node: node, epoch: epoch + 1, affiliation,
             remembered: remembered, now: now)
     }
 

@@ -170,16 +170,9 @@ extension Engine {
         if !settings.seeds.contains(other) { settings.seeds.append(other) }
         settings.joins = true
         let remembered = cluster.roster.members.filter { $0.replica != old }
-        let links = cluster.assume(
-            Cluster.Settings(
-                settings, nonce: rng.next(), remembered: remembered),
-            now: reaction.now, rng: SeededRandom(seed: rng.next()))
+        let affiliation = Affiliation(cluster.id, admission == .voter ? .pending : admission)
+        restartMembership(affiliation, nonce: rng.next(), remembered: remembered, &reaction)
         cluster.beginLog(replica)
-        handover = Handover(settings.profile)
-        for link in links {
-            reaction.effects.append(.hangUp(link, flush: false))
-            lost(link, &reaction)
-        }
         noteEverything()
         reaction.log(
             .error,
@@ -189,31 +182,17 @@ extension Engine {
     }
 }
 
-extension Cluster {
-    /// The cluster layer of a node with these settings. `nonce` identifies this start of the node.
-    package init(
-        _ settings: NodeSettings, nonce: UInt64, remembered: [Member] = [], wallMs: UInt64, now: Instant,
-        rng: SeededRandom
-    ) {
-        self.init(
-            Cluster.Settings(settings, nonce: nonce, remembered: remembered), wallMs: wallMs, now: now, rng: rng)
-    }
-}
-
 extension Cluster.Settings {
-    package init(_ settings: NodeSettings, nonce: UInt64, remembered: [Member] = []) {
+    /// The settings of a node's cluster layer. `nonce` identifies this start of the node.
+    init(_ settings: NodeSettings, _ affiliation: Affiliation, nonce: UInt64, remembered: [Member] = []) {
         var me = Member(
             replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
             incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
-        // A new node that looks for an existing cluster is pending: it does not vote until it is admitted. A node that
-        // founds a cluster votes immediately.
-        let looksForPeers = settings.joins || settings.searchesNetwork || !remembered.isEmpty
-        me.isPending =
-            settings.epoch == 1 && looksForPeers || remembered.contains { $0.replica == me.replica && $0.isPending }
+        (me.admission, me.isImpaired) = (affiliation.admission, !affiliation.admission.isComplete)
         self.init(
             me: me, name: settings.cluster, seeds: settings.seeds, profile: settings.profile,
             replication: settings.replication, limits: settings.limits)
-        self.remembered = remembered
+        (id, joins, self.remembered) = (affiliation.id, settings.joins, remembered)
         (secrets, searchesNetwork) = (settings.secrets, settings.searchesNetwork)
         meshLimit = settings.meshLimit
     }

@@ -8,6 +8,7 @@ extension Engine {
     /// Handles a new link to a peer, including any further link to the same peer. `nonce` identifies the peer's current
     /// run.
     mutating func linked(_ peer: ReplicaID, nonce: UInt64, _ reaction: inout Reaction) {
+        noteLinkWhileJoining(to: peer, &reaction)
         presence.linked(peer, nonce: nonce, now: reaction.now)
         let presence = presence
         introduce(.presence, to: peer, &reaction) { presence.whole() }

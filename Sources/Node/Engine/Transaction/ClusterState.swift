@@ -69,6 +69,9 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.cluster.roster.members.filter { $0.isDurable && $0.replica != me }.map(\.replica).sorted()
     }
 
+    /// Throws 503 if this node is joining, and so lacks the cluster's state.
+    package func checkJoined() throws(NodeError) { try engine.checkJoined() }
+
     /// The number of members that count towards a majority.
     package var voterCount: Int { engine.cluster.roster.electorate.count }
 

@@ -73,19 +73,24 @@ struct DataRestoreCommand: Command {
     var source = ""
     var directory = ""
     var acceptsLoss = false
+    var foundsCluster = false
 
     static let page = HelpPage(
         name: "data restore", summary: "Create a node's data directory from a backup or a copied directory.",
         detail: """
-            A node started on the new directory takes a new id, and fetches newer data from its peers. The backup is not
-            changed.
+            A node started on the new directory takes a new id, and serves once it has the newer data of its peers. If all
+            nodes are lost, restore one with --new-cluster, and let the others join it. The backup is not changed.
             """,
         examples: [
             ("data restore backups/monday data/node-1", "then: hypha serve --data data/node-1"),
+            ("data restore --new-cluster backups/monday data/node-1", "after the loss of all nodes"),
             ("data restore --accept-loss backups/monday data/node-1", "even if the backup is damaged"),
         ])
     static var flags: [Flag<Self>] {
-        [.toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false)]
+        [
+            .toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false),
+            .toggle("new-cluster", \.foundsCluster, "Make the node the only voter of a new cluster", variable: false),
+        ]
     }
     static var operands: [Operand<Self>] {
         [
@@ -95,12 +100,13 @@ struct DataRestoreCommand: Command {
     }
 
     func run() throws {
-        let report = try DirectoryCopy.make(of: source, at: directory, as: .renew, acceptsLoss: acceptsLoss)
+        let report = try DirectoryCopy.make(
+            of: source, at: directory, as: foundsCluster ? .found : .renew, acceptsLoss: acceptsLoss)
         for damage in report.allDamage { printError("damaged: \(damage)") }
         printOutput(
             """
             restored \(source) to \(directory): \(report.size)
-            a node started on it takes a new id: \(programName) serve --data \(shellQuoted(directory))
+            a node started on it \(foundsCluster ? "founds a new cluster" : "takes a new id"): \(programName) serve --data \(shellQuoted(directory))
 
             """)
     }

@@ -78,12 +78,14 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
         switch purpose {
         case .live: "a node's directory"
         case .renew: "a restored directory: the next start takes a new id"
+        case .found: "a restored directory: the next start founds a new cluster"
         case .backup: "a backup"
         case .copying: "a copy that was never finished"
         case nil: "unknown: its lock file is missing or damaged"
         }
     let rows: [(String, String)] = [
-        ("cluster", report.cluster), ("replica", report.replica.map { "\($0)" } ?? "none yet"),
+        ("cluster", report.cluster), ("cluster id", report.clusterID?.description ?? "none yet"),
+        ("replica", report.replica.map { "\($0)" } ?? "none yet"),
         ("epoch", "\(report.epoch)"), ("purpose", meaning), ("events", "\(report.events)"),
         ("archived", "\(report.archivedEvents)"), ("documents", "\(report.documents)"),
         ("signals", "\(report.signals)"), ("files", report.size),
@@ -113,7 +115,8 @@ func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
         ])
     }
     return [
-        "cluster": .string(report.cluster), "replica": .optional(report.replica.map { "\($0)" }),
+        "cluster": .string(report.cluster), "cluster_id": .optional(report.clusterID?.description),
+        "replica": .optional(report.replica.map { "\($0)" }),
         "epoch": number(report.epoch), "purpose": .optional(purpose?.rawValue), "events": number(report.events),
         "archived": number(report.archivedEvents), "documents": number(report.documents),
         "signals": number(report.signals),

@@ -114,11 +114,11 @@ enum DirectoryCopy {
         let inFiles = report.allFiles.compactMap { path, file in file.problem.map { "\(path): \($0)" } }
         let damage = (inFiles.isEmpty ? report.allDamage : inFiles).map { "\n  \($0)" }.joined()
         let whole = "\(source) is damaged, so its copy would be too:" + damage
-        guard purpose == .renew else { return Problem(whole) }
+        guard purpose != .backup else { return Problem(whole) }
         return Problem(
             whole
-                + "\nrestore the intact part with\n  \(programName) data restore --accept-loss \(shellQuoted(source)) "
-                + "\(shellQuoted(target))")
+                + "\nrestore the intact part with\n  \(programName) data restore --accept-loss "
+                + "\(purpose == .found ? "--new-cluster " : "")\(shellQuoted(source)) \(shellQuoted(target))")
     }
 
     private static func copy(_ file: DataFile, of reader: DirectoryReader, _ to: Int32, _ target: String) throws {

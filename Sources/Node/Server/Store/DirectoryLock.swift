@@ -15,8 +15,7 @@ final class DirectoryLock {
     /// The problems that were repaired, in one sentence each.
     let warnings: [String]
 
-    /// Whether the node must take a new id, because the directory was restored or may be a copy.
-    var renews: Bool { mark.state == .renew }
+    var source: Engine.Opening.Source { mark.state == .found ? .newCluster : mark.state == .renew ? .restored : .own }
 
     static let name = "lock"
 
@@ -55,7 +54,7 @@ final class DirectoryLock {
     /// Records that a restored directory has stored its new id. The change is not synced: after a power failure, the
     /// next start merely takes another new id.
     func wasRenewed() throws(Problem) {
-        guard mark.state == .renew else { return }
+        guard source != .own else { return }
         mark.state = .live
         try Self.write(mark, pid: getpid(), file, path)
     }
@@ -129,7 +128,7 @@ final class DirectoryLock {
             }
         }
         switch mark.state {
-        case .live, .renew:
+        case .live, .renew, .found:
             if mark.fits(inode: fresh.inode, born: fresh.born) { return (mark, []) }
             throw Problem(
                 "\(path) is a copy of a data directory, and two nodes must never write one log; restore it to give it "

@@ -11,6 +11,7 @@ final class DurableStore {
     private let lock: DirectoryLock
     private let log: Log
     private var thread: DiskThread?
+    private var commits = 0
     /// Nil for a node without an archive.
     private(set) var archive: ArchiveThread?
 
@@ -32,7 +33,7 @@ final class DurableStore {
         let writer = DiskWriter(SystemFiles(directory: lock.directory), directory: lock.path, clock: clock)
         if let newest = reader.newestSegment { try writer.resync(newest) }
         var opening = Engine.Opening(freshReplica: settings.replica)
-        opening.renewsReplica = lock.renews
+        opening.source = lock.source
         opening.acceptsLoss = acceptsLoss
         let typed = [programName] + CommandLine.arguments.dropFirst().map(shellQuoted) + ["--accept-loss"]
         opening.commandToAcceptLoss = typed.joined(separator: " ")
@@ -64,7 +65,10 @@ final class DurableStore {
     /// The results since the last call.
     func takeResults() -> [DiskResult] {
         let results = thread?.takeResults() ?? []
-        if lock.renews, results.contains(where: { if case .committed = $0 { true } else { false } }) {
+        guard lock.source != .own else { return results }
+        // The first commit of a start has the node's id, and the second its members.
+        commits += results.count { if case .committed = $0 { true } else { false } }
+        if commits >= 2 {
             do throws(Problem) {
                 try lock.wasRenewed()
             } catch {

@@ -11,6 +11,8 @@ struct LockMark: Equatable {
         case live
         /// A restored directory: the next start takes a new id.
         case renew
+        /// Like `renew`, and the next start founds a new cluster.
+        case found
         /// A backup, on which no node may run.
         case backup
         /// An unfinished copy.

@@ -27,16 +27,18 @@ extension Access {
     static func identities(_ documents: DocumentMap) -> [TenantIdentity] {
         names(tenantPrefix, documents).compactMap { name in
             let number = generation(name, documents)
-            let createdMs = documents.fields(of: tenantDocument(name), prefix: "created.\(number).").map(\.wallMs).min()
-            return createdMs.map {
-                TenantIdentity(name: name.text, id: "\(name).\(number)", notBeforeMs: number > 1 ? $0 : 0)
+            let creations = documents.fields(of: tenantDocument(name), prefix: "created.\(number).")
+            return creations.map(\.wallMs).min().map {
+                TenantIdentity(
+                    name: name.text, id: "\(name).\(number)", notBeforeMs: number > 1 ? $0 : 0, createdMs: $0,
+                    creators: creations.map(\.stamp.replica))
             }
         }
     }
 
     /// Notifies the server if the tenants or the number of voters have changed.
     mutating func announceTenants(_ tx: inout Transaction) {
-        guard tx.settings.tenant == nil else { return }
+        guard tx.settings.tenant == nil, tx.cluster.allows(.read) else { return }
         let current = Self.identities(tx.documents)
         let size = current.isEmpty ? 0 : tx.cluster.voterCount
         guard current != tenants || size != tenantClusterSize else { return }

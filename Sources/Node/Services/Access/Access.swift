@@ -39,10 +39,14 @@ package struct Access: Service {
     /// Authenticates a new request or connection, and returns the caller with its rights. `claim` is the client's
     /// credential and the agent that it wants to act as.
     ///
-    /// - Throws: the errors of `identify`; 503 if the node may not know yet that the credential was revoked.
+    /// - Throws: the errors of `identify`; 503 if the node may not know the credential yet, or that it was revoked.
     package mutating func admit(
         _ claim: Claim, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
+        switch claim.credential {
+        case .token, .statement, .tenant: try tx.cluster.checkJoined()
+        case .loopback, .network, .key: break
+        }
         let caller = try identify(claim, tx)
         switch claim.credential {
         case .token, .statement: if tx.cluster.mayLackRevocations { throw .catchingUp }
@@ -190,7 +194,8 @@ package struct Access: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         if case .keysChanged = occurrence { forgetRights() }
-        if case .membersChanged = occurrence, !tenants.isEmpty, tx.cluster.allows(.read) { announceTenants(&tx) }
+        if case .membersChanged = occurrence, !tenants.isEmpty { announceTenants(&tx) }
+        if case .caughtUp = occurrence { announceTenants(&tx) }
     }
 
     /// Replaces the trusted signing keys from one source, and schedules a check of all open connections.

@@ -38,7 +38,7 @@ private final class NodeOnDisk {
             SystemFiles(directory: lock.directory), directory: path, room: .init(step: 1 << 16), clock: { 0 })
         var reader = try DirectoryReader(lock.directory, path: path)
         var opening = Engine.Opening(freshReplica: ReplicaID(Entropy.next() | 1))
-        opening.renewsReplica = lock.renews
+        opening.source = lock.source
         core = try NodeCore.open(
             NodeSettings(name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7_946)), &reader,
             opening, wallMilliseconds: 1_740_000_000_000, now: now, rng: SeededRandom(seed: Entropy.next()),
@@ -102,7 +102,7 @@ struct DirectoryCopyTests {
 
         #expect(refusal(folder["b/backup"], folder["restored"], .renew) == nil)
         let restored = try NodeOnDisk(folder["restored"])
-        #expect(restored.replica != node.replica && !restored.lock.renews)
+        #expect(restored.replica != node.replica && restored.lock.source == .own)
         let events = try #require(restored.events())
         let list = try #require(try JSONSerialization.jsonObject(with: Data(events.utf8)) as? [[String: Any]])
         #expect(list.count == 200)

@@ -24,7 +24,7 @@ struct DirectoryLockTests {
     func made() throws {
         let folder = try Folder()
         let lock = try DirectoryLock(folder["a/b/data"])
-        #expect(!lock.renews && lock.warnings.isEmpty && folder.names(in: "a/b/data") == ["lock"])
+        #expect(lock.source == .own && lock.warnings.isEmpty && folder.names(in: "a/b/data") == ["lock"])
         for name in ["a", "a/b", "a/b/data"] {
             var about = stat()
             #expect(stat(folder[name], &about) == 0 && about.st_mode & 0o777 == 0o700)
@@ -70,14 +70,14 @@ struct DirectoryLockTests {
         let directory = try DirectoryPath.open(folder["data"])
         defer { close(directory) }
         try DirectoryLock.mark(directory, folder["data"], .renew)
-        #expect(try DirectoryLock(folder["data"]).renews)
+        #expect(try DirectoryLock(folder["data"]).source == .restored)
         do {
             let lock = try DirectoryLock(folder["data"])
-            #expect(lock.renews, "it died before anything was on the disk")
+            #expect(lock.source == .restored, "it died before anything was on the disk")
             try lock.wasRenewed()
-            #expect(!lock.renews)
+            #expect(lock.source == .own)
         }
-        #expect(try !DirectoryLock(folder["data"]).renews)
+        #expect(try DirectoryLock(folder["data"]).source == .own)
         for (state, words) in [
             (LockMark.State.backup, "is a backup, which no node may change; restore it first:\n"),
             (.copying, "was never finished; remove it, and copy again:\n"),
@@ -99,12 +99,12 @@ struct DirectoryLockTests {
                 do {
                     let lock = try DirectoryLock(folder.path)
                     let isNew = (text ?? "").isEmpty && !hasData
-                    #expect(lock.renews == hasData && lock.warnings.isEmpty == isNew)
+                    #expect(lock.source == (hasData ? .restored : .own) && lock.warnings.isEmpty == isNew)
                     let told = "\(folder.path)/lock \(what) and was written again"
                     #expect(isNew || lock.warnings[0].hasPrefix(told))
                 }
                 let again = try DirectoryLock(folder.path)
-                #expect(again.renews == hasData && again.warnings.isEmpty)
+                #expect(again.source == (hasData ? .restored : .own) && again.warnings.isEmpty)
             }
         }
     }

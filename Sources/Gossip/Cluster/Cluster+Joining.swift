@@ -1,0 +1,91 @@
+import CRDT
+
+/// Keeps clusters apart, and tells a joining node how far it has come.
+///
+/// Every link is between nodes with the same `ClusterID`. A datagram changes the member table only if it carries a
+/// cookie, and cookies come from links, so the table never has a member of another cluster either.
+extension Cluster {
+    /// Nil until this node has founded or found its cluster.
+    package var id: ClusterID? { mesh.clusterID }
+
+    /// Whether this node may write entries of the kinds `survey` and `retirement`.
+    var keepsBooks: Bool { phase == .running && membership.me.admission.hasState }
+
+    /// Handles the hello of a peer with another id, whose link the mesh has closed.
+    mutating func meetForeign(_ hello: Hello, dialled: Address?, now: Instant, into effects: inout [Effect]) {
+        // A peer without an id takes this node's from its hello, and calls again.
+        guard let theirs = hello.clusterID, phase == .running else { return }
+        let (peer, address) = (hello.member, dialled ?? hello.member.gossip)
+        let remedy: String
+        if !mayChange(to: theirs, of: peer) {
+            remedy = "stop one of them, or correct --join; to move a node, start it with an empty data directory"
+        } else if isExpected(peer, dialled: dialled) {
+            return effects.append(.clusterFound(theirs, at: address))
+        } else {
+            remedy = "to join that cluster, add this address to --join"
+        }
+        effects.append(
+            .log(
+                foreignLogThrottle.isDue(peer.replica, now: now) ? .warning : .debug,
+                "\(peer.name) at \(address) is refused, because it belongs to the cluster \(theirs) and this node to "
+                    + "\(id?.description ?? "none yet"); \(remedy)"))
+    }
+
+    /// A node without an id may take any. A joining node may follow a cluster that was founded from a backup of its own.
+    private func mayChange(to theirs: ClusterID, of peer: Member) -> Bool {
+        guard let id else { return true }
+        return id.origin == theirs.origin && !membership.me.admission.hasState && peer.admission.hasState
+    }
+
+    /// Whether the operator means this node to join that peer. Another cluster may call because it has once used this
+    /// node's address, and it has the same key if it was founded from a backup.
+    private func isExpected(_ peer: Member, dialled: Address?) -> Bool {
+        if !joins || membership.isSeed(peer, dialled: dialled) { return true }
+        return membership.member(peer.replica) != nil || id == nil && hasKeys
+    }
+
+    /// Connects to the nodes at these addresses, without waiting for gossip.
+    package mutating func call(_ addresses: [Address], now: Instant, into effects: inout [Effect], _ out: inout [UInt8])
+    {
+        for address in addresses where address.isSpecific { meet(address, now: now) }
+        flush(now: now, into: &effects, &out)
+    }
+
+    /// Whether this node has the member table of a peer that was not joining, and all entries that it had then.
+    package var hasMergedWithMember: Bool {
+        replication.links.contains {
+            $0.hello.member.admission.hasState && tableSenders.contains($0.peer) && log.hasRead($0.hello.vector)
+        }
+    }
+
+    /// Whether a linked peer already had the cluster's state when its link opened.
+    package var isLinkedToMember: Bool { replication.links.contains { $0.hello.member.admission.hasState } }
+
+    /// A link to a peer that was joining when the link opened, and has the state now. The peer's next hello will say
+    /// what that state includes.
+    package var linkToNewMember: LinkID? {
+        replication.links.first {
+            !$0.hello.member.admission.hasState && membership.member($0.peer)?.admission.hasState == true
+        }?.id
+    }
+
+    /// Whether this node has a link to every alive member that a full mesh would link it to.
+    package var isLinkedToAlive: Bool {
+        !mesh.isFull
+            || membership.members.allSatisfy {
+                $0.state != .alive || $0.replica == membership.me.replica || mesh.link(to: $0.replica) != nil
+            }
+    }
+
+    /// Whether this node is the one to found the cluster: all present members are ready to, and it is the first of them,
+    /// by disk and then by id. Each must also have recorded this node, so that no other one considers itself the first.
+    package var isChosenFounder: Bool {
+        let me = membership.me
+        func rank(_ member: Member) -> (Int, ReplicaID) { (member.isDurable ? 0 : 1, member.replica) }
+        return me.admission == .founding
+            && membership.members.allSatisfy { other in
+                guard other.isPresent, other.replica != me.replica else { return true }
+                return other.admission == .founding && rank(me) < rank(other) && hasRecordedMe(other)
+            }
+    }
+}

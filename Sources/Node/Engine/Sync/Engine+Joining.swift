@@ -1,0 +1,171 @@
+import CRDT
+import Gossip
+import JSON
+
+/// What a node needs to remember on its way through the stages of `Admission`.
+struct JoinProgress: Sendable {
+    /// How long a node that has the state waits for links to the other alive members, in dial intervals.
+    static let linkIntervals: UInt64 = 3
+
+    /// See `Affiliation.isProvisional`. The first link ends it.
+    var isProvisional = false
+    /// The end of the wait for links; nil if the node does not wait.
+    var linksUntil: Instant?
+    /// The members whose archives this node must copy: the durable ones that it has been linked to.
+    var sources: Set<ReplicaID> = []
+    var hasWarned = false
+}
+
+/// Founds a cluster, or joins one and copies its data.
+extension Engine {
+    package var admission: Admission { cluster.membership.me.admission }
+
+    /// Founds a cluster at an operator's request, with this node as its only voter. Throws 409 if the node has one.
+    package mutating func found(_ reaction: inout Reaction) throws(NodeError) -> ClusterID {
+        if let id = cluster.id {
+            throw .conflict(
+                admission.hasState
+                    ? "this node already belongs to the cluster \(id), which needs no further init"
+                    : "this node is joining the cluster \(id); start one of its members, or, if all are lost, restore a "
+                        + "backup with `hypha data restore --new-cluster`")
+        }
+        guard !isLeaving else { throw .unavailable(HealthProblem.leaving.reason) }
+        return foundCluster(&reaction)
+    }
+
+    @discardableResult
+    private mutating func foundCluster(_ reaction: inout Reaction) -> ClusterID {
+        let id = ClusterID(origin: rng.next())
+        let met = cluster.mesh.linkedPeers.compactMap { cluster.membership.member($0)?.gossip }
+        enter(id, as: .voter, calling: met, &reaction)
+        reaction.log(.info, "founded the cluster \(id)")
+        return id
+    }
+
+    /// Takes the id of the cluster that has a node at this address.
+    mutating func join(_ id: ClusterID, at address: Address, _ reaction: inout Reaction) {
+        enter(id, as: .joining, calling: [address], &reaction)
+        reaction.log(.info, "joining the cluster \(id) at \(address)")
+    }
+
+    /// Starts the membership afresh, because the nodes that this one has met so far may end up in another cluster.
+    private mutating func enter(
+        _ id: ClusterID, as admission: Admission, calling peers: [Address], _ reaction: inout Reaction
+    ) {
+        journal?.note(.cluster) { ClusterID.encode(id, into: &$0) }
+        restartMembership(Affiliation(id, admission), nonce: cluster.membership.me.nonce, &reaction)
+        cluster.call(peers, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        receive(.tick, RawSpan(), &reaction)
+    }
+
+    /// Closes all links, and replaces the member table with `remembered`.
+    mutating func restartMembership(
+        _ affiliation: Affiliation, nonce: UInt64, remembered: [Member] = [], _ reaction: inout Reaction
+    ) {
+        let peers = cluster.mesh.linkedPeers
+        let links = cluster.assume(
+            Cluster.Settings(settings, affiliation, nonce: nonce, remembered: remembered), now: reaction.now,
+            rng: SeededRandom(seed: rng.next()))
+        for link in links {
+            reaction.effects.append(.hangUp(link, flush: false))
+            lost(link, &reaction)
+        }
+        for peer in peers { unlinked(peer) }
+        handover = Handover(settings.profile)
+        joining.isProvisional = false
+    }
+
+    /// Notes a new link. A provisional voter has admitted nobody, so a peer with the state shows that the cluster is older.
+    mutating func noteLinkWhileJoining(to peer: ReplicaID, _ reaction: inout Reaction) {
+        if exchange(&joining.isProvisional, with: false), cluster.isLinkedToMember {
+            reaction.log(.warning, "the cluster has existed before this node started; this node joins it")
+            cluster.handle(
+                .declare(.joining, isImpaired: true), RawSpan(), now: reaction.now, into: &clusterEffects,
+                &reaction.bytes)
+        }
+        guard !admission.isComplete, let member = cluster.membership.member(peer) else { return }
+        if member.isDurable, member.admission.hasState { joining.sources.insert(peer) }
+    }
+
+    /// Whether a member that is not among `exhausted` may still have history for this node. A large cluster copies
+    /// from neighbours only, so there a running member counts only while it has a link.
+    func awaitsHistory(besides exhausted: Set<ReplicaID>) -> Bool {
+        let sources = joining.sources.subtracting(exhausted)
+        return !sources.isEmpty
+            && cluster.roster.members.contains { member in
+                guard sources.contains(member.replica) else { return false }
+                return cluster.mesh.isFull || !member.isPresent || cluster.mesh.link(to: member.replica) != nil
+            }
+    }
+
+    /// Moves this node through as many stages as it has completed.
+    mutating func advanceAdmission(_ reaction: inout Reaction) {
+        for _ in 0..<4 where admission != .voter && !isLeaving {
+            if cluster.id == nil, cluster.isChosenFounder, isReadyToFound(at: reaction.now) { foundCluster(&reaction) }
+            let next = nextAdmission(&reaction)
+            guard next != admission else { return }
+            receive(.declare(next, isImpaired: cluster.membership.me.isImpaired), RawSpan(), &reaction)
+        }
+    }
+
+    private mutating func nextAdmission(_ reaction: inout Reaction) -> Admission {
+        let now = reaction.now
+        switch admission {
+        case .founding, .joining:
+            guard transfers.merge == nil, recovering == nil else { return admission }
+            if cluster.hasMergedWithMember {
+                joining.linksUntil = now.advanced(
+                    milliseconds: JoinProgress.linkIntervals * settings.profile.dialIntervalMs)
+                history.archive?.copying.restart()
+                return .copying(percent: 0)
+            }
+            if !cluster.isLinkedToMember, let link = cluster.linkToNewMember {
+                close(link, &reaction)
+                flushCluster(RawSpan(), &reaction)
+            }
+            if now >= settledAt, !cluster.isLinkedToMember, !exchange(&joining.hasWarned, with: true) {
+                reaction.log(.warning, joiningProblem.reason)
+            }
+            return !isReadyToFound(at: now) ? .joining : cluster.isChosenFounder ? .voter : .founding
+        case .copying(let percent):
+            if let until = joining.linksUntil, now >= until || cluster.isLinkedToAlive { joining.linksUntil = nil }
+            guard hasAllData else { return .copying(percent: max(percent, copiedPercent)) }
+            joining = JoinProgress()
+            return .pending
+        case .pending: return cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
+        case .voter: return .voter
+        }
+    }
+
+    /// Whether this node has what the members that it reaches had when it joined.
+    private var hasAllData: Bool {
+        joining.linksUntil == nil && transfers.merge == nil && cluster.replication.hasReadHandshakes != false
+            && history.archive?.copying.isComplete != false
+    }
+
+    /// The share of the missing history that is copied, in steps of 5, since each change is gossiped.
+    private var copiedPercent: UInt8 {
+        guard let copying = history.archive?.copying, copying.copied > 0 else { return 0 }
+        return UInt8(min(19, 20 * copying.copied / (copying.copied + copying.missing)) * 5)
+    }
+
+    /// Whether this joining node would found a cluster with the nodes that it has met (`Founding`).
+    ///
+    /// A node that has an id may have lost all members from which it could join. It then founds again only if the whole
+    /// roster is joining, and its own disk has nothing that only an operator may declare the latest state.
+    private func isReadyToFound(at now: Instant) -> Bool {
+        let membership = cluster.membership
+        let hasMetSeeds = membership.hasMetSeeds && !(settings.joins && settings.seeds.isEmpty)
+        let isEnough =
+            settings.clusterSize > 1
+            ? membership.aliveCount >= settings.clusterSize && (hasMetSeeds || now >= settledAt)
+            : settings.founding != .onRequest && hasMetSeeds
+        guard isEnough, !settings.isDurable || cluster.log.everKnown.entries.isEmpty else { return false }
+        guard cluster.id != nil else { return true }
+        // A node that has just taken an id knows no member yet.
+        let members = cluster.roster.members
+        return members.count > 1 && members.allSatisfy { $0.isPresent && !$0.admission.hasState }
+    }
+
+    var joiningProblem: HealthProblem { cluster.id == nil ? .withoutCluster : .joining }
+}
