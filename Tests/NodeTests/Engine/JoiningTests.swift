@@ -22,8 +22,8 @@ extension NodeWorld {
         }
     }
 
-    fileprivate var ids: [ClusterID?] { nodes.map(\.engine.cluster.id) }
-    fileprivate var admissions: [Admission] { nodes.map(\.engine.admission) }
+    fileprivate var ids: [ClusterID?] { nodes.map { $0.engine.cluster.id } }
+    fileprivate var admissions: [Admission] { nodes.map { $0.engine.admission } }
 
     fileprivate var isOneCluster: Bool {
         Set(ids).count == 1 && nodes.allSatisfy { $0.engine.cluster.roster.voters.count == nodes.count }
@@ -91,10 +91,8 @@ struct JoiningTests {
         #expect(world.ids[0] != world.ids[1] && world.admissions[2] == .voter)
         for node in world.nodes {
             let members = node.engine.cluster.roster.members.map(\.replica)
-            #expect(
-                members
-                    == world.nodes.filter { $0.engine.cluster.id == node.engine.cluster.id }.map(\.engine.replica)
-                    .sorted())
+            let alike = world.nodes.filter { $0.engine.cluster.id == node.engine.cluster.id }.map { $0.engine.replica }
+            #expect(members == alike.sorted())
         }
         #expect(world.lines[1].contains { $0.contains("belongs to the cluster") })
     }
