@@ -77,6 +77,16 @@ extension Cluster {
         nodes.contains { $0.diskDamage.wasEverDamaged } || jumped.ms >= 30 * 86_400_000 && hadLateWrites
     }
 
+    /// Whether an event that a node has published may be gone: a log has a hole, or the logs are short and the archives
+    /// need not have it.
+    var mayHaveLostReports: Bool {
+        let isArchived = losses.isEmpty && archiveFullAt == nil && nodes.allSatisfy { hasArchive($0) }
+        return hadHoles || options.keptEntries > 0 && !isArchived
+    }
+
+    /// Whether two coordinators' reports of one conflict may be further apart than the deduplication window.
+    var mayRepeatReports: Bool { statistics[.jumps] + statistics[.farClocks] > 0 }
+
     /// Whether an acknowledged write must still exist, if any machine may have made it on behalf of the responding one.
     func survivesForwarding(_ given: Acknowledgement) -> Bool {
         survives(given) && !losses.contains { $0.at >= given.at }

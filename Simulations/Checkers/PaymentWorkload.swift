@@ -112,6 +112,16 @@ final class PaymentWorkload: Workload {
             guard let problem = try mismatch(at: node.index) else { continue }
             throw Violation("balances match the requests of clients", "node \(node.index): \(problem)")
         }
+        guard !cluster.mayHaveLostReports else { return }
+        for payee in Self.payees {
+            let request = Request.get("/api/accounts/\(payee)/statement?limit=1000")
+            for entry in try cluster.readHistory(request, at: cluster.running[0].index).json.array ?? [] {
+                guard entry["reason"]?.text == "reversal", let id = entry["payment_id"]?.text,
+                    try cluster.countReports("double_payment", of: id) == 0
+                else { continue }
+                throw Violation("a payment that was reversed is reported", "\(entry)")
+            }
+        }
     }
 
     /// Describes a difference between a node's balances and the requests; nil if there is none.

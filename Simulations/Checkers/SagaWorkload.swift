@@ -120,7 +120,7 @@ final class SagaWorkload: Workload {
     /// Answers the approvals and publishes the events that an execution waits for.
     private func respond(to run: Run, _ response: Response) {
         if response.json["completed_at"]?.text != nil { run.hasEnded = true }
-        run.history.noteRead(response.json)
+        run.history.noteRead(response.json, from: response.source)
         for waiting in response.json["waiting"]?.array ?? [] {
             guard let id = waiting["step"]?.text, let number = run.workflow.step(of: id), random.oneIn(2) else {
                 continue
@@ -261,6 +261,7 @@ final class SagaWorkload: Workload {
             try require(
                 "an execution ends as the interpreter says",
                 ending == workflow.status || ending == "cancelled" && run.cancelRound != nil)
+            try run.history.checkReports(ending: ending, cluster)
             for part in run.history.undoneParts(cluster) {
                 // `book` is undone by the child, whose failure the parent may survive.
                 let step = workflow.step(of: part).flatMap { found["steps"]?.array?[$0] }
@@ -298,14 +299,6 @@ final class SagaWorkload: Workload {
                     "each finished step of a failed execution is undone", !isDue || run.attemptedUndo(part),
                     "\(part) of")
             }
-        }
-    }
-
-    /// See `EndingInvariants.checkReports` for the faults after which this holds.
-    func checkReports() throws(Violation) {
-        for run in runs {
-            let found = try cluster.response(.get("/api/executions/\(run.id)"), at: 0).1
-            try run.history.checkReports(ending: found["status"]?.text, cluster)
         }
     }
 }

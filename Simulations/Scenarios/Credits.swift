@@ -157,7 +157,7 @@ struct PaidTwice: Scenario {
         cluster.start(2)
         try cluster.healAndConverge()
         try cluster.expectBalances([3 * Collaboration.grant - 5, 5, Collaboration.grant], Self.invariant)
-        for id in [grant, transfer] { try cluster.expectConflict("double_payment", of: id) }
+        for id in [grant, transfer] { try cluster.expectReports(1, "double_payment", of: id) }
         for (agent, amounts) in [(1, [-5, 5, 5]), (2, [-20, 20, 20])] {
             try cluster.everywhere(Self.invariant, .get("/api/accounts/\(AgentAction.name(agent))/statement")) {
                 $1.array?.map { Int($0["amount"]?.number ?? 0) } == amounts
@@ -194,6 +194,7 @@ struct InterruptedReversal: Scenario {
         }
         try cluster.healAndConverge()
         try cluster.expectBalances([3 * Collaboration.grant - 5, 3 * Collaboration.grant + 5], Self.invariant)
+        try cluster.expectReports(2, "double_payment", of: transfer)
     }
 }
 

@@ -106,9 +106,10 @@ struct UndoOnOneSide: Scenario {
         }
 
         func read(at node: Int) throws(Violation) {
+            let source = Acknowledgement(node: node, history: cluster.nodes[node].history, at: cluster.now)
             for order in orders {
                 let execution = try cluster.response(.get("/api/executions/\(order.id)"), at: node).1
-                histories[order.id]?.noteRead(execution)
+                histories[order.id]?.noteRead(execution, from: source)
             }
         }
     }
@@ -157,7 +158,7 @@ struct UndoOnOneSide: Scenario {
                 throw Violation("each finished step is undone once", "\(order.id) has undone \(undone)")
             }
             try shop.histories[order.id]?.checkReports(ending: order.ending, cluster)
-            try cluster.expectConflict("overruled_ending", of: order.id)
+            try cluster.expectReports(1, "overruled_ending", of: order.id)
         }
     }
 }
@@ -194,6 +195,59 @@ struct SagasOnBothSides: Scenario {
         try cluster.run(milliseconds: 10_000)
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
         try workload.check()
-        try workload.checkReports()
+    }
+}
+
+/// An ending changes although no member is declared dead.
+///
+/// An execution waits for a time. Its coordinator completes it while a cancellation is stuck at another node: behind a
+/// short partition, behind a one-way cut, or on the disk of a node that restarts.
+struct EndingAfterShortFaults: Scenario {
+    static let name = "ending-after-short-faults"
+    static let invariant = "An overruled ending is reported once after any fault."
+
+    private enum Fault: String, CaseIterable { case partition, oneWayCut, restart }
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
+        options.skewMs = 0
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        for fault in Fault.allCases { try overruleEnding(by: fault, cluster) }
+        for node in cluster.nodes.indices {
+            try cluster.restartNow(node)
+            try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        }
+        for fault in Fault.allCases { try cluster.expectReports(1, "overruled_ending", of: fault.rawValue) }
+    }
+
+    private func overruleEnding(by fault: Fault, _ cluster: Cluster) throws(Violation) {
+        let id = fault.rawValue
+        let body = #"{"id":"\#(id)","name":"\#(ClientPool.idleWorkflow)","steps":[{"id":"s","wait":{"for_ms":1000}}]}"#
+        try cluster.expect(
+            200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), Array(body.utf8), at: 0)
+        try cluster.run(milliseconds: 500)
+        cluster.cut(fault == .oneWayCut ? Cut.oneWay(from: [2], to: [0, 1]) : Cut.between([2], [0, 1]))
+        cluster.send(.post("/api/executions/\(id)/cancel"), "{}", to: cluster.nodes[2])
+        try cluster.run(milliseconds: 200)
+        if fault == .restart { cluster.crash(2) }
+        try cluster.run(milliseconds: 800)
+        var history = EndingInvariants(id: id)
+        let seen = try cluster.response(.get("/api/executions/\(id)"), at: 0).1
+        history.noteRead(seen, from: Acknowledgement(node: 0, history: cluster.nodes[0].history, at: cluster.now))
+        try check(cluster, "the execution completes without the cancellation") { _ in
+            seen["status"]?.text == "completed"
+        }
+        cluster.heal()
+        cluster.startAll()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
+        try cluster.run(milliseconds: 3_000)
+        try cluster.everywhere("the earlier cancellation counts", .get("/api/executions/\(id)")) {
+            $1["status"]?.text == "cancelled"
+        }
+        try history.checkReports(ending: "cancelled", cluster)
     }
 }

@@ -30,7 +30,6 @@ struct RandomWorkflows: Scenario {
             try workload.settle()
             try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
             try workload.check()
-            if isCalm { try workload.checkReports() }
         }
         try cluster.checkFinalState()
     }

@@ -117,7 +117,7 @@ enum Scenarios {
         Group(
             "Workflows, schedules and votes",
             [
-                UndoOnOneSide.self,
+                UndoOnOneSide.self, EndingAfterShortFaults.self,
                 ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,

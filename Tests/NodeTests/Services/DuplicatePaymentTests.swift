@@ -54,7 +54,7 @@ struct DuplicatePaymentTests {
         #expect(ReversalStep(amount: 5, balance: balance, share: share, waitedMs: UInt64(waitedMs)) == step)
     }
 
-    @Test("The later transfer is reversed once, and both statements add up to the balances")
+    @Test("The later transfer is reported and reversed once, and both statements add up to the balances")
     mutating func transfer() {
         for node in 0..<2 { pay(4, from: "ada", to: "bob", id: 1, at: node) }
         merge()
@@ -68,6 +68,13 @@ struct DuplicatePaymentTests {
             #expect(entries.first?["reason"] as? String == "reversal")
         }
         #expect((0..<2).map { world.metric($0, "account_reversals_total") } == [0, 1])
+        for node in 0..<2 {
+            let reports = world.send(node, .get("/api/events/topic/hypha.cluster")).list
+                .filter { $0["type"] as? String == "cluster.conflict" }.map { $0["data"] as? [String: String] }
+            let terms = "4 from ada to bob"
+            let expected = ["kind": "double_payment", "subject": id(1), "detail": "bob", "kept": terms, "lost": terms]
+            #expect(reports == [expected])
+        }
     }
 
     @Test("The reversal of a grant lowers the granted total")

@@ -233,7 +233,7 @@ struct ExecutionMergeTests {
         let execution = replica.execution
         #expect(undos == row.undos)
         #expect(execution.status == row.status)
-        #expect((execution.overruled.isEmpty ? nil : execution.endingConflict.lost) == row.lost)
+        #expect(execution.overruled.map(\.rawValue).sorted().joined(separator: ", ") == row.lost ?? "")
     }
 
     @Test(

@@ -1,6 +1,11 @@
+import CRDT
 import JSON
 
-/// Incompatible changes that the sides of a partition made independently. A `cluster.healed` event lists them.
+/// Incompatible changes that nodes made independently.
+///
+/// Most kinds are collected during a partition, and listed in its `cluster.healed` event (`ClusterState.noteConflict`).
+/// Overruled endings and double payments are reported whatever their cause, each in an event of its own
+/// (`Transaction.report(_:in:as:)`).
 package struct Conflict: Equatable, Sendable {
     package enum Kind: String, CaseIterable, Sendable {
         /// Both sides wrote the same field. The later write wins.
@@ -45,5 +50,37 @@ package struct Conflict: Equatable, Sendable {
 
     package init(kind: Kind, subject: String, detail: String, kept: String, lost: String) {
         (self.kind, self.subject, self.detail, self.kept, self.lost) = (kind, subject, detail, kept, lost)
+    }
+
+    var json: JSONValue {
+        .object([
+            ("kind", .string(kind.rawValue)), ("subject", .string(subject)), ("detail", .string(detail)),
+            ("kept", .string(kept)), ("lost", .string(lost)),
+        ])
+    }
+}
+
+/// Reports the conflicts that remain visible in a merged document, and so need no knowledge of the fault behind them.
+///
+/// The document's coordinator publishes the event together with the field `reported/<key>`, so no restart or new
+/// coordinator repeats it. Two coordinators that cannot reach each other choose the same event id.
+extension Transaction {
+    private static let reportedPrefix = "reported/"
+
+    package func isReported(_ key: String, in document: String) -> Bool {
+        documents.value(of: Self.reportedPrefix + key, in: document) != nil
+    }
+
+    /// Publishes a `cluster.conflict` event. `key` identifies the conflict within its document.
+    package mutating func report(_ conflict: Conflict, in document: String, as key: String) throws(NodeError) {
+        let field = Self.reportedPrefix + key
+        let name = Array("\(document)/\(field)".utf8)
+        let id = UUID(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
+        try atomically { tx in
+            try tx.put(document, [.set(field: field, value: JSONValue.bool(true).encoded())])
+            try tx.publish(
+                topic: SystemTopic.cluster, "cluster.conflict", source: Name(tx.settings.name), id: id, conflict.json)
+        }
+        engine.partitions.count(conflict.kind)
     }
 }

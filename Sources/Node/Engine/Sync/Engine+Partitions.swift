@@ -138,13 +138,7 @@ extension Engine {
         let back = Set(report.returned.map(\.replica))
         let others = cluster.membership.members.filter { $0.isPresent && !back.contains($0.replica) }
         let since = report.returned.map(\.sinceMs).min() ?? cluster.nowMs(reaction.now)
-        let conflicts = report.conflicts.map { conflict -> JSONValue in
-            .object([
-                ("kind", .string(conflict.kind.rawValue)), ("subject", .string(conflict.subject)),
-                ("detail", .string(conflict.detail)), ("kept", .string(conflict.kept)),
-                ("lost", .string(conflict.lost)),
-            ])
-        }
+        let conflicts = report.conflicts.map(\.json)
         let fields: [(key: String, value: JSONValue)] = [
             ("partitioned_at", .time(since)),
             (

@@ -112,10 +112,14 @@ struct PartitionTracker: Sendable {
             conflicts[place] = conflict
             return
         }
-        counters.conflicts[Conflict.Kind.allCases.firstIndex(of: conflict.kind) ?? 0] += 1
+        count(conflict.kind)
         guard conflicts.count < Self.maximumConflicts else { return excess += 1 }
         places[key] = conflicts.count
         conflicts.append(conflict)
+    }
+
+    mutating func count(_ kind: Conflict.Kind) {
+        counters.conflicts[Conflict.Kind.allCases.firstIndex(of: kind) ?? 0] += 1
     }
 
     // MARK: - Reporting

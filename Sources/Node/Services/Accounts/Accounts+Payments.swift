@@ -108,7 +108,7 @@ extension Accounts {
     mutating func checkPayment(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let (name, sinceMs) = (DocumentKind.payment.name(id), reversingSinceMs.removeValue(forKey: id) ?? tx.nowMs)
         guard let record = try PaymentRecord(id, tx) else { return .onChange }
-        Self.report(record, id, &tx)
+        let isReported = Self.report(record, id, &tx)
         let open = record.duplicates.filter { $0.reversal == nil }.map(\.copy)
         if !open.isEmpty {
             guard let own = open.first(where: { Self.mustReverse($0.value, in: name, tx) }) else {
@@ -123,6 +123,7 @@ extension Accounts {
             reversingSinceMs[id] = sinceMs
             return NextCheck(atMs: tx.nowMs + Self.ownRetryMs, isLive: true)
         }
+        guard isReported else { return NextCheck(atMs: tx.nowMs + Self.othersRetryMs, isLive: true) }
         let dueMs = record.first.field.wallMs + Self.paymentKeptMs
         let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
         // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
@@ -132,16 +133,20 @@ extension Accounts {
         return .onChange
     }
 
-    /// Adds the duplicates to the report of the current partition, unless they were reversed before it.
-    private static func report(_ record: PaymentRecord, _ id: Name, _ tx: inout Transaction) {
-        guard let sinceMs = tx.cluster.partitionedSinceMs else { return }
-        for (copy, reversal) in record.duplicates where reversal?.field.wallMs ?? .max >= sinceMs {
-            let outcome = reversal.map { "\($0.value) reversed" } ?? "not reversed yet"
-            tx.cluster.noteConflict(
-                Conflict(
-                    kind: .doublePayment, subject: id.text, detail: copy.value.terms.payee.text,
-                    kept: record.first.value.terms.summary, lost: "\(copy.value.terms.summary), \(outcome)"))
+    /// Reports the new duplicates, if this node coordinates the payment. Returns whether all are reported.
+    private static func report(_ record: PaymentRecord, _ id: Name, _ tx: inout Transaction) -> Bool {
+        let name = DocumentKind.payment.name(id)
+        for (copy, _) in record.duplicates where !tx.isReported(copy.key.text, in: name) {
+            guard tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me else { return false }
+            let conflict = Conflict(
+                kind: .doublePayment, subject: id.text, detail: copy.value.terms.payee.text,
+                kept: record.first.value.terms.summary, lost: copy.value.terms.summary)
+            do throws(NodeError) { try tx.report(conflict, in: name, as: copy.key.text) } catch {
+                if error.status != 503 { tx.report(error, while: "reporting payment \(id.shown)") }
+                return false
+            }
         }
+        return true
     }
 
     private static func mustReverse(_ copy: PaymentRecord.Copy, in name: String, _ tx: borrowing Transaction) -> Bool {

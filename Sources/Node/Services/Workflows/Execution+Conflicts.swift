@@ -5,25 +5,29 @@ import Kit
 import Tasks
 
 extension Execution {
-    /// The endings and the cancellation that a merge has overruled. A client may have seen either.
-    struct Overruled: Equatable, Sendable {
-        let status: Status
-        let stamp: HybridTimestamp, atMs: UInt64
+    /// The statuses of the endings and of the cancellation that a merge has overruled, sorted. A client may have seen any
+    /// of them.
+    var overruled: [Status] {
+        var all = overruledEnds.map(\.status)
+        if end?.status == .completed, cancellation?.state == .cancelled { all.append(.cancelled) }
+        return all.count < 2 ? all : Status.allCases.filter(all.contains)
     }
 
-    var overruled: [Overruled] {
-        var all = overruledEnds.map { Overruled(status: $0.status, stamp: $0.stamp, atMs: $0.atMs) }
-        if let cancellation, cancellation.state == .cancelled, end?.status == .completed {
-            all.append(Overruled(status: .cancelled, stamp: cancellation.stamp, atMs: cancellation.atMs))
+    /// The statuses in `overruled` that no node is known to have reported.
+    func unreportedEndings(_ tx: borrowing Transaction) -> [Status] {
+        overruled.filter { !tx.isReported($0.rawValue, in: DocumentKind.execution.name(id)) }
+    }
+
+    /// Returns whether it wrote anything.
+    func reportEndings(_ tx: inout Transaction) throws(NodeError) -> Bool {
+        let lost = unreportedEndings(tx)
+        for status in lost {
+            let conflict = Conflict(
+                kind: .overruledEnding, subject: id.text, detail: "status", kept: expectedStatus.rawValue,
+                lost: status.rawValue)
+            try tx.report(conflict, in: DocumentKind.execution.name(id), as: status.rawValue)
         }
-        return all
-    }
-
-    /// The report of `overruled`. Its detail is constant, so that it replaces the report of an earlier stage of the merge.
-    var endingConflict: Conflict {
-        Conflict(
-            kind: .overruledEnding, subject: id.text, detail: "status", kept: expectedStatus.rawValue,
-            lost: Set(overruled.map(\.status.rawValue)).sorted().joined(separator: ", "))
+        return !lost.isEmpty
     }
 
     /// The results and timeouts since a time that a merge has overruled, for the report after a partition.

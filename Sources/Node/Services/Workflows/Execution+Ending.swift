@@ -65,10 +65,10 @@ extension Execution {
         return applies ? terms.timeoutMs.map { createdMs + $0 } : nil
     }
 
-    /// The written endings whose status the execution does not have and is not heading for, oldest first.
+    /// The written endings whose status the execution does not have and is not heading for.
     var overruledEnds: [ExecutionEnd] {
         let expected = expectedStatus
-        return ends.values.filter { $0.status != expected }.sorted { $0.stamp < $1.stamp }
+        return ends.values.filter { $0.status != expected }
     }
 
     /// Its final status, or the one that it will have after its undos; `running` if that is open.

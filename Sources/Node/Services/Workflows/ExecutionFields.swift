@@ -33,6 +33,7 @@ extension HybridTimestamp {
 /// | `wish/<log>` | the node that took the request | `ExecutionWish` |
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>/<status>` | a coordinator | `ExecutionEnd` |
+/// | `reported/<status>` | a coordinator | true: the loss of that ending was reported |
 ///
 /// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions,
 /// results and endings count only while their `Basis` holds.

@@ -36,7 +36,6 @@ struct ExecutionIndex: Sendable {
         let parent: ParentLink?
         /// See `Execution.ending`.
         let ending: Basis?
-        let overruled: [Execution.Overruled]
         /// For a running execution: its last change, or the end of a wait that it is known to have.
         let idleSinceMs: UInt64?
 
@@ -69,7 +68,7 @@ struct ExecutionIndex: Sendable {
             )
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
-            (parent, ending, overruled) = (execution.parent, execution.ending, execution.overruled)
+            (parent, ending) = (execution.parent, execution.ending)
             // The calls of a suspended execution show whether it is stuck.
             idleSinceMs =
                 execution.status == .running && !execution.areAllPartsSuspended || isAwaited

@@ -30,7 +30,6 @@ extension Workflows {
             if let parent = index.all[key]?.parent { wake(parent, tx) }
             index.note(key, nil)
             unreported.remove(key)
-            unreportedEndings.remove(key)
             expiredWaits.note(key, [])
             archivedWaits.forget(key)
             listeners.remove(key)
@@ -61,7 +60,8 @@ extension Workflows {
     {
         NextCheck(
             atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs },
-            isLive: execution.end == nil || isUnneeded(execution.id, execution, tx) != execution.isOrphan)
+            isLive: execution.end == nil || isUnneeded(execution.id, execution, tx) != execution.isOrphan
+                || !execution.unreportedEndings(tx).isEmpty)
     }
 
     /// Reports an execution's conflicts and, as its coordinator, makes the decisions that are due.
@@ -69,7 +69,6 @@ extension Workflows {
         let (key, changes, keptUntilMs) = (loaded.key, loaded.changes, loaded.keptUntilMs)
         let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
         unreported.remove(key)
-        if unreportedEndings.remove(key) != nil { tx.cluster.noteConflict(execution.endingConflict) }
         if let since = tx.cluster.partitionedSinceMs {
             let isWide = changes.isWide || changes.parts.isEmpty || loaded.isUnreported
             for conflict in execution.conflicts(in: isWide ? execution.begunParts : changes.parts, sinceMs: since) {
@@ -77,6 +76,10 @@ extension Workflows {
             }
         }
         guard Self.coordinates(name, tx) else { return nextCheck(elsewhere: execution, keptUntilMs, tx) }
+        do throws(NodeError) { if try execution.reportEndings(&tx) { return .unchanged } } catch {
+            tx.log(.warning, "execution \(key.shown): \(error.message)")
+            return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
+        }
         var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
             guard index.all[key]?.isAwaited != true else { return .onChange }
@@ -166,13 +169,6 @@ extension Workflows {
             case .request: requesters.insert(key)
             default: break
             }
-        }
-        if let since = tx.cluster.partitionedSinceMs, !entry.overruled.isEmpty {
-            // Both endings may be older than `since`, because a partition begins before any member is declared dead.
-            let hasChanged = before.map { $0.overruled != entry.overruled } ?? (execution.activeUntilMs >= since)
-            if hasChanged || entry.overruled.contains(where: { $0.atMs >= since }) { unreportedEndings.insert(key) }
-        } else {
-            unreportedEndings.remove(key)
         }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
             if parent.call == nil || entry.isAwaited { wake(parent, tx) }

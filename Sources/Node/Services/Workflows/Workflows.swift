@@ -69,8 +69,6 @@ package struct Workflows: Service {
     var agendas: [Name: Agenda] = [:]
     /// The executions that have changed during a partition, until their conflicts are reported.
     var unreported: Set<Name> = []
-    /// Those of them in which a merge has overruled an ending.
-    var unreportedEndings: Set<Name> = []
     /// The changes that `Tasks` has not taken yet.
     var taskChanges = SourceChanges()
     var listeners = Listeners()

@@ -4,7 +4,7 @@ import { api } from "./api.js";
 import { meter } from "./charts.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, duration, elapsed, line, plural } from "./format.js";
-import { agree, opinion, sidesOf, usePartitions, useTopology } from "./health.js";
+import { agree, opinion, sidesOf, useConflicts, usePartitions, useTopology } from "./health.js";
 import { use } from "./store.js";
 import { badge, card, code, empty, facts, heading, json, link, muted, separated, show, staleNote, table, tone } from "./ui.js";
 
@@ -96,16 +96,17 @@ function roster({ nodes, name: current }) {
   });
 }
 
+const conflictList = (conflicts) => h("ul.conflicts", { "aria-label": "Conflicts" }, conflicts.map(({ kind, subject, detail, kept, lost }) =>
+  h("li", {},
+    h("p", {}, h("strong", {}, line(subject)), " ", line(detail), " ", muted(kind.replaceAll("_", " "))),
+    facts({ Kept: code(line(kept, 300)), Lost: code(line(lost, 300)) }))));
+
 function partition({ id, timestamp, data }, index) {
   const sides = sidesOf({ data });
-  const conflicts = h("ul.conflicts", { "aria-label": "Conflicts" }, data.conflicts.map(({ kind, subject, detail, kept, lost }) =>
-    h("li", {},
-      h("p", {}, h("strong", {}, line(subject)), " ", line(detail), " ", muted(kind.replaceAll("_", " "))),
-      facts({ Kept: code(line(kept, 300)), Lost: code(line(lost, 300)) }))));
   return h("details.attempt", { key: id, open: index === 0 },
     h("summary", {}, h("strong", {}, line(sides)), " ", badge(plural(data.conflict_count, "conflict"), data.conflict_count ? "warn" : "good"), " ",
       muted(separated([`healed at ${clock(timestamp)}`, `after ${elapsed(data.partitioned_at, timestamp)}`]))),
-    data.conflicts.length ? conflicts : h("p.muted", {}, "The sides wrote nothing that conflicts."),
+    data.conflicts.length ? conflictList(data.conflicts) : h("p.muted", {}, "The sides wrote nothing that conflicts."),
     !data.complete && h("p.note", {}, "This report is incomplete, so there may have been more conflicts."));
 }
 
@@ -126,10 +127,12 @@ function nodeView(name) {
 export function clusterView({ segments: [name] }) {
   if (name) return nodeView(name);
   const none = empty("No partition has healed.", ["To try one, press ", code("p"), " twice in the terminal of ", code("hypha cluster"), ", some seconds apart."]);
+  const conflicts = useConflicts();
   return [
     heading("Cluster"),
     whoSeesWhom(),
     card("Roster", show(useTopology(), roster)),
     card("Past partitions", show(usePartitions(), (all) => h("div.stack", {}, all.map(partition)), none)),
+    conflicts.length > 0 && card("Overruled endings and duplicate payments", conflictList(conflicts)),
   ];
 }

@@ -46,6 +46,7 @@ function chat({ type, data }) {
 }
 
 function cluster({ type, data }) {
+  if (type === "cluster.conflict") return [link(["cluster"], "A conflict"), ` in ${data.subject}: ${data.lost} has lost to ${data.kept}`];
   if (type === "cluster.healed") return [link(["cluster"], "A partition healed"), ` with ${plural(data.conflict_count, "conflict")}`];
   if (type === "events.dropped") return `${plural(data.count, "pending event")} of ${data.kind} ${line(data.name, 60)} were dropped`;
   if (type === "topic.purged") return `${line(data.by, 60)} purged the topic ${line(data.topic)}`;

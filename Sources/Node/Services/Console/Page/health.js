@@ -45,9 +45,14 @@ async function fetchTopology() {
 
 export const useTopology = () => useResource("topology", fetchTopology, 1_000);
 
+const useClusterEvents = () => useList(api`/api/events/topic/hypha.cluster`, { limit: 50, everyMs: 3_000 });
+
+/** The conflicts that have an event of their own, the newest first. */
+export const useConflicts = () => (useClusterEvents().data ?? []).filter(({ type }) => type === "cluster.conflict").map(({ data }) => data);
+
 /** The reports of healed partitions, the newest first. */
 export function usePartitions() {
-  const { data, error } = useList(api`/api/events/topic/hypha.cluster`, { limit: 50, everyMs: 3_000 });
+  const { data, error } = useClusterEvents();
   const reports = data?.filter(({ type }) => type === "cluster.healed");
   // Both sides may report the same partition. The report with more conflicts is kept.
   const isBetter = (a, b) => (a.data.conflict_count - b.data.conflict_count || a.stamp.localeCompare(b.stamp)) > 0;
