@@ -185,6 +185,23 @@ struct ArchivedWait: Scenario {
     }
 }
 
+/// `ArchivedWait` where only node 2 has an archive, so that the other coordinators have to search there.
+struct WaitWithoutArchive: Scenario {
+    static let name = "wait-without-archive"
+    static let invariant = "An event ends a wait even if only the archive of another node has it."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.history(&rng)
+        options.disks = 0b110
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.nodes[1].isArchiveDisabled = true
+        try ArchivedWait().run(cluster)
+    }
+}
+
 /// A client uses an id again after the deduplication window, when only the archives have the first event. A member
 /// is away, so the nodes still remember the id.
 struct ReusedEventID: Scenario {

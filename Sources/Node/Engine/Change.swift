@@ -72,6 +72,8 @@ package enum Occurrence: Sendable {
     case archiveSearched(ArchivePage?, ticket: Int)
     /// A round of copying has added events from peers to this node's archive.
     case historyCopied
+    /// This node has no archive, and a search of its peers' archives may now find more than before.
+    case peerArchivesChanged
     /// The result of `RetentionView.confirmArchived`.
     case archiveConfirmed(EntrySet)
     /// This node's archive has removed purged or erased events from spilled backlogs.

@@ -181,6 +181,7 @@ package struct Engine: ~Copyable, Sendable {
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
+        tickSearches(&reaction)
         renewLease(&reaction)
         announceStatus(&reaction)
     }

@@ -12,6 +12,7 @@ struct ArchiveClient: Sendable {
         case maintain
         case search(ArchiveQuery, rulesVersion: Int)
         case backgroundSearch(ticket: Int)
+        case peerSearch(ArchiveQuery, peer: ReplicaID, ticket: Int)
         case replay(SessionID)
         case copy(for: ReplicaID, request: UInt64)
         case backlog(BacklogReader)
@@ -197,10 +198,9 @@ extension Engine {
             history.archive?.maintenanceDue = reaction.now.advanced(milliseconds: pauseMs)
         case .storeCopy(let entries): storedCopy(failure == nil ? entries : nil, now: reaction.now)
         case .search(let query, let version): answer(query, result.outcome, rulesVersion: version, now: reaction.now)
-        case .backgroundSearch(let ticket):
-            var page: ArchivePage?
-            if case .page(let found) = result.outcome { page = found }
-            notifications.occurrences.append(.archiveSearched(page, ticket: ticket))
+        case .backgroundSearch(let ticket): finishSearch(ticket, result.outcome.page, &reaction)
+        case .peerSearch(let query, let peer, let ticket):
+            respond(to: query, with: result.outcome.page, peer: peer, ticket: ticket, &reaction)
         case .replay(let session): replayed(result, to: session, &reaction)
         case .copy(let peer, let request): sendCopy(result.outcome, to: peer, request: request, &reaction)
         case .backlog(let reader):
@@ -213,7 +213,7 @@ extension Engine {
             notifications.occurrences.append(.archiveConfirmed(entries))
         }
         switch purpose {
-        case .search, .backgroundSearch, .replay, .backlog, .confirm:
+        case .search, .backgroundSearch, .peerSearch, .replay, .backlog, .confirm:
             if failure != nil { history.archive?.failedReads += 1 }
         case .store, .storeCopy, .maintain, .copy: break
         }

@@ -12,6 +12,11 @@ package enum SearchKey: Hashable, Sendable {
     /// Like `correlation`, and also the `trace_id` of a bus event.
     case trace([UInt8])
     case filter(Filter)
+    /// The events that match any of up to `maximumAlternatives` keys. A request that needs several keys must use this, because
+    /// the result of its first search may expire while it waits for the next.
+    case any([SearchKey])
+
+    package static let maximumAlternatives = 256
 
     func matches(_ view: EventView, _ json: RawSpan) -> Bool {
         switch self {
@@ -21,6 +26,7 @@ package enum SearchKey: Hashable, Sendable {
         case .trace(let text):
             json.extracting(view.trace).isEqual(to: text) || json.extracting(view.correlation).isEqual(to: text)
         case .filter(let filter): filter.matches(view, json)
+        case .any(let keys): keys.contains { $0.matches(view, json) }
         }
     }
 }
@@ -173,7 +179,7 @@ extension Engine {
     }
 
     /// The positions of the canonical events that may match a key.
-    private func candidates(for key: SearchKey) -> [Int] {
+    func candidates(for key: SearchKey) -> [Int] {
         switch key {
         case .ids(let ids): return ids.sorted().flatMap(index.positions(of:)).filter(index.isCanonical)
         case .address(let kind, let text): return index.candidates(kind, address: text.span.bytes)
@@ -183,6 +189,7 @@ extension Engine {
         case .filter(let filter):
             meter.charge(steps: cluster.log.heldEntries / 16)
             return index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
+        case .any(let keys): return Set(keys.flatMap { candidates(for: $0) }).sorted()
         }
     }
 

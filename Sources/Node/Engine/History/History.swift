@@ -26,6 +26,7 @@ struct History: Sendable {
     var holdsAtErasure: [String: BacklogHold]?
     /// Nil for a node without an archive.
     var archive: ArchiveClient?
+    var searches = BackgroundSearches()
 }
 
 /// A consumer that is too far behind, so that new events for it are refused.

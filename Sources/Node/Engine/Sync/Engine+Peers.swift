@@ -13,6 +13,7 @@ extension Engine {
         introduce(.presence, to: peer, &reaction) { presence.whole() }
         requestLease(from: peer, &reaction)
         history.archive?.copying.restart()
+        noteArchive(of: peer)
         notifications.occurrences.append(.linked(peer, nonce: nonce))
     }
 
@@ -35,6 +36,7 @@ extension Engine {
             case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
             case Self.handoverFrame: try receiveHandover(bytes, from: peer, now: reaction.now)
             case HistoryCopying.frame: try receiveHistory(bytes, from: peer, &reaction)
+            case BackgroundSearches.frame: try receiveSearch(bytes, from: peer, &reaction)
             default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
@@ -43,6 +45,7 @@ extension Engine {
                 case .presence: "session list"
                 case HistoryCopying.frame: "history"
                 case Self.handoverFrame: "handover"
+                case BackgroundSearches.frame: "search"
                 default: "lease"
                 }
             closeLink(to: peer, "malformed \(name) (\(error))", &reaction)

@@ -66,12 +66,18 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Sets the usage of each rule.
     package mutating func report(_ usage: [RuleUsage]) { engine.history.usage = usage }
 
-    /// Starts a search of the archive for background work, without checking any grant. The result is an
-    /// `Occurrence.archiveSearched`. Call it only if the node has an archive, and limit the searches that run at once.
-    package func search(_ query: ArchiveQuery, ticket: Int) {
-        engine.history.archive?.reads += 1
-        engine.submit(.search(query), for: .backgroundSearch(ticket: ticket), &reaction)
+    /// Whether this node has an archive, or a member of the roster may have one.
+    package var hasArchives: Bool {
+        engine.history.archive != nil || engine.cluster.roster.members.contains(where: \.isDurable)
     }
+
+    /// Whether `search` may find an event from a hybrid time on that is not in memory.
+    package func mayFind(from time: UInt64) -> Bool { engine.mayFindArchived(from: time) }
+
+    /// Starts a search for background work, without checking any grant. It reads this node's archive, or else those of its
+    /// peers. The result is an `Occurrence.archiveSearched` with the returned ticket. Read the memory after it has arrived,
+    /// or an event that is archived meanwhile would be in neither.
+    package mutating func search(_ query: ArchiveQuery) -> Int { engine.startSearch(query, &reaction) }
 
     // MARK: - Backlogs in the archive
 

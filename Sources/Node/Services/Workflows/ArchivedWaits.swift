@@ -5,10 +5,11 @@ import JSON
 import Kit
 import Tasks
 
-/// Searches this node's archive for the events that executions wait for.
+/// Searches the archive for the events that executions wait for.
 ///
 /// A node pins an awaited event only if it knows the execution when its log evicts the event. So each wait searches the archive
-/// once, and again whenever the node may have gained events in another way: from a snapshot, or from a peer's archive.
+/// once, and again whenever the node may have gained events in another way: from a snapshot, or from a peer's archive. A
+/// node without an archive searches those of its peers.
 ///
 /// The search runs in the background. `EventFinder` asks for its state, and `receive` names the execution to check again.
 struct ArchivedWaits: Sendable {
@@ -52,6 +53,7 @@ struct ArchivedWaits: Sendable {
 
     private var searches: [Name: [Key: Search]] = [:]
     private var queued: ArraySlice<Read> = []
+    /// By the ticket of `RetentionView.search`.
     private var running: [Int: Read] = [:]
     /// The reads to repeat and the pages to discard, in the order of their times.
     private var retries: ArraySlice<(due: Instant, read: Read)> = []
@@ -70,13 +72,13 @@ struct ArchivedWaits: Sendable {
         _ key: Key, of execution: Name, searching searchKey: @autoclosure () -> SearchKey, after start: HybridTimestamp,
         keepsPage: Bool, _ tx: borrowing Transaction, where isUsable: (ArchivedEvent) -> Bool
     ) -> (event: ArchivedEvent?, isPending: Bool) {
-        guard tx.retention.archivedThrough != nil else { return (nil, false) }
+        guard tx.retention.hasArchives else { return (nil, false) }
         var search = searches[execution]?[key] ?? Search(key: searchKey(), after: start)
         defer { searches[execution, default: [:]][key] = search }
         switch search.stage {
         case .exhausted: return (nil, false)
         case .reading where search.ticket > 0: return (nil, search.failures < Self.maximumFailures)
-        case .reading: if !tx.mayHaveArchived(from: start.time) { search.stage = .exhausted }
+        case .reading: if !tx.retention.mayFind(from: start.time) { search.stage = .exhausted }
         case .read(let events, let next):
             if let event = events.first(where: { !tx.retention.rules.isErased($0) && isUsable($0) }) {
                 return (event, false)
@@ -108,9 +110,7 @@ struct ArchivedWaits: Sendable {
         while let retry = retries.first, retry.due <= tx.now { queued.append(retries.removeFirst().read) }
         while canRead, let read = queued.popFirst() {
             guard let search = search(of: read) else { continue }
-            running[read.ticket] = read
-            tx.retention.search(
-                ArchiveQuery(search.key, after: search.after, most: Self.eventsPerPage), ticket: read.ticket)
+            running[tx.retention.search(ArchiveQuery(search.key, after: search.after, most: Self.eventsPerPage))] = read
         }
         // A slice does not free the elements that were removed from its front.
         if queued.startIndex > queued.count { queued = Array(queued)[...] }

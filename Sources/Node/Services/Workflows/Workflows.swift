@@ -526,14 +526,14 @@ package struct Workflows: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        switch occurrence {
         // The report after a partition needs all parts.
-        if case .membersChanged = occurrence { cache.widenChanges() }
-        if case .stored(.execution, let key) = occurrence { tx.wake(Self.callEnded(of: key)) }
-        if case .historyCopied = occurrence { for key in archivedWaits.restart() { recheckWaits(of: key) } }
-        if case .archiveSearched(let page, let ticket) = occurrence,
-            let key = archivedWaits.receive(page, ticket: ticket, now: tx.now)
-        {
-            recheckWaits(of: key)
+        case .membersChanged: cache.widenChanges()
+        case .stored(.execution, let key): tx.wake(Self.callEnded(of: key))
+        case .historyCopied, .peerArchivesChanged: for key in archivedWaits.restart() { recheckWaits(of: key) }
+        case .archiveSearched(let page, let ticket):
+            if let key = archivedWaits.receive(page, ticket: ticket, now: tx.now) { recheckWaits(of: key) }
+        default: break
         }
     }
 

@@ -43,13 +43,16 @@ extension Archive {
         return try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
             (archive, at, files) throws(Failure) in
             guard case .filter(let filter) = query.key else {
+                guard let hashes else { return Array(archive.segments[at].blocks.indices) }
                 var blocks: Set<Int> = []
-                for hash in hashes?.sorted() ?? [] { blocks.formUnion(try archive.blocks(for: hash, of: at, &files)) }
+                for hash in hashes.sorted() where archive.segments[at].mayContain(hash) {
+                    blocks.formUnion(try archive.blocks(for: hash, of: at, &files))
+                }
                 return blocks.sorted()
             }
             return try archive.blocks(matching: [filter], of: at, &files)
         } isWanted: {
-            $0.isCanonical && $0.matches(query.key)
+            $0.isCanonical && query.matches($0)
         }
     }
 

@@ -33,6 +33,11 @@ package struct ArchiveQuery: Hashable, Sendable {
     package init(_ key: SearchKey, after: HybridTimestamp, most: Int) {
         (self.key, start, isAscending, self.most) = (key, after, true, most)
     }
+
+    func matches(_ event: ArchivedEvent) -> Bool { event.matches(key) }
+
+    /// Whether the search reaches `a` before `b`.
+    func isOrdered(_ a: HybridTimestamp, _ b: HybridTimestamp) -> Bool { isAscending ? a < b : b < a }
 }
 
 /// The events that one read has found, in the order of the search.
@@ -116,6 +121,8 @@ package struct ArchiveResult: Sendable {
         case maintained(hasMore: Bool)
         /// The job had no effect, and may be repeated.
         case failed(String)
+
+        var page: ArchivePage? { if case .page(let page) = self { page } else { nil } }
     }
 
     package let ticket: UInt64

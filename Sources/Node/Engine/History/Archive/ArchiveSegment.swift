@@ -83,10 +83,13 @@ struct ArchiveSegment: Sendable {
     /// The hashes under which the index lists a key; nil for a filter, which the index cannot serve.
     static func hashes(_ key: SearchKey) -> [UInt64]? {
         switch key {
-        case .ids(let ids): ids.map(hash)
-        case .address(let kind, let text): [XXH64.hash(text.span.bytes, seed: UInt64(kind.rawValue))]
-        case .correlation(let text), .trace(let text): [XXH64.hash(text.span.bytes, seed: .max)]
-        case .filter: nil
+        case .ids(let ids): return ids.map(hash)
+        case .address(let kind, let text): return [XXH64.hash(text.span.bytes, seed: UInt64(kind.rawValue))]
+        case .correlation(let text), .trace(let text): return [XXH64.hash(text.span.bytes, seed: .max)]
+        case .filter: return nil
+        case .any(let keys):
+            let all = keys.compactMap(hashes)
+            return all.count == keys.count ? all.flatMap { $0 } : nil
         }
     }
 
