@@ -56,6 +56,7 @@ struct Delivery: Sendable {
     let subject: Name
     /// Whether the agent has reported its end, and so needs no `cancel`.
     var isReported = false
+    var search: InputSearch?
 }
 
 /// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
@@ -207,9 +208,9 @@ extension Tasks {
                 out.append(key: "data")
                 out += text
             }
-            if claim.atMs != claim.startedMs { inputs += unacknowledgedInputs(of: task, tx) }
         }
         deliveries[task] = Delivery(session: session, token: claim.firstToken, subject: state.subject)
+        if !session.isPoll, claim.atMs != claim.startedMs { resendInputs(of: task, startedMs: claim.startedMs, &tx) }
     }
 
     /// Notifies the coordinator that a claim has not reached its agent, so that it does not count as an attempt.

@@ -75,29 +75,4 @@ extension Tasks {
             if !output.pieces.isEmpty { outputs[task] = output.next(after: tx.now) }
         }
     }
-
-    /// Sends the events on `hypha.tasks.<id>.input` to the agents that do these tasks over `/ws`.
-    mutating func deliverInputs(_ tx: inout Transaction) {
-        for position in exchange(&inputs, with: []) where tx.events.holds(position) {
-            // A worker may read all tasks.
-            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
-            // Several ids map to one topic, so an event of a node names its task. A client's event has no subject.
-            let named = event["subject"]?.string.map {
-                (subject: Name($0), task: Name(event["correlation_id"]?.string ?? $0))
-            }
-            if named == nil { tx.meter.charge(steps: 4 * deliveries.count) }
-            for task in named.map({ [$0.task] }) ?? deliveries.keys.sorted() {
-                guard let sent = deliveries[task], tx.clients.sessions[sent.session] != nil,
-                    named?.subject ?? sent.subject == sent.subject,
-                    event["topic"]?.string == Self.topic(of: task, .input)
-                else { continue }
-                tx.clients.send("input", to: sent.session) { out in
-                    out.append(member: "task", canonical: task.canonical)
-                    out.append(key: "data")
-                    out += event.encoded()
-                }
-                if let state = try? find(task, tx) { try? note(question: nil, of: state, &tx) }
-            }
-        }
-    }
 }

@@ -108,7 +108,7 @@ extension Tasks {
 
     /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have
     /// the same correlation id, and any client may publish those.
-    private func read<Result>(
+    func read<Result>(
         _ event: FoundEvent, about task: Name, for reader: Caller, _ tx: borrowing Transaction,
         _ body: (RawSpan) -> Result?
     ) -> Result? {
@@ -150,26 +150,34 @@ extension Tasks {
         return (events.sorted { $0.stamp < $1.stamp }.map(\.json), next)
     }
 
-    /// The positions of the events that may be about a task, newest first.
-    private func newestFirst(_ task: Name, _ tx: borrowing Transaction) -> [Int] {
-        candidates(task, tx).filter { tx.events.holds($0) }.map { ($0, tx.events.stamp(at: $0)) }.sorted { $0.1 > $1.1 }
-            .map(\.0)
+    /// The events that may be about a task, from memory and from a page of the archive, newest first.
+    func newestFirst(_ task: Name, archived: [ArchivedEvent] = [], _ tx: borrowing Transaction) -> [FoundEvent] {
+        let held = candidates(task, tx).filter { tx.events.holds($0) }.map { FoundEvent(at: $0, tx.events) }
+        let known = Set(archived.isEmpty ? [] : held.map(\.stamp))
+        return (held + archived.map { FoundEvent($0) }.filter { !known.contains($0.stamp) }).sorted {
+            $0.stamp > $1.stamp
+        }
+    }
+
+    /// Finds the events that `candidates` finds in memory.
+    static func searchKey(of task: Name) -> SearchKey {
+        .any([.correlation(task.canonical), .address(.bus, JSONText.canonical(topic(of: task, .input)))])
+    }
+
+    /// A stamp before all events since a wall time, which may be that of another node's clock.
+    static func stamp(beforeMs ms: UInt64) -> HybridTimestamp {
+        HybridTimestamp(time: (ms - min(ms, 60_000)) << 16, replica: ReplicaID(0))
     }
 
     /// Like `newestFirst`, with the archived events that may be from a time on. It throws to wait for the disk.
     private func events(of task: Name, sinceMs: UInt64, _ tx: borrowing Transaction) throws(NodeError) -> [FoundEvent] {
-        let held = newestFirst(task, tx).map { FoundEvent(at: $0, tx.events) }
-        // The attempt may have begun by the clock of another node.
-        let start = HybridTimestamp(time: (sinceMs - min(sinceMs, 60_000)) << 16, replica: ReplicaID(0))
-        guard tx.mayHaveArchived(from: start.time) else { return held }
+        let start = Self.stamp(beforeMs: sinceMs)
+        guard tx.mayHaveArchived(from: start.time) else { return newestFirst(task, tx) }
         let page = try tx.archived(ArchiveQuery(.correlation(task.canonical), after: start, most: 1 << 16))
         guard page.next == nil else {
             throw NodeError(.tooLarge, "the output of task \(task.shown) is too long to join; send `result`")
         }
-        let known = Set(held.map(\.stamp))
-        return (held + page.events.map { FoundEvent($0) }.filter { !known.contains($0.stamp) }).sorted {
-            $0.stamp > $1.stamp
-        }
+        return newestFirst(task, archived: page.events, tx)
     }
 
     /// The output of one attempt as one text; nil if there is none, or if it is not all text.
@@ -195,23 +203,5 @@ extension Tasks {
             texts.append(text)
         }
         return texts.isEmpty ? nil : .string(texts.reversed().joined())
-    }
-
-    /// The input events since the agent's last output or question, oldest first. It may have missed them while it reconnected.
-    func unacknowledgedInputs(of task: Name, _ tx: borrowing Transaction) -> [Int] {
-        var found: [Int] = []
-        let slice = tx.meter.slice()
-        for position in newestFirst(task, tx) where !tx.meter.isOver(slice) {
-            guard let event = read(FoundEvent(at: position, tx.events), about: task, for: .node, tx, tx.meter.parse)
-            else { continue }
-            guard event["topic"]?.string == Self.topic(of: task, .input) else {
-                if event["topic"]?.string == Self.topic, event["type"]?.string != TaskEvent.Kind.claimed.rawValue {
-                    continue
-                }
-                break
-            }
-            found.append(position)
-        }
-        return found.reversed()
     }
 }

@@ -58,6 +58,10 @@ package struct Tasks: Service {
     var outputs: [Name: OutputBuffer] = [:]
     /// The positions of input events that were not sent to their agents yet.
     var inputs: [Int] = []
+    /// The task of each running `InputSearch`, by its ticket, and the results that were not used yet.
+    var inputSearches: [Int: Name] = [:]
+    var searchedInputs: [(ticket: Int, task: Name, page: ArchivePage?)] = []
+    private var hasInputs: Bool { !inputs.isEmpty || !searchedInputs.isEmpty }
     /// The latest deadline of the requests that wait for task events.
     var followedUntil: Instant?
     /// How many events of each type this node has published.
@@ -441,6 +445,8 @@ package struct Tasks: Service {
             workers.notePresenceChanged()
             unaffirmed = tx.cluster.mayBePartitioned ? Set(workers.heldTasks) : []
         case .stored(_, let key): for task in proposals where owners[task] == key { documents.recheck(task) }
+        case .archiveSearched(let page, let ticket):
+            if let task = inputSearches.removeValue(forKey: ticket) { searchedInputs.append((ticket, task, page)) }
         case .abandoned(let id): for (session, poll) in polls where poll.request == id { dropPoll(session, &tx) }
         case .stopping: for session in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { dropPoll(session, &tx) }
         default: break
@@ -449,7 +455,7 @@ package struct Tasks: Service {
 
     package static let background: [BackgroundWork<Self>] = [
         .index(wake: { $0.workers.refreshDue }) { $0.queueChanges($1) },
-        .serve(wake: { $0.inputs.isEmpty ? nil : Instant(microseconds: 0) }) { $0.serveWorkers(&$1) },
+        .serve(wake: { $0.hasInputs ? Instant(microseconds: 0) : nil }) { $0.serveWorkers(&$1) },
         .decide(wake: { $0.workers.assignmentDue }) { $0.assignWaiting(&$1) },
         .record(wake: { $0.outputs.values.map(\.due).min() }) { if !$0.outputs.isEmpty { $0.flushOutputs(&$1) } },
     ]
@@ -471,7 +477,7 @@ package struct Tasks: Service {
                 deliver(task, (try? find(task, tx)) ?? nil, &tx)
             }
         }
-        if !inputs.isEmpty { deliverInputs(&tx) }
+        if hasInputs { deliverInputs(&tx) }
     }
 
     /// Rechecks the tasks of agents that have connected or disconnected. Call it before every decision.

@@ -1,0 +1,53 @@
+"""Readers other than event lists find their events in the archive too. See docs/reference/retention.md#the-archive."""
+
+import pytest
+
+from support.agents import Worker
+from support.cluster import Cluster, poll
+from support.history import MIB, PATIENCE_S, SMALL_LOG, flood
+from support.world import call
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    cluster = Cluster(1, tmp_path_factory.mktemp("archived-readers"), durable=True, extra=SMALL_LOG)
+    try:
+        node = cluster.start()[0]
+        for agent in "ada", "bob", "eve":
+            call(node, "PUT", f"/api/agents/{agent}", {})
+        yield node
+    finally:
+        cluster.stop()
+
+
+def overflow_reserve(node):
+    flood(node)
+    poll(lambda: 0 < node.metric("hypha_reserved_bytes") <= MIB // 4, PATIENCE_S, "the reserve is within its limit")
+
+
+def test_a_worker_that_reconnects_gets_the_inputs_since_its_last_output(node):
+    def tell(text: str):
+        call(node, "POST", "/api/tasks/asks/input", {"text": text}, "ada")
+
+    bob = Worker(node, "bob")
+    call(node, "POST", "/api/tasks", {"id": "asks", "created_by": "ada", "description": "d", "assigned_to": ["bob"]})
+    token = bob.receive()["data"]["token"]
+    tell("seen")
+    assert bob.receive()["type"] == "input"
+    bob.send("ask", question="Which?", task="asks", token=token)
+    assert bob.receive()["type"] == "asked"
+    tell("first")
+    node.emit({"topic": "hypha.tasks.asks.input", "type": "answer", "source": "ada", "data": {"text": "second"}})
+    flood(node)
+    tell("third")
+    bob.socket.close()
+
+    bob = Worker(node, "bob")
+    bob.send("heartbeat", task="asks", token=token)
+    tell("fourth")
+    texts = []
+    while "fourth" not in texts:
+        if (message := bob.receive())["type"] == "input":
+            texts.append(message["data"]["data"]["text"])
+    assert texts == ["first", "second", "third", "fourth"]
+    bob.socket.close()
