@@ -10,6 +10,7 @@ from websockets.sync.client import connect
 
 from support.access import Guarded, bearer, fetch, status
 from support.cluster import poll
+from support.history import SMALL_LOG, flood
 
 
 @pytest.fixture(scope="module")
@@ -105,6 +106,23 @@ def test_the_response_of_a_shared_agent_reaches_only_the_tenant_that_asked(clust
         for type, correlation in (("ambiguous", "order-1"), ("unclaimed", "nobody"), ("first", one.id), ("second", other.id)):
             cluster[0].emit({"topic": "action-results", "type": type, "source": "shared", "correlation_id": correlation})
         assert (next(mine)["type"], next(theirs)["type"]) == ("first", "second")
+
+
+def test_an_event_belongs_to_the_tenant_of_its_archived_request(tmp_path):
+    cluster = Guarded(tmp_path, extra=SMALL_LOG, durable=True).start()
+    try:
+        one, other = Tenant(cluster[0]), Tenant(cluster[0])
+        one.publish("client", "action-requests", "look", correlation_id="slow")
+        flood(*cluster)
+        topics = "action-results,business-facts"
+        with one.listen(topics, "client") as mine, other.listen(topics, "client") as theirs:
+            for topic, type, correlation in (("action-results", "late", "slow"), ("business-facts", "private", "slow"),
+                                             ("business-facts", "public", "nobody")):
+                cluster[0].emit({"topic": topic, "type": type, "source": "shared", "correlation_id": correlation})
+            assert next(theirs)["type"] == "public"
+            assert {next(mine)["type"] for _ in range(3)} == {"late", "private", "public"}
+    finally:
+        cluster.stop()
 
 
 def test_the_tracker_shows_only_the_events_of_its_tenant(cluster):

@@ -21,11 +21,11 @@ OPEN = {"/health", "/api/health", "/", "/docs", "/openapi.json", "/authority.pem
 class Guarded(Cluster):
     """Three nodes that require a token, with helpers for the operator's commands."""
 
-    def __init__(self, directory, **options):
+    def __init__(self, directory, extra=(), **options):
         key = directory / "cluster.key"
         key.write_text(succeeded(hypha("key", "new")))
         self.key = str(key)
-        super().__init__(3, directory, extra=["--key-file", self.key, "--anonymous", "none"], **options)
+        super().__init__(3, directory, extra=["--key-file", self.key, "--anonymous", "none", *extra], **options)
         for node in self.nodes:
             node.session.headers["Authorization"] = "Bearer " + succeeded(
                 hypha("key", "show", "--token", "--key-file", self.key)).strip()

@@ -184,18 +184,19 @@ extension SoormaEvents {
     }
 
     /// Whether to withhold an event from a stream, because it belongs to another tenant or responds to an earlier
-    /// connection.
+    /// connection. `archived` has the archived events with its correlation id.
     ///
     /// A client that has not registered as an agent usually accepts the first response that it sees, and reuses its
     /// name in the next run. A registered agent stores its pending requests and needs their responses after a restart.
-    private func skips(_ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, _ tx: borrowing Transaction)
-        -> Bool
-    {
+    private func skips(
+        _ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, archived: [ArchivedEvent],
+        _ tx: borrowing Transaction
+    ) -> Bool {
         guard let view = EventView(json), let fields = try? BusFields(json, isStored: true) else { return false }
         if let tenant = stream.scope.tenant {
             let owners =
                 Envelope.tenant(fields, json).map { [$0] }
-                ?? Self.tenants(correlation: json.extracting(view.correlation), tx)
+                ?? Self.tenants(correlation: json.extracting(view.correlation), archived: archived, tx)
             // A response is withheld if it is unclear whose it is. Other events without an owner are for all tenants.
             let isResponse = SoormaTopic(json.extracting(view.address)) == .actionResults && !view.correlation.isEmpty
             if owners != [tenant], isResponse || !owners.isEmpty { return true }
@@ -212,11 +213,14 @@ extension SoormaEvents {
 
     /// The tenants that have published an event with this correlation id. An agent that serves all tenants responds without one,
     /// and its response belongs to the tenant of the request.
-    private static func tenants(correlation: RawSpan, _ tx: borrowing Transaction) -> Set<Name> {
+    private static func tenants(correlation: RawSpan, archived: [ArchivedEvent], _ tx: borrowing Transaction) -> Set<
+        Name
+    > {
         guard !correlation.isEmpty else { return [] }
         var found: Set<Name> = []
-        for position in tx.events.index.candidates(trace: correlation, most: 256) {
-            let tenant = tx.events.read(at: position, for: .node) { json -> Name? in
+        let held = tx.events.index.candidates(trace: correlation, most: maximumCorrelated)
+        for event in held.map({ FoundEvent(at: $0, tx.events) }) + archived.map({ FoundEvent($0) }) {
+            let tenant = tx.events.read(event, for: .node) { json -> Name? in
                 guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation.array),
                     let fields = try? BusFields(json, isStored: true)
                 else { return nil }
@@ -227,11 +231,56 @@ extension SoormaEvents {
         return found
     }
 
-    mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
+    /// The newest events with a correlation id that are searched for tenants, in memory and again in the archive.
+    private static let maximumCorrelated = 256
+
+    /// Starts the search of the archive that `skips` needs for an event without a tenant. Returns false if it needs none.
+    private mutating func searchTenants(of stored: FoundEvent, for session: SessionID, _ tx: inout Transaction) -> Bool
+    {
+        guard streams[session]?.scope.tenant != nil, tx.retention.mayFind(from: 0) else { return false }
+        let correlation = tx.events.read(stored, for: .node) { json -> [UInt8]? in
+            guard let view = EventView(json), !view.correlation.isEmpty,
+                let fields = try? BusFields(json, isStored: true), Envelope.tenant(fields, json) == nil
+            else { return nil }
+            return json.extracting(view.correlation).array
+        }
+        guard let correlation else { return false }
+        let query = ArchiveQuery(.correlation(correlation), before: nil, most: Self.maximumCorrelated)
+        tenantSearches[tx.retention.search(query)] = session
+        return true
+    }
+
+    /// Continues with a stream's waiting events after the search for the first one. Without a page, it searches again.
+    mutating func deliverWaiting(
+        to session: SessionID, _ page: ArchivePage?, _ queues: inout Queues, _ tx: inout Transaction
+    ) {
+        guard let waiting = streams[session]?.waiting else { return }
+        streams[session]?.waiting = []
+        for (at, event) in waiting.enumerated() {
+            switch deliver(event, archived: at == 0 ? page?.events : nil, &tx) {
+            case .sent: break
+            case .isFull: queues.setFull(session, true, &tx)
+            case .isDone: queues.ack(event.key, of: event.group, by: session, &tx)
+            }
+        }
+    }
+
+    /// `archived` is the result of `searchTenants`, if that has run.
+    mutating func deliver(
+        _ event: AssignedEvent, archived: [ArchivedEvent]? = nil, _ tx: inout Transaction
+    ) -> DeliveryResult {
         // The duplicate of an in-flight event may have outlived its log entry.
         guard let stored = tx.event(event.key, orCopy: event.copy)?.event else { return .isDone }
+        if streams[event.session]?.waiting.isEmpty == false
+            || archived == nil && searchTenants(of: stored, for: event.session, &tx)
+        {
+            let isKnown = streams[event.session]?.waiting.contains { $0.key == event.key && $0.group == event.group }
+            if isKnown == false { streams[event.session]?.waiting.append(event) }
+            return .sent
+        }
         if let stream = streams[event.session],
-            tx.events.read(stored, for: .node, { skips($0, at: stored.stamp, for: stream, tx) }) == true
+            tx.events.read(
+                stored, for: .node, { skips($0, at: stored.stamp, for: stream, archived: archived ?? [], tx) }) == true
         {
             return .isDone
         }

@@ -32,6 +32,8 @@ package struct SoormaEvents: Service {
         /// The `connection_id` that is reported to the client.
         let connection: UUID
         var inFlight = InFlightEvents()
+        /// Assigned events that are not sent yet, because the archive is searched for the tenant of the first one.
+        var waiting: [AssignedEvent] = []
         /// Bytes sent since the connection was last fully flushed.
         var owedBytes = 0
         /// The agent has deregistered and will close the stream. Events delivered to it count as handled.
@@ -58,6 +60,8 @@ package struct SoormaEvents: Service {
     var requesters = Requesters()
     /// Finds the task that a correlation id belongs to.
     var taskContexts = DocumentIndex.taskContexts()
+    /// The stream that waits for each search of the archive, by its ticket.
+    var tenantSearches: [Int: SessionID] = [:]
     /// By queue group.
     var recentIDs: [String: RecentIDs] = [:]
 
@@ -184,7 +188,7 @@ package struct SoormaEvents: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        if !streams.isEmpty { noticed.append(occurrence) }
+        if !streams.isEmpty || !tenantSearches.isEmpty { noticed.append(occurrence) }
     }
 
     package static let background: [BackgroundWork<Self>] = [
@@ -222,6 +226,10 @@ package struct SoormaEvents: Service {
         switch occurrence {
         case .closed(let session, _): close(session, &queues, &tx)
         case .emptied(let session): emptied(session, &queues, &tx)
+        case .archiveSearched(let page, let ticket):
+            if let session = tenantSearches.removeValue(forKey: ticket) {
+                deliverWaiting(to: session, page, &queues, &tx)
+            }
         case .leaving:
             // A second request to leave does not extend the wait.
             guard !isLeaving else { return }
