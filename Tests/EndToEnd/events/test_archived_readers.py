@@ -51,3 +51,22 @@ def test_a_worker_that_reconnects_gets_the_inputs_since_its_last_output(node):
             texts.append(message["data"]["data"]["text"])
     assert texts == ["first", "second", "third", "fourth"]
     bob.socket.close()
+
+
+def test_the_events_of_a_task_are_listed_once_and_in_order(node):
+    call(node, "POST", "/api/tasks", {"id": "long", "created_by": "ada", "description": "d", "assigned_to": ["eve"]})
+    for number in range(40):
+        data = {"text": str(number), "metadata": {"filler": "x" * 100_000}}
+        if number % 3:
+            call(node, "POST", "/api/tasks/long/input", data, "ada")
+        else:
+            node.emit({"topic": "hypha.tasks.long.input", "type": "answer", "source": "ada", "data": data})
+    events, page = [], {"cursor": None, "more": True}
+    for _ in range(20):
+        page = call(node, "GET", "/api/tasks/long/events" + (f"?cursor={page['cursor']}" if page["cursor"] else ""))
+        events += page["events"]
+        if not page["more"]:
+            break
+    assert [event["data"].get("text", event["type"]) for event in events] == ["TaskPosted", *map(str, range(40))]
+    flood(node)
+    assert call(node, "GET", f"/api/tasks/long/events?cursor={page['cursor']}")["events"] == []

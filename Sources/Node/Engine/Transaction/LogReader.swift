@@ -108,6 +108,13 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func name(ofEntryAt position: Int) -> EntryName { engine.entryName(at: position) }
 
+    package func name(of event: FoundEvent) -> EntryName {
+        switch event.source {
+        case .memory(let position): name(ofEntryAt: position)
+        case .archive(let archived): archived.name
+        }
+    }
+
     package func byteCount(at position: Int) -> Int { engine.byteCount(at: position) }
 
     /// The encoded size in bytes of the latest document write. Valid only directly after that write.
@@ -128,6 +135,9 @@ package struct LogReader: ~Copyable, EngineView {
     }
 
     package func hasRead(_ entry: EntryName) -> Bool { engine.cluster.log.hasRead(entry.log, entry.sequence) }
+
+    /// Whether an entry after those of a cursor has left the log in memory.
+    package func hasEvicted(after covered: VersionVector) -> Bool { !engine.cluster.log.gaps(behind: covered).isEmpty }
 
     /// The last sequence number of a log that this node has applied.
     package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }

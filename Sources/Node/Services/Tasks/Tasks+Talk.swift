@@ -73,14 +73,15 @@ extension Tasks {
     mutating func follow(_ query: Follow, _ tx: inout Transaction) throws(NodeError) -> Response<TaskEvents> {
         let (task, waitMs) = (query.read.task, query.read.waitMs)
         try check([.read], task, tx)
-        let view = try view(of: task, tx)
+        let state = try state(of: task, tx)
+        let view = view(of: state, tx)
         var covered = VersionVector()
         if let cursor = query.cursor {
             do throws(DecodeError) { covered = try tx.events.vector(ofCursor: cursor) } catch {
                 throw .badQuery("cursor", "expected the cursor of an earlier response, unchanged (\(error))")
             }
         }
-        let (events, next) = page(of: task, after: covered, for: tx.caller, tx)
+        let (events, next) = try page(of: state, after: covered, tx)
         let found = TaskEvents(task: view, events: events, cursor: tx.events.cursor(after: next), hasMore: next != nil)
         guard events.isEmpty, next == nil, waitMs > 0 else { return .ok(found) }
         followedUntil = max(followedUntil ?? tx.now, tx.call.startedAt.advanced(milliseconds: UInt64(waitMs)))
@@ -127,32 +128,40 @@ extension Tasks {
     /// Events about a task in the order of their stamps, and the cursor after them if more follow. Pages are short,
     /// about 2 MiB of text, because adapters parse them on the loop.
     private func page(
-        of task: Name, after covered: VersionVector, for caller: Caller, _ tx: borrowing Transaction
-    ) -> (events: [[UInt8]], next: VersionVector?) {
-        let (reader, positions) = (Self.reader(caller), candidates(task, tx))
-        var (events, cursor) = ([(stamp: HybridTimestamp, json: [UInt8])](), covered)
-        let slice = tx.meter.slice()
-        var next: VersionVector?
-        for position in positions where tx.events.holds(position) {
-            let entry = tx.events.name(ofEntryAt: position)
-            guard entry.sequence > covered[entry.log] else { continue }
-            guard !tx.meter.isOver(slice) else {
-                next = cursor
-                break
-            }
-            // The entries of one log have rising positions, so the cursor skips none.
-            cursor.advance(entry.log, to: entry.sequence)
-            guard let json = read(FoundEvent(at: position, tx.events), about: task, for: reader, tx, { $0.array })
-            else { continue }
-            tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
-            events.append((tx.events.stamp(at: position), json))
+        of state: TaskState, after covered: VersionVector, _ tx: borrowing Transaction
+    ) throws(NodeError) -> (events: [[UInt8]], next: VersionVector?) {
+        let (task, reader, start) = (state.id, Self.reader(tx.caller), Self.stamp(beforeMs: state.createdMs))
+        var archived = ArchivePage()
+        if tx.mayHaveArchived(from: start.time), tx.events.hasEvicted(after: covered) {
+            var query = ArchiveQuery(Self.searchKey(of: task), after: start, most: 1_000)
+            query.seen = covered
+            archived = try tx.archived(query)
         }
-        return (events.sorted { $0.stamp < $1.stamp }.map(\.json), next)
+        var (events, cursor) = ([[UInt8]](), covered)
+        let all = newestFirst(task, archived: archived.events, after: covered, tx)
+        let slice = tx.meter.slice()
+        for event in all.reversed() {
+            guard !tx.meter.isOver(slice), event.stamp <= archived.next ?? event.stamp else { return (events, cursor) }
+            // The entries of one log have rising stamps, so the cursor skips none.
+            let entry = tx.events.name(of: event)
+            cursor.advance(entry.log, to: entry.sequence)
+            guard let json = read(event, about: task, for: reader, tx, { $0.array }) else { continue }
+            tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
+            events.append(json)
+        }
+        return (events, archived.next == nil ? nil : cursor)
     }
 
     /// The events that may be about a task, from memory and from a page of the archive, newest first.
-    func newestFirst(_ task: Name, archived: [ArchivedEvent] = [], _ tx: borrowing Transaction) -> [FoundEvent] {
-        let held = candidates(task, tx).filter { tx.events.holds($0) }.map { FoundEvent(at: $0, tx.events) }
+    func newestFirst(
+        _ task: Name, archived: [ArchivedEvent] = [], after covered: VersionVector = VersionVector(),
+        _ tx: borrowing Transaction
+    ) -> [FoundEvent] {
+        let held = candidates(task, tx).filter { position in
+            guard tx.events.holds(position) else { return false }
+            let entry = tx.events.name(ofEntryAt: position)
+            return entry.sequence > covered[entry.log]
+        }.map { FoundEvent(at: $0, tx.events) }
         let known = Set(archived.isEmpty ? [] : held.map(\.stamp))
         return (held + archived.map { FoundEvent($0) }.filter { !known.contains($0.stamp) }).sorted {
             $0.stamp > $1.stamp

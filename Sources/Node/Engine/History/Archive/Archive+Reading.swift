@@ -38,7 +38,9 @@ extension Archive {
         throws(Failure) -> ArchivePage
     {
         let hashes = ArchiveSegment.hashes(query.key)
-        let candidates = segments.indices.filter { at in hashes?.contains(where: segments[at].mayContain) ?? true }
+        let candidates = segments.indices.filter { at in
+            (hashes?.contains(where: segments[at].mayContain) ?? true) && !query.seen.covers(segments[at].covered.ends)
+        }
         let limits = Limits(events: count, foundBytes: 4 << 20, readBytes: 64 << 20)
         return try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
             (archive, at, files) throws(Failure) in

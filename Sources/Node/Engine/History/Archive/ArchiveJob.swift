@@ -23,6 +23,8 @@ package struct ArchiveQuery: Hashable, Sendable {
     let start: HybridTimestamp?
     let isAscending: Bool
     let most: Int
+    /// The entries to skip.
+    package var seen = VersionVector()
 
     /// A search for the newest events before a stamp.
     package init(_ key: SearchKey, before: HybridTimestamp?, most: Int) {
@@ -34,7 +36,7 @@ package struct ArchiveQuery: Hashable, Sendable {
         (self.key, start, isAscending, self.most) = (key, after, true, most)
     }
 
-    func matches(_ event: ArchivedEvent) -> Bool { event.matches(key) }
+    func matches(_ event: ArchivedEvent) -> Bool { event.name.sequence > seen[event.name.log] && event.matches(key) }
 
     /// Whether the search reaches `a` before `b`.
     func isOrdered(_ a: HybridTimestamp, _ b: HybridTimestamp) -> Bool { isAscending ? a < b : b < a }
