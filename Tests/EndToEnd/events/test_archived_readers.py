@@ -70,3 +70,14 @@ def test_the_events_of_a_task_are_listed_once_and_in_order(node):
     assert [event["data"].get("text", event["type"]) for event in events] == ["TaskPosted", *map(str, range(40))]
     flood(node)
     assert call(node, "GET", f"/api/tasks/long/events?cursor={page['cursor']}")["events"] == []
+
+
+def test_the_tracker_of_soorma_shows_the_archived_events_of_a_plan(node):
+    def publish(topic: str, type: str):
+        call(node, "POST", "/v1/events/publish", {"event": {"source": "planner", "topic": topic, "type": type, "correlation_id": "plan-1"}})
+
+    publish("action-requests", "look")
+    flood(node)
+    publish("action-results", "looked")
+    assert [event["event_type"] for event in call(node, "GET", "/v1/tracker/plans/plan-1/timeline")["events"]] == ["look", "looked"]
+    assert call(node, "GET", "/v1/tracker/plans/plan-1")["completed_tasks"] == 1

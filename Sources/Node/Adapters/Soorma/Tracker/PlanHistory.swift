@@ -7,7 +7,7 @@ import Soorma
 struct PlanHistory: JSONView {
     /// The limits on the events collected for one plan, and on the correlation ids followed to find them.
     private static let maximumEvents = 2_000
-    private static let maximumCorrelations = 256
+    private static let maximumCorrelations = SearchKey.maximumAlternatives
     /// The number of recent log entries that are scanned for events that name the plan but have another correlation id.
     private static let window = 8_192
     /// The work budget of that scan, so that large events of other plans cannot use up the request's budget.
@@ -54,6 +54,18 @@ struct PlanHistory: JSONView {
             let text = id.canonical
             for position in tx.events.index.candidates(trace: text.span.bytes, most: Self.maximumEvents) {
                 add(position) { $0.correlation == id }
+            }
+        }
+        if events.count < Self.maximumEvents, tx.mayHaveArchived(from: 0) {
+            let key = SearchKey.any(known.sorted().map { .correlation($0.canonical) })
+            var held = Set(events.map(\.id))
+            for archived in try tx.archived(ArchiveQuery(key, before: nil, most: Self.maximumEvents)).events
+            where archived.view.kind == .bus && events.count < Self.maximumEvents && !meter.isExhausted {
+                guard held.insert(Name(archived.view.id.text)).inserted,
+                    let event = TrackedEvent(FoundEvent(archived), tx),
+                    event.isShown(to: tenancy)
+                else { continue }
+                events.append(event)
             }
         }
         // Actions are matched by comparing the ids of every two events.

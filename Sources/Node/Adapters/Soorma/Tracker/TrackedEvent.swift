@@ -22,11 +22,16 @@ struct TrackedEvent: JSONView {
     /// Reads the entry at a log position. Returns nil if it is not a bus event, is a duplicate, or is not readable by
     /// the caller.
     init?(at position: Int, _ tx: borrowing Transaction) {
-        guard tx.events.index.kind(at: position) == .bus, tx.events.index.isCanonical(position),
-            let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse),
+        guard tx.events.index.kind(at: position) == .bus, tx.events.index.isCanonical(position) else { return nil }
+        self.init(FoundEvent(at: position, tx.events), tx)
+    }
+
+    /// Returns nil if the caller may not read the event.
+    init?(_ found: FoundEvent, _ tx: borrowing Transaction) {
+        guard let event = tx.events.read(found, for: tx.caller, tx.meter.parse),
             let id = event["id"]?.asName, let topic = event["topic"]?.string
         else { return nil }
-        (self.id, self.topic, stamp) = (id, topic, tx.events.stamp(at: position))
+        (self.id, self.topic, stamp) = (id, topic, found.stamp)
         ms = tx.wallMs(of: stamp)
         type = event["type"]?.asName ?? ""
         source = event["source"]?.asName ?? ""
