@@ -81,3 +81,20 @@ def test_the_tracker_of_soorma_shows_the_archived_events_of_a_plan(node):
     publish("action-results", "looked")
     assert [event["event_type"] for event in call(node, "GET", "/v1/tracker/plans/plan-1/timeline")["events"]] == ["look", "looked"]
     assert call(node, "GET", "/v1/tracker/plans/plan-1")["completed_tasks"] == 1
+
+
+def test_unread_counts_include_archived_messages(node):
+    def say(chat: str, sender: str = "ada", **fields) -> str:
+        return call(node, "POST", f"/api/chats/{chat}/messages", {"content": "x" * 8_000, **fields}, sender)["id"]
+
+    for chat in "busy", "quiet":
+        call(node, "POST", "/api/chats", {"id": chat, "chat_type": "group", "created_by": "ada", "participants": ["bob", "eve"]})
+    say("quiet")
+    say("quiet", "bob")
+    say("quiet", to="eve", is_private=True)
+    sent = [say("busy") for _ in range(60)]
+    overflow_reserve(node)
+    assert call(node, "GET", "/api/agents/bob/unread", None, "bob") == {
+        "agent_id": "bob", "unread": 61, "chats": [{"chat_id": "busy", "unread": 60}, {"chat_id": "quiet", "unread": 1}]}
+    assert call(node, "POST", f"/api/chats/busy/messages/{sent[4]}/read", None, "bob")["unread"] == 55
+    assert call(node, "PUT", "/api/agents/bob/attention/busy", {}, "bob")["dialogues"][0]["unread"] == 55

@@ -282,6 +282,8 @@ extension SearchKey {
         case .correlation(let text): append(.correlation, .bus, text)
         case .trace(let text): append(.trace, .bus, text)
         case .filter(let filter): append(.pattern, filter.kind, filter.address?.text ?? [])
+        case .addresses(let kind, let times):
+            for text in times.keys.sorted(by: { $0.lexicographicallyPrecedes($1) }) { append(.address, kind, text) }
         case .any(let keys): for key in keys { key.encode(into: &out) }
         }
     }

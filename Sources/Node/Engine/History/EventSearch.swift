@@ -12,13 +12,15 @@ package enum SearchKey: Hashable, Sendable {
     /// Like `correlation`, and also the `trace_id` of a bus event.
     case trace([UInt8])
     case filter(Filter)
+    /// Several addresses, each within its own range of hybrid times.
+    case addresses(EventKind, [[UInt8]: ClosedRange<UInt64>])
     /// The events that match any of up to `maximumAlternatives` keys. A request that needs several keys must use this, because
     /// the result of its first search may expire while it waits for the next.
     case any([SearchKey])
 
     package static let maximumAlternatives = 256
 
-    func matches(_ view: EventView, _ json: RawSpan) -> Bool {
+    func matches(_ view: EventView, _ json: RawSpan, at time: UInt64) -> Bool {
         switch self {
         case .ids(let ids): ids.contains(view.id)
         case .address(let kind, let text): view.kind == kind && json.extracting(view.address).isEqual(to: text)
@@ -26,7 +28,9 @@ package enum SearchKey: Hashable, Sendable {
         case .trace(let text):
             json.extracting(view.trace).isEqual(to: text) || json.extracting(view.correlation).isEqual(to: text)
         case .filter(let filter): filter.matches(view, json)
-        case .any(let keys): keys.contains { $0.matches(view, json) }
+        case .addresses(let kind, let times):
+            view.kind == kind && times[json.extracting(view.address).array]?.contains(time) == true
+        case .any(let keys): keys.contains { $0.matches(view, json, at: time) }
         }
     }
 }
@@ -157,7 +161,7 @@ extension Engine {
         func visit(_ position: Int) -> Bool {
             let stamp = cluster.log.stamp(at: position)
             let isWanted = readEvent(at: position, for: currentRequest.caller) { json in
-                EventView(json).map { key.matches($0, json) && matches($0, json) }
+                EventView(json).map { key.matches($0, json, at: stamp.time) && matches($0, json) }
             }
             if isWanted == true { found.events.append(FoundEvent(stamp: stamp, source: .memory(position: position))) }
             if found.events.count < most, meter.isOver(slice) { found.next = stamp }
@@ -189,6 +193,7 @@ extension Engine {
         case .filter(let filter):
             meter.charge(steps: cluster.log.heldEntries / 16)
             return index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
+        case .addresses(let kind, let times): return candidates(for: .any(times.keys.map { .address(kind, $0) }))
         case .any(let keys): return Set(keys.flatMap { candidates(for: $0) }).sorted()
         }
     }

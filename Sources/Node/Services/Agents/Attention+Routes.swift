@@ -13,7 +13,8 @@ extension Attention {
             statuses: [200: "The agent's queue and its focus.", 403: Agents.otherAgent, 404: Agents.unknown]
         ) { (_, path: AgentPath, tx) in
             try check(path.agent, tx)
-            return .ok(try show(path.agent, &tx))
+            let unread = try unreadCounts(of: path.agent, &tx)
+            return .ok(try show(path.agent, unread, tx))
         },
         Route(
             .put, "/api/agents/{agent_id}/attention", "Replace an agent's dialogues and its focus",
@@ -48,8 +49,10 @@ extension Attention {
                 409: "There is no dialogue whose state could be saved.",
             ]
         ) { (_, next: NextDialogue, tx) in
+            try check(next.path.agent, tx)
+            let unread = try unreadCounts(of: next.path.agent, &tx)
             let stamp = try turnToNext(of: next.path.agent, state: next.state, &tx)
-            return .ok(try show(next.path.agent, showsFocus: true, &tx), stamp: stamp)
+            return .ok(try show(next.path.agent, unread, showsFocus: true, tx), stamp: stamp)
         },
     ]
 }

@@ -31,13 +31,14 @@ package struct Attention: Service {
                     + "DELETE /api/agents/{agent_id}/attention/{dialogue_id}")
         }
         let dialogue = draft.settings.applied(to: known ?? AttentionQueue.Dialogue(id, lastMs: tx.nowMs))
+        let unread = try unreadCounts(of: agent, in: queue.dialogues.map(\.id) + [id], &tx)
         var reply = Reply(status: known == nil ? 201 : 200)
         if dialogue != known {
             let (name, changes) = (DocumentKind.attention.name(agent), [dialogue.change])
             try tx.checkSize(of: name, after: changes, atMost: maximumBytes, "an attention queue")
             reply.stamp = try tx.putOrCreate(name, changes)
         }
-        return .with(reply, try show(agent, &tx))
+        return .with(reply, try show(agent, unread, tx))
     }
 
     /// Replaces the whole queue. Only the dialogues that differ are written.
@@ -45,6 +46,7 @@ package struct Attention: Service {
         let agent = draft.path.agent
         try check(agent, tx)
         let queue = try AttentionQueue(of: agent, tx)
+        let unread = try unreadCounts(of: agent, in: draft.dialogues.map(\.id), &tx)
         var old = Dictionary(uniqueKeysWithValues: queue.dialogues.map { ($0.id, $0) })
         var changes: [DocumentMap.Change] = []
         for entry in draft.dialogues {
@@ -58,12 +60,12 @@ package struct Attention: Service {
         if hasNewFocus {
             changes.append(draft.focus.map(AttentionQueue.focusField.set) ?? AttentionQueue.focusField.unset)
         }
-        guard !changes.isEmpty else { return .ok(try show(agent, &tx)) }
+        guard !changes.isEmpty else { return .ok(try show(agent, unread, tx)) }
         let name = DocumentKind.attention.name(agent)
         try tx.checkSize(of: name, after: changes, atMost: maximumBytes, "an attention queue")
         let stamp = try tx.putOrCreate(name, changes)
         if hasNewFocus { try publishFocus(of: agent, &tx) }
-        return .ok(try show(agent, &tx), stamp: stamp)
+        return .ok(try show(agent, unread, tx), stamp: stamp)
     }
 
     static func drop(_ id: Name, of agent: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
@@ -83,7 +85,6 @@ package struct Attention: Service {
     static func turnToNext(of agent: Name, state: JSONValue?, _ tx: inout Transaction) throws(NodeError)
         -> HybridTimestamp?
     {
-        try check(agent, tx)
         let (queue, hasState) = (try AttentionQueue(of: agent, tx), state != nil && state != .null)
         var changes: [DocumentMap.Change] = []
         if var left = queue.focus {
@@ -109,22 +110,30 @@ package struct Attention: Service {
         try view.publishStatus(before: view.status, by: tx.caller, &tx)
     }
 
+    /// The unread counts of those dialogues that are chats; by default of the whole queue. It throws to wait for the archive,
+    /// so call it before any write.
+    static func unreadCounts(of agent: Name, in ids: [Name]? = nil, _ tx: inout Transaction) throws(NodeError) -> [Name:
+        Int]
+    {
+        let dialogues = if let ids { ids } else { try AttentionQueue(of: agent, tx).dialogues.map(\.id) }
+        return try tx.with(Chats.self) { try $0.unreadCounts(of: agent, in: dialogues, $1) }
+    }
+
     /// Renders an agent's attention queue. With `showsFocus`, the response has the focused dialogue and its saved state
     /// in a separate field, and omits the state from the queue's entries.
-    static func show(_ agent: Name, showsFocus: Bool = false, _ tx: inout Transaction) throws(NodeError)
+    static func show(_ agent: Name, _ unread: [Name: Int], showsFocus: Bool = false, _ tx: borrowing Transaction)
+        throws(NodeError)
         -> AttentionView
     {
         let (queue, nowMs) = (try AttentionQueue(of: agent, tx), tx.nowMs)
-        return try tx.with(Chats.self) { chats, tx in
-            func show(_ dialogue: AttentionQueue.Dialogue, showsState: Bool) -> DialogueView {
-                DialogueView(
-                    dialogue: dialogue, priority: dialogue.priority(at: nowMs), showsState: showsState,
-                    unread: tx.may(.read, .chat, dialogue.id) ? chats.unreadCount(of: agent, in: dialogue.id, tx) : nil)
-            }
-            return AttentionView(
-                agent: agent, queue: queue,
-                focused: showsFocus ? .some(queue.focus.map { show($0, showsState: true) }) : nil,
-                dialogues: queue.ordered(at: nowMs).map { show($0, showsState: !showsFocus) })
+        func show(_ dialogue: AttentionQueue.Dialogue, showsState: Bool) -> DialogueView {
+            DialogueView(
+                dialogue: dialogue, priority: dialogue.priority(at: nowMs), showsState: showsState,
+                unread: unread[dialogue.id])
         }
+        return AttentionView(
+            agent: agent, queue: queue,
+            focused: showsFocus ? .some(queue.focus.map { show($0, showsState: true) }) : nil,
+            dialogues: queue.ordered(at: nowMs).map { show($0, showsState: !showsFocus) })
     }
 }

@@ -157,12 +157,28 @@ struct Chat: Sendable {
         return reader.role.may(.seeRemoved, join: join) || !isAfterRemoval(entry)
     }
 
-    /// A member's unread count. Call `readReceipts` first.
+    /// The number of a member's unread messages in memory. Call `readReceipts` first.
     mutating func unread(_ participant: Int, _ log: borrowing LogReader) -> Int {
         guard exists, self[participant].isMember else { return 0 }
-        let mark = max(self[participant].readThrough, createdAt == 0 ? 0 : createdAt - 1)
-        let participants = participants.values
+        let (participants, mark) = (participants.values, readMark(of: participant))
         return timeline.unread(by: participant, after: mark, log) { participants[$0].wasOut(at: $1) }
+    }
+
+    /// The hybrid time after which messages are unread for a member.
+    func readMark(of participant: Int) -> UInt64 {
+        max(self[participant].readThrough, createdAt == 0 ? 0 : createdAt - 1)
+    }
+
+    /// The hybrid times of a member's unread messages that may have left memory; nil if there are none. Messages leave it
+    /// oldest first, so those after the first one in memory are all there.
+    func evictedUnreadTimes(of participant: Int, _ log: borrowing LogReader) -> ClosedRange<UInt64>? {
+        var first = UInt64.max
+        timeline.ascending(from: 0) { entry in
+            if log.holds(entry.position) { first = entry.time }
+            return first == .max
+        }
+        let mark = readMark(of: participant)
+        return mark < first && first - mark > 1 ? mark + 1...first - 1 : nil
     }
 
     // MARK: - Documents

@@ -209,13 +209,15 @@ extension Chats {
         guard let uuid = UUID(message), let entry = try self.message(uuid, in: chat, tx)?.entry,
             index[chat].maySee(entry, reader)
         else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored at this node") }
-        index[chat].readReceipts(id, tx)
+        // The archive is searched before the write.
+        let archived = try archivedUnread(of: [chat: reader.participant], after: entry.time, tx)
         var stamp: HybridTimestamp?
         if index[chat][reader.participant].read < entry.time {
             stamp = try writeReceipts(
                 chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
         }
-        let count = unreadCount(of: reader.participant, in: chat, tx)
+        index[chat].readReceipts(id, tx)
+        let count = index[chat].unread(reader.participant, tx.events) + archived[chat, default: 0]
         return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)
     }
 
@@ -225,10 +227,56 @@ extension Chats {
         if let caller = tx.caller.agent, caller != agent {
             throw .forbidden("\(caller.shown) cannot read the unread counts of \(agent.shown)")
         }
-        let counts = chats(of: agent, tx).filter { tx.may(.read, .chat, $0) }.map {
-            UnreadInChat(chat: $0, agent: nil, count: unreadCount(of: agent, in: $0, tx) ?? 0)
+        let counts = try unreadCounts(of: agent, in: chats(of: agent, tx), tx).sorted { $0.key < $1.key }
+        return .ok(Unread(agent: agent, chats: counts.map { UnreadInChat(chat: $0.key, agent: nil, count: $0.value) }))
+    }
+
+    /// An agent's unread counts in those of the chats of which it is a member, and which the caller may read. It throws to
+    /// wait for the archive, so call it before any write.
+    package mutating func unreadCounts(
+        of agent: Name, in ids: [Name], _ tx: borrowing Transaction
+    ) throws(NodeError) -> [Name: Int] {
+        refresh(tx)
+        var readers: [Int: Int] = [:]
+        for id in ids where tx.may(.read, .chat, id) {
+            if let chat = index.chat(id) { readers[chat] = index[chat].member(agent)?.participant }
         }
-        return .ok(Unread(agent: agent, chats: counts))
+        let archived = try archivedUnread(of: readers, tx)
+        var counts: [Name: Int] = [:]
+        for (chat, reader) in readers {
+            counts[index.id(of: chat)] = index[chat].unread(reader, tx.events) + archived[chat, default: 0]
+        }
+        return counts
+    }
+
+    /// The most archived messages that one request counts, newest first.
+    private static let maximumArchivedUnread = 10_000
+
+    /// Reads the receipts of chats, and counts the unread messages after `time` that only the archive has. `readers` has a
+    /// participant for each chat.
+    private mutating func archivedUnread(
+        of readers: [Int: Int], after time: UInt64 = 0, _ tx: borrowing Transaction
+    ) throws(NodeError) -> [Int: Int] {
+        var wanted: [[UInt8]: ClosedRange<UInt64>] = [:]
+        for (chat, reader) in readers.sorted(by: { $0.key < $1.key }) {
+            index[chat].readReceipts(index.id(of: chat), tx)
+            guard tx.mayHaveArchived(from: max(time, index[chat].readMark(of: reader))),
+                let times = index[chat].evictedUnreadTimes(of: reader, tx.events), time < times.upperBound
+            else { continue }
+            wanted[index.id(of: chat).canonical] = max(times.lowerBound, time + 1)...times.upperBound
+        }
+        guard !wanted.isEmpty else { return [:] }
+        let page = try tx.archived(
+            ArchiveQuery(.addresses(.chat, wanted), before: nil, most: Self.maximumArchivedUnread))
+        tx.meter.charge(steps: 8 * page.events.count)
+        var counts: [Int: Int] = [:]
+        for event in page.events {
+            guard let (chat, entry) = index.find(event), let reader = readers[chat], entry.sender != UInt32(reader),
+                !entry.isPrivate || entry.receiver == reader, !index[chat].isAfterRemoval(entry)
+            else { continue }
+            counts[chat, default: 0] += 1
+        }
+        return counts
     }
 }
 

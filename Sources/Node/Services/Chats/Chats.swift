@@ -164,18 +164,6 @@ package struct Chats: Service {
         return index.chats(of: agent).filter { index[$0].role(of: agent) != nil }.map(index.id).sorted()
     }
 
-    /// An agent's unread count in a chat; nil for a non-member.
-    package mutating func unreadCount(of agent: Name, in id: Name, _ tx: borrowing Transaction) -> Int? {
-        refresh(tx)
-        guard let chat = index.chat(id), let member = index[chat].member(agent) else { return nil }
-        return unreadCount(of: member.participant, in: chat, tx)
-    }
-
-    mutating func unreadCount(of participant: Int, in chat: Int, _ tx: borrowing Transaction) -> Int {
-        index[chat].readReceipts(index.id(of: chat), tx)
-        return index[chat].unread(participant, tx.events)
-    }
-
     /// Removes a retiring agent from its chats and publishes the changes.
     ///
     /// - Throws: 503 if the meter interrupts the work. A retry continues with the remaining chats.

@@ -37,18 +37,19 @@ extension Archive {
     private mutating func search(_ query: ArchiveQuery, atLeast count: Int, _ files: inout some ArchiveFiles)
         throws(Failure) -> ArchivePage
     {
-        let hashes = ArchiveSegment.hashes(query.key)
+        let lookups = ArchiveSegment.lookups(query.key)?.sorted { $0.hash < $1.hash }
         let candidates = segments.indices.filter { at in
-            (hashes?.contains(where: segments[at].mayContain) ?? true) && !query.seen.covers(segments[at].covered.ends)
+            (lookups?.contains { segments[at].mayContain($0) } ?? true) && !query.seen.covers(segments[at].covered.ends)
         }
         let limits = Limits(events: count, foundBytes: 4 << 20, readBytes: 64 << 20)
         return try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
             (archive, at, files) throws(Failure) in
             guard case .filter(let filter) = query.key else {
-                guard let hashes else { return Array(archive.segments[at].blocks.indices) }
+                guard let lookups else { return Array(archive.segments[at].blocks.indices) }
                 var blocks: Set<Int> = []
-                for hash in hashes.sorted() where archive.segments[at].mayContain(hash) {
-                    blocks.formUnion(try archive.blocks(for: hash, of: at, &files))
+                for lookup in lookups where archive.segments[at].mayContain(lookup) {
+                    let listed = try archive.blocks(for: lookup.hash, of: at, &files)
+                    blocks.formUnion(listed.filter { archive.segments[at].blocks[$0].times.overlaps(lookup.times) })
                 }
                 return blocks.sorted()
             }

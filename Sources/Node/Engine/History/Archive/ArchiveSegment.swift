@@ -80,18 +80,30 @@ struct ArchiveSegment: Sendable {
 
     // MARK: - The index
 
-    /// The hashes under which the index lists a key; nil for a filter, which the index cannot serve.
-    static func hashes(_ key: SearchKey) -> [UInt64]? {
+    /// A hash under which the index lists events, and the hybrid times of those that are wanted.
+    struct Lookup {
+        let hash: UInt64
+        var times: ClosedRange<UInt64> = 0...UInt64.max
+    }
+
+    /// Nil for a filter, which the index cannot serve.
+    static func lookups(_ key: SearchKey) -> [Lookup]? {
+        func hash(of address: [UInt8], _ kind: EventKind) -> UInt64 {
+            XXH64.hash(address.span.bytes, seed: UInt64(kind.rawValue))
+        }
         switch key {
-        case .ids(let ids): return ids.map(hash)
-        case .address(let kind, let text): return [XXH64.hash(text.span.bytes, seed: UInt64(kind.rawValue))]
-        case .correlation(let text), .trace(let text): return [XXH64.hash(text.span.bytes, seed: .max)]
+        case .ids(let ids): return ids.map { Lookup(hash: Self.hash($0)) }
+        case .address(let kind, let text): return [Lookup(hash: hash(of: text, kind))]
+        case .addresses(let kind, let times): return times.map { Lookup(hash: hash(of: $0.key, kind), times: $0.value) }
+        case .correlation(let text), .trace(let text): return [Lookup(hash: XXH64.hash(text.span.bytes, seed: .max))]
         case .filter: return nil
         case .any(let keys):
-            let all = keys.compactMap(hashes)
+            let all = keys.compactMap(lookups)
             return all.count == keys.count ? all.flatMap { $0 } : nil
         }
     }
+
+    func mayContain(_ lookup: Lookup) -> Bool { times.overlaps(lookup.times) && mayContain(lookup.hash) }
 
     static func hash(_ id: UUID) -> UInt64 { XXH64.avalanche(id.high ^ XXH64.avalanche(id.low)) }
 

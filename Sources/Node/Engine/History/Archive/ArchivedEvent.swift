@@ -136,6 +136,6 @@ package struct ArchivedEvent: Equatable, Sendable {
 
     func matches(_ key: SearchKey) -> Bool {
         let json = json
-        return key.matches(view, json.span.bytes)
+        return key.matches(view, json.span.bytes, at: time)
     }
 }
