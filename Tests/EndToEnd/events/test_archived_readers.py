@@ -98,3 +98,20 @@ def test_unread_counts_include_archived_messages(node):
         "agent_id": "bob", "unread": 61, "chats": [{"chat_id": "busy", "unread": 60}, {"chat_id": "quiet", "unread": 1}]}
     assert call(node, "POST", f"/api/chats/busy/messages/{sent[4]}/read", None, "bob")["unread"] == 55
     assert call(node, "PUT", "/api/agents/bob/attention/busy", {}, "bob")["dialogues"][0]["unread"] == 55
+
+
+def test_the_history_of_direct_messages_includes_archived_ones(node):
+    sent = [call(node, "POST", "/api/bus/messages", {"sender": "ada", "receiver": ("bob", "eve")[number % 2],
+                                                     "message_type": "request", "content": "x" * 8_000})["id"]
+            for number in range(60)]
+    for agent in "bob", "eve":
+        call(node, "POST", f"/api/bus/mailbox/{agent}/take?max=100", None, agent)
+    overflow_reserve(node)
+
+    def listed(query: str, is_backward: bool = True) -> list[str]:
+        pages = node.pages(f"/api/bus/history?limit=7&{query}")
+        return [message["id"] for page in (pages[::-1] if is_backward else pages) for message in page]
+
+    assert listed("") == sent
+    assert listed("agent_id=eve") == sent[1::2]
+    assert listed(f"after={sent[2]}", is_backward=False) == sent[3:]

@@ -73,7 +73,7 @@ struct SeenEvents {
     }
 }
 
-/// One page of search results, newest first.
+/// One page of search results, normally newest first.
 package struct EventPage {
     /// The step limit of one search. The rest of the request's budget is left for the response.
     static let searchSteps = Meter.stepsPerUnit * 3 / 4
@@ -93,28 +93,34 @@ extension Transaction {
         _ key: SearchKey, before: HybridTimestamp?, most: Int,
         where matches: (EventView, RawSpan) -> Bool = { _, _ in true }
     ) throws(NodeError) -> EventPage {
-        var page = engine.searchMemory(key, before: before, most: most, where: matches)
+        let page = engine.searchMemory(key, before: before, most: most, where: matches)
         let end = page.events.count == most ? page.events.last?.stamp : page.next
         guard mayHaveArchived(from: end?.time ?? 0) else { return page }
-        let older = try archived(ArchiveQuery(key, before: before, most: most))
-        var seen = SeenEvents()
+        return try complete(page, with: ArchiveQuery(key, before: before, most: most), where: matches)
+    }
+
+    /// Adds the archived events that the caller may read to a page from memory, which has the query's direction and size.
+    package func complete(
+        _ held: EventPage, with query: ArchiveQuery, where matches: (EventView, RawSpan) -> Bool
+    ) throws(NodeError) -> EventPage {
+        let (end, older) = (held.events.count == query.most ? held.events.last?.stamp : held.next, try archived(query))
+        var (page, seen) = (held, SeenEvents())
         for event in page.events {
             guard case .memory(let position) = event.source, let id = engine.index.id(at: position) else { continue }
             seen.insert(id, event.stamp)
         }
-        for event in older.events.reversed() {
+        for event in query.isAscending ? older.events : older.events.reversed() {
             let json = event.json
             guard matches(event.view, json.span.bytes), engine.mayRead(event.view, json.span.bytes, for: caller),
                 seen.insert(event.view.id, event.stamp)
             else { continue }
             page.events.append(FoundEvent(event))
         }
-        // Below the point where either search has stopped, the other one's results would be incomplete.
-        let limit = [end, older.next].compactMap { $0 }.max()
-        page.events = Array(
-            page.events.filter { event in limit.map { event.stamp >= $0 } ?? true }.sorted { $0.stamp > $1.stamp }
-                .prefix(most))
-        page.next = page.events.count < most ? limit : nil
+        // Beyond the point where either search has stopped, the other one's results would be incomplete.
+        let limit = [end, older.next].compactMap { $0 }.min(by: query.isOrdered)
+        page.events.removeAll { event in limit.map { query.isOrdered($0, event.stamp) } ?? false }
+        page.events = Array(page.events.sorted { query.isOrdered($0.stamp, $1.stamp) }.prefix(query.most))
+        page.next = page.events.count < query.most ? limit : nil
         return page
     }
 

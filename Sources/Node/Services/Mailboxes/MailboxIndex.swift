@@ -51,6 +51,22 @@ struct MailboxIndex: Sendable {
     func history(_ tx: borrowing Transaction) -> ArraySlice<Mailbox.Entry> {
         past.suffix(tx.settings.mailboxHistory)
     }
+
+    /// The hybrid times of the history's messages that may have left memory; nil if there are none.
+    ///
+    /// Messages leave memory oldest first, except the waiting ones. So everything from the first other one on is there. After
+    /// a restart, the index does not know the evicted messages, and so cannot tell where the history's limit is.
+    func evictedTimes(_ tx: borrowing Transaction) -> ClosedRange<UInt64>? {
+        let all = history(tx)
+        let start = all.count == tx.settings.mailboxHistory ? all.first?.time ?? .max : 0
+        guard tx.mayHaveArchived(from: start) else { return nil }
+        let waiting = Set((broadcasts + boxes.values.flatMap(\.direct)).map(\.position))
+        tx.meter.charge(steps: waiting.count + all.count / 4)
+        let held = all.reversed().prefix { tx.events.holds($0.position) }
+        let end = held.last { !waiting.contains($0.position) }?.time ?? .max
+        return start < end ? start...end : nil
+    }
+
     var hasOverfull: Bool { !overfull.isEmpty }
 
     // MARK: - Following the log

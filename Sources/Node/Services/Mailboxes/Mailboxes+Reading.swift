@@ -49,7 +49,37 @@ extension Mailboxes {
                 found.events.append(FoundEvent(at: entry.position, tx.events))
             }
         }
+        if let times = index.evictedTimes(tx) { found = try Self.complete(found, of: query, from: bound, times, tx) }
         return try query.page.response(copying: found, tx, isReversed: isBackward)
+    }
+
+    /// Adds the archived messages within `times` to a page of the history that starts at `bound`.
+    private static func complete(
+        _ held: EventPage, of query: HistoryQuery, from bound: HybridTimestamp?, _ times: ClosedRange<UInt64>,
+        _ tx: borrowing Transaction
+    ) throws(NodeError) -> EventPage {
+        let oldest = HybridTimestamp(time: times.lowerBound, replica: ReplicaID(0))
+        let newest = HybridTimestamp(time: times.upperBound, replica: ReplicaID(.max))
+        let (most, run, agent) = (query.page.lookahead, query.run?.canonical, query.agent?.canonical)
+        var filter = Filter.everySEMPEvent
+        filter.kind = .message
+        let search: ArchiveQuery
+        if query.after == nil {
+            guard held.events.count < most || held.events[most - 1].stamp <= newest else { return held }
+            search = ArchiveQuery(.filter(filter), before: min(bound ?? newest, newest), most: most)
+        } else {
+            guard bound ?? oldest < newest else { return held }
+            search = ArchiveQuery(.filter(filter), after: max(bound ?? oldest, oldest), most: most)
+        }
+        var page = try tx.complete(held, with: search) { view, json in
+            let isParty = agent.map {
+                json.extracting(view.agent).isEqual(to: $0) || json.extracting(view.address).isEqual(to: $0)
+            }
+            return isParty != false && run.map { isOf($0, json) } != false
+        }
+        page.events.removeAll { $0.stamp < oldest }
+        if page.next ?? oldest < oldest { page.next = nil }
+        return page
     }
 
     /// Whether a message's `run_id` equals `run`, which is canonical JSON text.
@@ -61,13 +91,15 @@ extension Mailboxes {
     /// Resolves a message id, a stamp or a time to a stamp.
     private static func stamp(of text: String, _ tx: borrowing Transaction) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
-            guard let position = tx.events.position(of: id),
-                tx.events.index.kind(at: position) == .message
-            else {
+            if let position = tx.events.position(of: id), tx.events.index.kind(at: position) == .message {
+                return tx.events.stamp(at: position)
+            }
+            let archived = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events
+            guard let message = archived.first, message.view.kind == .message else {
                 throw .badQuery(
                     "after", "no message \(text) is stored at this node; use its stamp or timestamp instead")
             }
-            return tx.events.stamp(at: position)
+            return message.stamp
         }
         guard let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) else {
             throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
