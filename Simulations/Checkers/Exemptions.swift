@@ -162,15 +162,7 @@ extension Cluster {
             .fullDisks, .diskFailures,
         ]
         let damage = losses.count { nodes[$0.node].disk != nil }
-        return kinds.reduce(damage + leavesWithoutSuccessor + startsAmongSlowPeers) { $0 + statistics[$1] }
-    }
-
-    /// Whether a node that starts now may find no peer, and continue alone. With the profile `fast` it searches for only
-    /// 300 ms, and every running node has a slow disk, which holds back its handshake for up to 500 ms per sync.
-    var peersAreTooSlow: Bool {
-        guard options.profile == .fast, !running.isEmpty else { return false }
-        return running.allSatisfy { node in node.disk.map { $0.slowUntil > 0 && now < $0.slowUntil + 500_000 } ?? false
-        }
+        return kinds.reduce(damage + leavesWithoutSuccessor) { $0 + statistics[$1] }
     }
 
     /// Whether one of the `interruptions` still lasts. Heavy packet loss counts as a cut, because it can make nodes

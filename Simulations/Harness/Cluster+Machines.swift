@@ -37,7 +37,6 @@ extension Cluster {
         let isOnDisks = index == 0 && !options.knowsAll && nodes.dropFirst().contains { $0.disk != nil && $0.life > 0 }
         if isFounder, node.life > 0, !running.isEmpty || isOnDisks { wasFoundedAgain = true }
         noteReturn(of: node)
-        if peersAreTooSlow { startsAmongSlowPeers += 1 }
         node.startedAt = now
         let (previous, last) = (node.lastObserver, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))

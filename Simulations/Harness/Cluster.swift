@@ -40,8 +40,6 @@ final class Cluster {
     var hasLeftWhileCutOff = false
     /// The number of nodes that began to leave while no other node had been running for a second.
     var leavesWithoutSuccessor = 0
-    /// The number of starts at which `peersAreTooSlow`.
-    var startsAmongSlowPeers = 0
     /// Whether a node may have been cut off before its peers knew of it. The two sides may then be separate clusters.
     var startedAmongStrangers = false
     /// Whether a node without state has founded a second cluster while the first was running or survived on disks.

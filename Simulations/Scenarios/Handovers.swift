@@ -1,4 +1,6 @@
 import Gossip
+import JSON
+import NodeCore
 
 /// Clients raise counters with `If-Match` while a node joins and each node in turn restarts gracefully.
 struct CountersThroughRestarts: Scenario {
@@ -29,6 +31,38 @@ struct CountersThroughRestarts: Scenario {
                 "conditional writes succeed during a rolling restart",
                 "\(counters.acceptedCount) writes, \(cluster.interruptions) faults")
         }
+    }
+}
+
+/// A node restarts while its peer accepts connections, but sends no handshake.
+struct PendingHandshake: Scenario {
+    static let name = "pending-handshake"
+    static let invariant = "A restarted node stays stale while a handshake is pending, but not for ever."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 2, hasDisks: true, &rng)
+        options.profile = .fast
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func expect(isStale: Bool, _ invariant: String) throws(Violation) {
+            let health = try cluster.response(.get("/health"), at: 0).1
+            guard (health["mode"]?.text == "stale") != isStale else { return }
+            throw Violation(invariant, "\(health)")
+        }
+        try cluster.startTogether()
+        try cluster.run(milliseconds: 1_000)
+        cluster.pause(1, milliseconds: 8_000)
+        try cluster.restartNow(0)
+        for _ in 0..<30 {
+            try expect(isStale: true, "a node does not coordinate while a handshake is pending")
+            try cluster.run(milliseconds: 100)
+        }
+        try cluster.run(milliseconds: 2_000)
+        try expect(isStale: false, "a peer that never responds stops nobody")
+        try cluster.run(milliseconds: 2_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
     }
 }
 

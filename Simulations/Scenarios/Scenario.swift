@@ -113,6 +113,7 @@ enum Scenarios {
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
                 ClonedGrants.self, ReusedTaskID.self, CountersThroughRestarts.self, StrictThroughCrashes.self,
+                PendingHandshake.self,
             ]),
         Group(
             "Workflows, schedules and votes",

@@ -242,7 +242,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(storeWake)
         if settings.isDurable { consider(history.archive?.wake) }
         if transfers.merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
-        if staleness.isStale, let until = staleness.heldUntil ?? staleness.until, until > reaction.now {
+        if staleness.isStale, let until = staleness.wake, until > reaction.now {
             consider(until)
         }
         consider(delivery.heartbeatDue)

@@ -5,6 +5,9 @@ import Gossip
 /// Its timers are overdue: deadlines have passed and schedules are due, but its peers may know that the task was done
 /// or the schedule deleted. So it decides nothing by itself until it has caught up with its first peers. If it finds no
 /// peer in a few seconds, it is in a partition and continues alone.
+///
+/// A connection without a handshake shows that a peer runs and may be coordinating, but is slow. It extends the search, for
+/// at most as long as a coordinator waits for a handover.
 struct Staleness: Sendable {
     /// After an absence of this many milliseconds, a node also refuses reads while it looks for its peers, because it
     /// might accept tokens that were revoked long ago.
@@ -15,10 +18,15 @@ struct Staleness: Sendable {
     /// After the process has stalled: the node counts as stale at least until this time. Its links may still look up to
     /// date although the peers have closed them.
     var heldUntil: Instant?
+    /// When the search ends that a pending handshake has extended.
+    var extendedUntil: Instant?
     var isStale = false
     var refusesReads = false
     /// The node was off or suspended for more than `longAbsenceMs`, and has neither caught up nor given up its search.
     var wasLongAway = false
+
+    /// When the node may stop being stale without any input.
+    var wake: Instant? { heldUntil ?? extendedUntil.map { max($0, until ?? $0) } ?? until }
 }
 
 extension Engine {
@@ -44,9 +52,12 @@ extension Engine {
     mutating func advanceStaleness(_ reaction: inout Reaction) {
         if let heldUntil = staleness.heldUntil, reaction.now < heldUntil { return }
         staleness.heldUntil = nil
-        let (isSearching, wasStale) = (staleness.until.map { reaction.now < $0 } ?? false, staleness.isStale)
+        let wasStale = staleness.isStale
+        if wasStale { extendSearch(now: reaction.now) }
+        let isExtended = staleness.extendedUntil.map { reaction.now < $0 } ?? false
+        let isSearching = isExtended || staleness.until.map { reaction.now < $0 } ?? false
         if let hasRead = cluster.replication.hasReadHandshakes {
-            staleness.isStale = !hasRead
+            staleness.isStale = !hasRead || wasStale && isExtended
             if hasRead, !isSearching { staleness.until = nil }
         } else if wasStale {
             staleness.isStale = isSearching && cluster.roster.members.count > 1
@@ -54,5 +65,17 @@ extension Engine {
         if !isSearching || !staleness.isStale { staleness.refusesReads = false }
         if !isSearching, !staleness.isStale { staleness.wasLongAway = false }
         if wasStale, !staleness.isStale { notifications.occurrences.append(.membersChanged) }
+    }
+
+    private mutating func extendSearch(now: Instant) {
+        guard let until = staleness.until else { return }
+        let (links, peers) = (cluster.mesh.linkIDs.count, cluster.mesh.linkedPeers.count)
+        guard links > peers, peers < cluster.roster.members.count - 1 else {
+            if peers > 0 { staleness.extendedUntil = nil }
+            return
+        }
+        // A handshake that times out is followed by another dial, which comes within `settlingMs`.
+        let limit = until.advanced(milliseconds: Handover.responseLimitMs - min(settlingMs, Handover.responseLimitMs))
+        staleness.extendedUntil = min(limit, now.advanced(milliseconds: settlingMs))
     }
 }
