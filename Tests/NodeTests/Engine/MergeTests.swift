@@ -110,6 +110,25 @@ struct MergeTests {
         }
     }
 
+    @Test("closes a connection with 1012 if its cursor may cover the events of an absent member")
+    func cursorOfAbsentMember() {
+        var world = trio()
+        _ = world.post(2, id: id(1), "reward", #"{"pattern":"p","value":0.5}"#)
+        world.run(milliseconds: 1_000)
+        world.cutOff = [2]
+        world.run(milliseconds: 5_000)
+        // After a restart of node 2, a cursor names its new log and omits the retired one.
+        var cursor: [UInt8] = []
+        CompactVector(ReplicaID(0xfedc_ba98_7654_3210), sequence: 1).encode(into: &cursor)
+        let text = String(decoding: cursor, as: UTF8.self)
+        world.open(1, at: 0)
+        world.sendText(1, #"{"type":"subscribe","filter":{},"cursor":"\#(text)"}"#, to: 0)
+        #expect(world.closedSessions[0].isEmpty, "the member may return soon")
+        world.run(milliseconds: 30_000)
+        #expect(world.closedSessions[0].map(\.code) == [1_012])
+        #expect(world.delivered(1, at: 0).isEmpty, "the event may be a repetition")
+    }
+
     @Test("joins the writes of both sides to one document")
     func document() {
         var world = trio()
@@ -142,8 +161,10 @@ struct MergeTests {
         world.add(profile: .fast, replica: world.nodes[0].engine.replica)
         world.tamper(2) { $0.engine.cluster.beginLog(ReplicaID(0xc1)) }
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"second","value":0.5}"#)
+        world.open(1, at: 2)
         world.run(milliseconds: 15_000)
         #expect(world.nodes[0].engine.replica == ReplicaID(0xa1))
+        #expect(world.closedSessions[2].map(\.code) == [1_012])
         #expect(Set(world.nodes.map { $0.engine.replica }).count == 3)
         for i in 0..<3 { #expect(Set(world.events(i)) == [id(1), id(2)]) }
         #expect(world.strengths(2) == world.strengths(0))
