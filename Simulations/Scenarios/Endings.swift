@@ -35,7 +35,25 @@ struct UndoOnOneSide: Scenario {
             + #""undo":{"agent_id":"\#(agent)","input":{"run":"{{input.run}}","undo":"{{\#(id).output}}"}}}"#
     }
 
-    private static let child = #"{"id":"child","workflow":"\#(workflow)","input":"{{input}}"}"#
+    private static func child(_ name: String, after: String? = nil) -> String {
+        #"{"id":"child","workflow":"\#(name)","depends_on":\#(after.map { [$0] } ?? []),"input":"{{input}}"}"#
+    }
+
+    /// The steps of one level of a chain of four executions. Each does some work, and then starts the next.
+    private static func level(_ number: Int, of chain: String) -> [String] {
+        [step("level\(number)"), child("\(workflow)-\(chain)-\(number + 1)", after: "level\(number)")]
+    }
+
+    /// The order in which a chain is undone, apart from the charge that only the merge reveals.
+    private static let chainUndos = ["reserve", "level3", "level2", "level1"]
+
+    /// The steps of the child workflows, by name.
+    private static let definitions =
+        [(workflow, [reserve, charge])]
+        + [("cancelled", charge), ("timeout", step("charge", after: "reserve", hasty))].flatMap { chain, last in
+            (2...4).map { ("\(workflow)-\(chain)-\($0)", $0 == 4 ? [reserve, last] : level($0, of: chain)) }
+        }
+
     private static let (reserve, charge) = (step("reserve"), step("charge", after: "reserve"))
     private static let approval = #"{"id":"ask","approve":{}}"#
     private static let list = patient + #","for_each":"input.list""#
@@ -52,7 +70,14 @@ struct UndoOnOneSide: Scenario {
         Order(
             id: "list", steps: [step("reserve", list), step("charge", after: "reserve", hasty)],
             ending: "failed", undone: ["charge", "reserve.0", "reserve.1"]),
-        Order(id: "parent", steps: [child], isCancelled: true, ending: "cancelled"),
+        Order(id: "parent", steps: [child(workflow)], isCancelled: true, ending: "cancelled"),
+        // The cancellation has to travel down the chain, and the failure of the last execution up.
+        Order(
+            id: "chain-cancelled", steps: level(1, of: "cancelled"), isCancelled: true, ending: "cancelled",
+            undone: (chainUndos + ["charge"]).sorted()),
+        Order(
+            id: "chain-timeout", steps: level(1, of: "timeout"), ending: "failed",
+            undone: (chainUndos + ["charge"]).sorted()),
         // The majority rejects it first, so the work that the minority does after its own approval is void.
         Order(
             id: "rejected", steps: [approval, step("ship", after: "ask", list), step("bill", after: "ship")],
@@ -83,7 +108,7 @@ struct UndoOnOneSide: Scenario {
 
         /// Does all work that a node offers, except the charges.
         func work(at node: Int) throws(Violation) {
-            for _ in 0..<4 {
+            for _ in 0..<6 {
                 var tasks: [JSON] = []
                 let claim = #"{"agent_id":"\#(agent)","max":50,"wait_ms":500}"#
                 for _ in 0..<3 {
@@ -119,7 +144,9 @@ struct UndoOnOneSide: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         let (shop, answer) = (Shop(cluster), Request.post("/api/executions/rejected/steps/ask/answer"))
-        try shop.post(.put("/api/workflows/\(Self.workflow)"), #"{"steps":[\#(Self.reserve),\#(Self.charge)]}"#, at: 0)
+        for (name, steps) in Self.definitions {
+            try shop.post(.put("/api/workflows/\(name)"), #"{"steps":[\#(steps.joined(separator: ","))]}"#, at: 0)
+        }
         for order in Self.orders {
             let body =
                 #"{"id":"\#(order.id)","name":"\#(Self.workflow)","input":{"run":"\#(order.id)","list":[0,1]},"#
@@ -156,6 +183,11 @@ struct UndoOnOneSide: Scenario {
             ) { $1["status"]?.text == order.ending }
             guard undone == order.undone else {
                 throw Violation("each finished step is undone once", "\(order.id) has undone \(undone)")
+            }
+            let sequence = shop.undone[order.id]?.filter { $0 != "charge" }
+            guard !order.id.hasPrefix("chain") || sequence == Self.chainUndos else {
+                throw Violation(
+                    "a child is undone before the earlier steps of its parent", "\(order.id): \(sequence ?? [])")
             }
             try shop.histories[order.id]?.checkReports(ending: order.ending, cluster)
             try cluster.expectReports(1, "overruled_ending", of: order.id)
