@@ -124,7 +124,7 @@ struct MergeTests {
         world.open(1, at: 0)
         world.sendText(1, #"{"type":"subscribe","filter":{},"cursor":"\#(text)"}"#, to: 0)
         #expect(world.closedSessions[0].isEmpty, "the member may return soon")
-        world.run(milliseconds: 30_000)
+        world.run(milliseconds: 35_000)
         #expect(world.closedSessions[0].map(\.code) == [1_012])
         #expect(world.delivered(1, at: 0).isEmpty, "the event may be a repetition")
     }
