@@ -77,6 +77,16 @@ extension Cluster {
         nodes.contains { $0.diskDamage.wasEverDamaged } || jumped.ms >= 30 * 86_400_000 && hadLateWrites
     }
 
+    /// Whether an event that a node has published may be gone: a log has a hole, or the logs are short and the archives
+    /// need not have it.
+    var mayHaveLostReports: Bool {
+        let isArchived = losses.isEmpty && archiveFullAt == nil && nodes.allSatisfy { hasArchive($0) }
+        return hadHoles || options.keptEntries > 0 && !isArchived
+    }
+
+    /// Whether two coordinators' reports of one conflict may be further apart than the deduplication window.
+    var mayRepeatReports: Bool { statistics[.jumps] + statistics[.farClocks] > 0 }
+
     /// Whether an acknowledged write must still exist, if any machine may have made it on behalf of the responding one.
     func survivesForwarding(_ given: Acknowledgement) -> Bool {
         survives(given) && !losses.contains { $0.at >= given.at }
@@ -152,15 +162,7 @@ extension Cluster {
             .fullDisks, .diskFailures,
         ]
         let damage = losses.count { nodes[$0.node].disk != nil }
-        return kinds.reduce(damage + leavesWithoutSuccessor + startsAmongSlowPeers) { $0 + statistics[$1] }
-    }
-
-    /// Whether a node that starts now may find no peer, and continue alone. With the profile `fast` it searches for only
-    /// 300 ms, and every running node has a slow disk, which holds back its handshake for up to 500 ms per sync.
-    var peersAreTooSlow: Bool {
-        guard options.profile == .fast, !running.isEmpty else { return false }
-        return running.allSatisfy { node in node.disk.map { $0.slowUntil > 0 && now < $0.slowUntil + 500_000 } ?? false
-        }
+        return kinds.reduce(damage + leavesWithoutSuccessor) { $0 + statistics[$1] }
     }
 
     /// Whether one of the `interruptions` still lasts. Heavy packet loss counts as a cut, because it can make nodes

@@ -35,7 +35,25 @@ struct UndoOnOneSide: Scenario {
             + #""undo":{"agent_id":"\#(agent)","input":{"run":"{{input.run}}","undo":"{{\#(id).output}}"}}}"#
     }
 
-    private static let child = #"{"id":"child","workflow":"\#(workflow)","input":"{{input}}"}"#
+    private static func child(_ name: String, after: String? = nil) -> String {
+        #"{"id":"child","workflow":"\#(name)","depends_on":\#(after.map { [$0] } ?? []),"input":"{{input}}"}"#
+    }
+
+    /// The steps of one level of a chain of four executions. Each does some work, and then starts the next.
+    private static func level(_ number: Int, of chain: String) -> [String] {
+        [step("level\(number)"), child("\(workflow)-\(chain)-\(number + 1)", after: "level\(number)")]
+    }
+
+    /// The order in which a chain is undone, apart from the charge that only the merge reveals.
+    private static let chainUndos = ["reserve", "level3", "level2", "level1"]
+
+    /// The steps of the child workflows, by name.
+    private static let definitions =
+        [(workflow, [reserve, charge])]
+        + [("cancelled", charge), ("timeout", step("charge", after: "reserve", hasty))].flatMap { chain, last in
+            (2...4).map { ("\(workflow)-\(chain)-\($0)", $0 == 4 ? [reserve, last] : level($0, of: chain)) }
+        }
+
     private static let (reserve, charge) = (step("reserve"), step("charge", after: "reserve"))
     private static let approval = #"{"id":"ask","approve":{}}"#
     private static let list = patient + #","for_each":"input.list""#
@@ -52,7 +70,14 @@ struct UndoOnOneSide: Scenario {
         Order(
             id: "list", steps: [step("reserve", list), step("charge", after: "reserve", hasty)],
             ending: "failed", undone: ["charge", "reserve.0", "reserve.1"]),
-        Order(id: "parent", steps: [child], isCancelled: true, ending: "cancelled"),
+        Order(id: "parent", steps: [child(workflow)], isCancelled: true, ending: "cancelled"),
+        // The cancellation has to travel down the chain, and the failure of the last execution up.
+        Order(
+            id: "chain-cancelled", steps: level(1, of: "cancelled"), isCancelled: true, ending: "cancelled",
+            undone: (chainUndos + ["charge"]).sorted()),
+        Order(
+            id: "chain-timeout", steps: level(1, of: "timeout"), ending: "failed",
+            undone: (chainUndos + ["charge"]).sorted()),
         // The majority rejects it first, so the work that the minority does after its own approval is void.
         Order(
             id: "rejected", steps: [approval, step("ship", after: "ask", list), step("bill", after: "ship")],
@@ -83,7 +108,7 @@ struct UndoOnOneSide: Scenario {
 
         /// Does all work that a node offers, except the charges.
         func work(at node: Int) throws(Violation) {
-            for _ in 0..<4 {
+            for _ in 0..<6 {
                 var tasks: [JSON] = []
                 let claim = #"{"agent_id":"\#(agent)","max":50,"wait_ms":500}"#
                 for _ in 0..<3 {
@@ -106,9 +131,10 @@ struct UndoOnOneSide: Scenario {
         }
 
         func read(at node: Int) throws(Violation) {
+            let source = Acknowledgement(node: node, history: cluster.nodes[node].history, at: cluster.now)
             for order in orders {
                 let execution = try cluster.response(.get("/api/executions/\(order.id)"), at: node).1
-                histories[order.id]?.noteRead(execution)
+                histories[order.id]?.noteRead(execution, from: source)
             }
         }
     }
@@ -118,7 +144,9 @@ struct UndoOnOneSide: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         let (shop, answer) = (Shop(cluster), Request.post("/api/executions/rejected/steps/ask/answer"))
-        try shop.post(.put("/api/workflows/\(Self.workflow)"), #"{"steps":[\#(Self.reserve),\#(Self.charge)]}"#, at: 0)
+        for (name, steps) in Self.definitions {
+            try shop.post(.put("/api/workflows/\(name)"), #"{"steps":[\#(steps.joined(separator: ","))]}"#, at: 0)
+        }
         for order in Self.orders {
             let body =
                 #"{"id":"\#(order.id)","name":"\#(Self.workflow)","input":{"run":"\#(order.id)","list":[0,1]},"#
@@ -156,8 +184,13 @@ struct UndoOnOneSide: Scenario {
             guard undone == order.undone else {
                 throw Violation("each finished step is undone once", "\(order.id) has undone \(undone)")
             }
+            let sequence = shop.undone[order.id]?.filter { $0 != "charge" }
+            guard !order.id.hasPrefix("chain") || sequence == Self.chainUndos else {
+                throw Violation(
+                    "a child is undone before the earlier steps of its parent", "\(order.id): \(sequence ?? [])")
+            }
             try shop.histories[order.id]?.checkReports(ending: order.ending, cluster)
-            try cluster.expectConflict("overruled_ending", of: order.id)
+            try cluster.expectReports(1, "overruled_ending", of: order.id)
         }
     }
 }
@@ -194,6 +227,59 @@ struct SagasOnBothSides: Scenario {
         try cluster.run(milliseconds: 10_000)
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
         try workload.check()
-        try workload.checkReports()
+    }
+}
+
+/// An ending changes although no member is declared dead.
+///
+/// An execution waits for a time. Its coordinator completes it while a cancellation is stuck at another node: behind a
+/// short partition, behind a one-way cut, or on the disk of a node that restarts.
+struct EndingAfterShortFaults: Scenario {
+    static let name = "ending-after-short-faults"
+    static let invariant = "An overruled ending is reported once after any fault."
+
+    private enum Fault: String, CaseIterable { case partition, oneWayCut, restart }
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
+        options.skewMs = 0
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        for fault in Fault.allCases { try overruleEnding(by: fault, cluster) }
+        for node in cluster.nodes.indices {
+            try cluster.restartNow(node)
+            try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        }
+        for fault in Fault.allCases { try cluster.expectReports(1, "overruled_ending", of: fault.rawValue) }
+    }
+
+    private func overruleEnding(by fault: Fault, _ cluster: Cluster) throws(Violation) {
+        let id = fault.rawValue
+        let body = #"{"id":"\#(id)","name":"\#(ClientPool.idleWorkflow)","steps":[{"id":"s","wait":{"for_ms":1000}}]}"#
+        try cluster.expect(
+            200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), Array(body.utf8), at: 0)
+        try cluster.run(milliseconds: 500)
+        cluster.cut(fault == .oneWayCut ? Cut.oneWay(from: [2], to: [0, 1]) : Cut.between([2], [0, 1]))
+        cluster.send(.post("/api/executions/\(id)/cancel"), "{}", to: cluster.nodes[2])
+        try cluster.run(milliseconds: 200)
+        if fault == .restart { cluster.crash(2) }
+        try cluster.run(milliseconds: 800)
+        var history = EndingInvariants(id: id)
+        let seen = try cluster.response(.get("/api/executions/\(id)"), at: 0).1
+        history.noteRead(seen, from: Acknowledgement(node: 0, history: cluster.nodes[0].history, at: cluster.now))
+        try check(cluster, "the execution completes without the cancellation") { _ in
+            seen["status"]?.text == "completed"
+        }
+        cluster.heal()
+        cluster.startAll()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
+        try cluster.run(milliseconds: 3_000)
+        try cluster.everywhere("the earlier cancellation counts", .get("/api/executions/\(id)")) {
+            $1["status"]?.text == "cancelled"
+        }
+        try history.checkReports(ending: "cancelled", cluster)
     }
 }

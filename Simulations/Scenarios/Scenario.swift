@@ -104,7 +104,7 @@ enum Scenarios {
                 PinnedBacklog.self, DurablePinnedBacklog.self, SpilledBacklog.self, RetentionPowerCuts.self,
                 ArchiveRepair.self, ErasedEverywhere.self, BacklogWithoutArchive.self, BacklogWithoutHistory.self,
                 LateGroup.self, LateGroupTakeover.self, LateGroupConsumer.self, ArchivedWait.self, ReusedEventID.self,
-                EvictedOriginal.self,
+                WaitWithoutArchive.self, EvictedOriginal.self,
             ]),
         Group(
             "Tasks, leases and coordinators",
@@ -113,11 +113,12 @@ enum Scenarios {
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
                 ClonedGrants.self, ReusedTaskID.self, CountersThroughRestarts.self, StrictThroughCrashes.self,
+                PendingHandshake.self,
             ]),
         Group(
             "Workflows, schedules and votes",
             [
-                UndoOnOneSide.self,
+                UndoOnOneSide.self, EndingAfterShortFaults.self,
                 ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,

@@ -185,6 +185,7 @@ package struct Engine: ~Copyable, Sendable {
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
+        tickSearches(&reaction)
         renewLease(&reaction)
         announceStatus(&reaction)
     }
@@ -246,7 +247,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(storeWake)
         if settings.isDurable { consider(history.archive?.wake) }
         if transfers.merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
-        if staleness.isStale, let until = staleness.heldUntil ?? staleness.until, until > reaction.now {
+        if staleness.isStale, let until = staleness.wake, until > reaction.now {
             consider(until)
         }
         consider(delivery.heartbeatDue)

@@ -12,8 +12,15 @@ package enum SearchKey: Hashable, Sendable {
     /// Like `correlation`, and also the `trace_id` of a bus event.
     case trace([UInt8])
     case filter(Filter)
+    /// Several addresses, each within its own range of hybrid times.
+    case addresses(EventKind, [[UInt8]: ClosedRange<UInt64>])
+    /// The events that match any of up to `maximumAlternatives` keys. A request that needs several keys must use this, because
+    /// the result of its first search may expire while it waits for the next.
+    case any([SearchKey])
 
-    func matches(_ view: EventView, _ json: RawSpan) -> Bool {
+    package static let maximumAlternatives = 256
+
+    func matches(_ view: EventView, _ json: RawSpan, at time: UInt64) -> Bool {
         switch self {
         case .ids(let ids): ids.contains(view.id)
         case .address(let kind, let text): view.kind == kind && json.extracting(view.address).isEqual(to: text)
@@ -21,6 +28,9 @@ package enum SearchKey: Hashable, Sendable {
         case .trace(let text):
             json.extracting(view.trace).isEqual(to: text) || json.extracting(view.correlation).isEqual(to: text)
         case .filter(let filter): filter.matches(view, json)
+        case .addresses(let kind, let times):
+            view.kind == kind && times[json.extracting(view.address).array]?.contains(time) == true
+        case .any(let keys): keys.contains { $0.matches(view, json, at: time) }
         }
     }
 }
@@ -63,7 +73,7 @@ struct SeenEvents {
     }
 }
 
-/// One page of search results, newest first.
+/// One page of search results, normally newest first.
 package struct EventPage {
     /// The step limit of one search. The rest of the request's budget is left for the response.
     static let searchSteps = Meter.stepsPerUnit * 3 / 4
@@ -83,28 +93,34 @@ extension Transaction {
         _ key: SearchKey, before: HybridTimestamp?, most: Int,
         where matches: (EventView, RawSpan) -> Bool = { _, _ in true }
     ) throws(NodeError) -> EventPage {
-        var page = engine.searchMemory(key, before: before, most: most, where: matches)
+        let page = engine.searchMemory(key, before: before, most: most, where: matches)
         let end = page.events.count == most ? page.events.last?.stamp : page.next
         guard mayHaveArchived(from: end?.time ?? 0) else { return page }
-        let older = try archived(ArchiveQuery(key, before: before, most: most))
-        var seen = SeenEvents()
+        return try complete(page, with: ArchiveQuery(key, before: before, most: most), where: matches)
+    }
+
+    /// Adds the archived events that the caller may read to a page from memory, which has the query's direction and size.
+    package func complete(
+        _ held: EventPage, with query: ArchiveQuery, where matches: (EventView, RawSpan) -> Bool
+    ) throws(NodeError) -> EventPage {
+        let (end, older) = (held.events.count == query.most ? held.events.last?.stamp : held.next, try archived(query))
+        var (page, seen) = (held, SeenEvents())
         for event in page.events {
             guard case .memory(let position) = event.source, let id = engine.index.id(at: position) else { continue }
             seen.insert(id, event.stamp)
         }
-        for event in older.events.reversed() {
+        for event in query.isAscending ? older.events : older.events.reversed() {
             let json = event.json
             guard matches(event.view, json.span.bytes), engine.mayRead(event.view, json.span.bytes, for: caller),
                 seen.insert(event.view.id, event.stamp)
             else { continue }
             page.events.append(FoundEvent(event))
         }
-        // Below the point where either search has stopped, the other one's results would be incomplete.
-        let limit = [end, older.next].compactMap { $0 }.max()
-        page.events = Array(
-            page.events.filter { event in limit.map { event.stamp >= $0 } ?? true }.sorted { $0.stamp > $1.stamp }
-                .prefix(most))
-        page.next = page.events.count < most ? limit : nil
+        // Beyond the point where either search has stopped, the other one's results would be incomplete.
+        let limit = [end, older.next].compactMap { $0 }.min(by: query.isOrdered)
+        page.events.removeAll { event in limit.map { query.isOrdered($0, event.stamp) } ?? false }
+        page.events = Array(page.events.sorted { query.isOrdered($0.stamp, $1.stamp) }.prefix(query.most))
+        page.next = page.events.count < query.most ? limit : nil
         return page
     }
 
@@ -151,7 +167,7 @@ extension Engine {
         func visit(_ position: Int) -> Bool {
             let stamp = cluster.log.stamp(at: position)
             let isWanted = readEvent(at: position, for: currentRequest.caller) { json in
-                EventView(json).map { key.matches($0, json) && matches($0, json) }
+                EventView(json).map { key.matches($0, json, at: stamp.time) && matches($0, json) }
             }
             if isWanted == true { found.events.append(FoundEvent(stamp: stamp, source: .memory(position: position))) }
             if found.events.count < most, meter.isOver(slice) { found.next = stamp }
@@ -173,7 +189,7 @@ extension Engine {
     }
 
     /// The positions of the canonical events that may match a key.
-    private func candidates(for key: SearchKey) -> [Int] {
+    func candidates(for key: SearchKey) -> [Int] {
         switch key {
         case .ids(let ids): return ids.sorted().flatMap(index.positions(of:)).filter(index.isCanonical)
         case .address(let kind, let text): return index.candidates(kind, address: text.span.bytes)
@@ -183,6 +199,8 @@ extension Engine {
         case .filter(let filter):
             meter.charge(steps: cluster.log.heldEntries / 16)
             return index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
+        case .addresses(let kind, let times): return candidates(for: .any(times.keys.map { .address(kind, $0) }))
+        case .any(let keys): return Set(keys.flatMap { candidates(for: $0) }).sorted()
         }
     }
 

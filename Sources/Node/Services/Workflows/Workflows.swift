@@ -69,8 +69,6 @@ package struct Workflows: Service {
     var agendas: [Name: Agenda] = [:]
     /// The executions that have changed during a partition, until their conflicts are reported.
     var unreported: Set<Name> = []
-    /// Those of them in which a merge has overruled an ending.
-    var unreportedEndings: Set<Name> = []
     /// The changes that `Tasks` has not taken yet.
     var taskChanges = SourceChanges()
     var listeners = Listeners()
@@ -528,14 +526,14 @@ package struct Workflows: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        switch occurrence {
         // The report after a partition needs all parts.
-        if case .membersChanged = occurrence { cache.widenChanges() }
-        if case .stored(.execution, let key) = occurrence { tx.wake(Self.callEnded(of: key)) }
-        if case .historyCopied = occurrence { for key in archivedWaits.restart() { recheckWaits(of: key) } }
-        if case .archiveSearched(let page, let ticket) = occurrence,
-            let key = archivedWaits.receive(page, ticket: ticket, now: tx.now)
-        {
-            recheckWaits(of: key)
+        case .membersChanged: cache.widenChanges()
+        case .stored(.execution, let key): tx.wake(Self.callEnded(of: key))
+        case .historyCopied, .peerArchivesChanged: for key in archivedWaits.restart() { recheckWaits(of: key) }
+        case .archiveSearched(let page, let ticket):
+            if let key = archivedWaits.receive(page, ticket: ticket, now: tx.now) { recheckWaits(of: key) }
+        default: break
         }
     }
 

@@ -23,6 +23,8 @@ package struct ArchiveQuery: Hashable, Sendable {
     let start: HybridTimestamp?
     let isAscending: Bool
     let most: Int
+    /// The entries to skip.
+    package var seen = VersionVector()
 
     /// A search for the newest events before a stamp.
     package init(_ key: SearchKey, before: HybridTimestamp?, most: Int) {
@@ -33,6 +35,11 @@ package struct ArchiveQuery: Hashable, Sendable {
     package init(_ key: SearchKey, after: HybridTimestamp, most: Int) {
         (self.key, start, isAscending, self.most) = (key, after, true, most)
     }
+
+    func matches(_ event: ArchivedEvent) -> Bool { event.name.sequence > seen[event.name.log] && event.matches(key) }
+
+    /// Whether the search reaches `a` before `b`.
+    func isOrdered(_ a: HybridTimestamp, _ b: HybridTimestamp) -> Bool { isAscending ? a < b : b < a }
 }
 
 /// The events that one read has found, in the order of the search.
@@ -116,6 +123,8 @@ package struct ArchiveResult: Sendable {
         case maintained(hasMore: Bool)
         /// The job had no effect, and may be repeated.
         case failed(String)
+
+        var page: ArchivePage? { if case .page(let page) = self { page } else { nil } }
     }
 
     package let ticket: UInt64
