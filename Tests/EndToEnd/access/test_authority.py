@@ -143,7 +143,6 @@ def test_login_accepts_a_tenants_token(edge, tmp_path):
 
 def test_a_holder_of_the_key_cannot_sign_for_public_sites(machines, tmp_path):
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,{ADDRESS}:{PORT}", "--host", "com")
-    poll(node.members, 10, "the node serves")
     authority = tmp_path / "authority.pem"
     authority.write_text(served_authority())
 
@@ -161,7 +160,6 @@ def test_a_holder_of_the_key_cannot_sign_for_public_sites(machines, tmp_path):
 def test_private_names_are_certified_and_public_ones_reported(machines):
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,{ADDRESS}:{PORT}", "--host", "box,box.lan,api.provider.example,8.8.8.8",
                     "--public-url", "https://front/hypha")
-    poll(node.members, 10, "the node serves")
     authority = served_authority()
     assert [name for name in (ADDRESS, "127.0.0.1", "localhost", "box", "box.lan", "front") if not is_valid(authority, name)] == []
     assert not is_valid(authority, "api.provider.example") and not is_valid(authority, "8.8.8.8")

@@ -65,6 +65,8 @@ def test_a_cross_origin_page_cannot_read_write_or_consume(tmp_path, place):
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "index.html").write_text("<!doctype html><title>evil</title>")
     try:
+        if place == "lan":
+            node.found()
         poll(lambda: node.get("/health").status_code == 200, 20, "it serves")
         jobs, group = topic(), "workers"
         # The group exists, its consumer has left, and a job waits in it.

@@ -16,7 +16,7 @@ from websockets.sync.client import connect
 
 from support import netns
 from support.cluster import clean_environment, hypha_binary, poll
-from support.machines import Machine
+from support.machines import Machine, wait_healthy
 from support.workload import Agent
 
 SECRET_WORD = "rhododendron"
@@ -56,11 +56,11 @@ class Wire:
 
 def three(machines) -> list[Machine]:
     first = machines(0, "--lan")
-    poll(lambda: (first.data / "keys").exists(), 10, "a key was made")
     key = first.operate("key", "show").strip()
     found = [first] + [machines(i, "--lan", "--join", first.address, key=key) for i in (1, 2)]
     for machine in found:
         poll(lambda: machine.sees(*found), 20, f"{machine.name} sees all\n{machine.log(20)}")
+    wait_healthy(*found)
     return found
 
 
@@ -105,7 +105,6 @@ def test_two_commands_create_a_cluster_with_encrypted_traffic(machines):
 
 def test_the_key_is_typed_without_being_shown(machines, lan_hosts, tmp_path):
     first = machines(0, "--lan")
-    poll(lambda: (first.data / "keys").exists(), 10, "a key was made")
     assert oct(os.stat(first.data / "keys").st_mode)[-3:] == "600"
     key = first.operate("key", "show").strip()
     pid, terminal = pty.fork()
@@ -141,7 +140,6 @@ def test_clients_get_no_loopback_addresses_of_other_nodes(machines, lan_hosts):
 
 def test_nodes_in_one_network_find_each_other(machines):
     first = machines(0, "--lan")
-    poll(lambda: (first.data / "keys").exists(), 10, "a key was made")
     second = machines(1, "--lan", key=first.operate("key", "show").strip())
     poll(lambda: first.sees(first, second) and second.sees(first, second), 20, "found without --join")
     found = {first.members()["m1"]["found"], second.members()["m0"]["found"]}

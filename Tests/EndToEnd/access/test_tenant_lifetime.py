@@ -1,6 +1,7 @@
 """A tenant's tokens and data end with its removal, and survive a backup."""
 
 import json
+import shutil
 import socket
 import time
 
@@ -89,9 +90,18 @@ def test_a_backup_restores_the_tenants(acme_cluster, tmp_path):
     for each in acme_cluster:
         each.end()
     node.data.rename(tmp_path / "lost")
-    succeeded(data_command("restore", tmp_path / "backup", node.data))
+    succeeded(data_command("restore", "--new-cluster", tmp_path / "backup", node.data))
     node.start()
     poll(lambda: node.alive() and status(node, token) == 200, 30, "the restored node has the tenant's token and data")
+
+    for each in acme_cluster.nodes[1:]:
+        shutil.rmtree(each.data)
+        each.start()
+    acme_cluster.wait_ready()
+    assert [status(each, token) for each in acme_cluster] == [200] * 3
+    store(acme_cluster, "new")
+    poll(lambda: fetch(node, "PUT", "/api/context/plans/new?ack=majority", token, None, {"value": 2})[0] == 200, 20,
+         "the tenant has a majority")
 
 
 def test_damage_in_a_tenants_directory_is_found(acme_cluster, tmp_path):

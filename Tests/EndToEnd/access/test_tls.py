@@ -121,7 +121,6 @@ def test_a_renewed_certificate_is_picked_up_and_ends_no_connection(machines, tmp
     shutil.copy(old[1], made)
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,198.18.0.1:{PORT}", "--tls-cert", str(made), "--tls-key",
                     str(key), "--network-anonymous", "reader")
-    poll(lambda: node.members(), 10, "the node serves")
     context = ssl.create_default_context(cafile=old[1])
     with connect(f"wss://198.18.0.1:{PORT}/ws", ssl=context, proxy=None) as client:
         client.send(json.dumps({"type": "ping"}))
@@ -143,7 +142,6 @@ def test_an_invalid_certificate_changes_nothing(machines, tmp_path):
     shutil.copy(old_key, key)
     shutil.copy(old, made)
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,198.18.0.1:{PORT}", "--tls-cert", str(made), "--tls-key", str(key))
-    poll(lambda: node.members(), 10, "the node serves")
     rsa, sealed = tmp_path / "rsa.key", tmp_path / "sealed.key"
     subprocess.run(["openssl", "genrsa", "-out", rsa, "2048"], check=True, capture_output=True)
     subprocess.run(["openssl", "ec", "-in", old_key, "-aes256", "-passout", "pass:x", "-out", sealed], check=True, capture_output=True)

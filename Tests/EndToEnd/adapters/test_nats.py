@@ -87,9 +87,11 @@ def test_an_event_cannot_pose_as_a_message_from_another_source(node):
 
 
 def test_a_restarted_node_does_not_deliver_old_messages_again(make_cluster):
-    cluster = with_nats(make_cluster(2)).start()
-    Wire(cluster[0].nats).exchange("PUB old 1\r\n1\r\n")
+    """The node serves a client before it reads the message that it has missed."""
+    cluster = with_nats(make_cluster(2, durable=True)).start()
     cluster[1].kill()
+    Wire(cluster[0].nats).exchange("PUB old 1\r\n1\r\n")
+    poll(lambda: cluster[0].get("/api/events/topic/old").json(), 10, "the message is stored")
     cluster[0].child.send_signal(signal.SIGSTOP)
     try:
         cluster[1].start()

@@ -200,7 +200,7 @@ def test_an_unknown_route_is_not_found(one, path):
 
 @pytest.mark.parametrize("method, path, allowed", [
     ("DELETE", "/api/events", {"GET", "POST"}), ("PUT", "/api/events", {"GET", "POST"}),
-    ("POST", "/api/signals", {"GET"}), ("POST", "/health", {"GET"}), ("PATCH", "/api/cluster", {"GET"}),
+    ("POST", "/api/signals", {"GET"}), ("POST", "/health", {"GET"}), ("PATCH", "/api/cluster", {"GET", "POST"}),
     ("PUT", f"/api/events/{uuid.UUID(int=1)}", {"GET", "DELETE"}), ("BREW", "/api/events", {"GET", "POST"}),
     ("GET", f"/api/graph/nodes/{uuid.UUID(int=1)}/edges", {"POST"}), ("POST", "/ws", {"GET"}),
 ])

@@ -55,6 +55,7 @@ class Walker:
 def test_every_operation_responds_as_the_reference_specifies(three, make_cluster, tmp_path, gateways, providers):
     walk = Walker(three)
     ada, bob = (f"{name}/{uuid.uuid4().hex[:8]}" for name in ("ada", "bob"))
+    founding(walk, make_cluster)
     events(walk)
     retention(walk)
     graph(walk)
@@ -88,6 +89,13 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     quarantine(walk, make_cluster)
     described = {(method.upper(), path) for path, methods in walk.document["paths"].items() for method in methods}
     assert described - walk.walked == ENDLESS
+
+
+def founding(walk, make_cluster):
+    node = make_cluster(1, extra=("--cluster-size", "3"))[0].start()
+    poll(lambda: node.status() == "joining", 20, "the node waits for its cluster")
+    walk("POST", "/api/cluster", at=node)
+    walk.clocks.clear()
 
 
 def retention(walk):
@@ -261,7 +269,7 @@ def identity(walk):
 def members(walk, three):
     """Removes a dead node from the member list."""
     dead, there = three.add(), three[0]
-    dead.start()
+    poll(dead.start().alive, 30, f"{dead.name} has joined")
     for state in "alive", "dead":
         if state == "dead":
             dead.kill()

@@ -20,7 +20,7 @@ from support.commands import hypha, succeeded
 from support.events import event
 from support.rawsocket import CLOSE, WebSocketWire
 
-COMMANDS = ["serve", "cluster", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
+COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
             "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups",
             "context", "messages", "health", "demo", "token create", "token list",
             "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",

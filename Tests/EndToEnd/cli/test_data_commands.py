@@ -117,24 +117,20 @@ def test_a_backup_of_a_running_node_has_every_acknowledged_write(make_cluster, t
     succeeded(data_command("restore", backup, restored))
     assert contents(backup) == kept, "the backup stays as it is"
 
-    # Stop the other nodes first, so that the restored node's data can come only from the backup.
+    # The other nodes refuse a new cluster, so its data can come only from the backup.
     replicas = {replica(peer) for peer in cluster}
-    for peer in cluster:
-        peer.kill()
-    alone = make_cluster(1, data=lambda index: restored).start()[0]
+    succeeded(data_command("restore", "--new-cluster", backup, tmp_path / "alone"))
+    alone = make_cluster(1, data=lambda index: tmp_path / "alone").start()[0]
     stored = {event["id"]: event for event in alone.events()}
     check_kept(before, stored)
     assert replica(alone) not in replicas
-    late = fill(alone, 5, "late")
     alone.end()
-    for peer in cluster:
-        peer.start()
-    cluster.wait_ready(30)
 
     added = cluster.add(data=restored)
     added.start()
     cluster.wait_ready(30)
-    late |= fill(added, 10, "joined") | fill(node, 10, "original")
+    assert replica(added) not in replicas
+    late = fill(added, 10, "joined") | fill(node, 10, "original")
     expected = writers.acknowledged.keys() | late.keys()
 
     def agree():

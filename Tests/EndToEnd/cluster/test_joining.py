@@ -19,7 +19,7 @@ def lone(folder: Path, name: str, join: list[str], *extra: str, wrap=(), **optio
 
 
 def joined(node: Node) -> bool:
-    return node.get("/health").json()["joined"]
+    return node.status() != "joining"
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def started():
     def start(node: Node) -> Node:
         nodes.append(node)
         node.start()
-        poll(lambda: node.get("/health").status_code == 200, 20, f"{node.name} serves")
+        poll(node.status, 20, f"{node.name} responds")
         return node
 
     yield start
@@ -106,10 +106,11 @@ def test_clients_receive_reachable_addresses(started, tmp_path):
         node.host, node.url = LOOPBACK, f"http://{LOOPBACK}:{node.http}"
         return started(node)
 
-    first = everywhere("first", [])
+    first = everywhere("first", []).found()
     gossip = f"{LOOPBACK}:{first.gossip}"
     second = everywhere("second", [gossip])
     named = started(lone(tmp_path, "named", [gossip], "--public-url", "https://hypha.example/n3/"))
+    poll(lambda: second.alive() and named.alive(), 20, "both have joined")
     members = poll(lambda: len(found := first.get("/api/cluster").json()["members"]) == 3 and found, 20, "three members")
     assert {m["name"]: m.get("url") for m in members} == {
         "first": first.url, "second": second.url, "named": "https://hypha.example/n3"}

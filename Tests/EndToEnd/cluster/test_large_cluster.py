@@ -37,6 +37,7 @@ def many(tmp_path):
         try:
             for node in cluster:
                 node.start()
+            cluster[0].found()
             yield cluster, hosts
         finally:
             cluster.stop()
@@ -57,6 +58,7 @@ def test_the_halves_of_a_large_cluster_converge(many):
     began = time.monotonic()
     poll(lambda: set(on_all(cluster, Node.reachable)) == {NODES}, PATIENCE, f"all {NODES} nodes see each other", every=0.5)
     together = time.monotonic() - began
+    poll(lambda: all(on_all(cluster, Node.alive)), PATIENCE, "all nodes serve", every=0.5)
     with EventStream(last, {"topic": "work"}, agent="far", group="workers") as stream:
         stream.next("subscribed")
         poll(lambda: places(first, "far") == [(last.name, "stream")], 10, "the first node lists the session at the last node")

@@ -66,19 +66,6 @@ def test_a_lone_node_never_becomes_a_majority(world):
     assert laptop.post("/api/events?ack=majority", bus("jobs")).status_code != 201
 
 
-def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
-    (first,) = world.launch("first")
-    new = world.machine("new")
-    world.cut([first], [new])
-    new.start()
-    call(new, "PUT", "/api/agents/ada", {})
-    call(new, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
-    new.kill()
-    new.start()
-    assert call(new, "GET", "/api/tasks/t1")["status"] == "open"
-    assert new.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
-
-
 @pytest.mark.soak
 def test_new_nodes_beside_a_cut_off_node_are_no_majority(world):
     # New nodes join through the first one.
@@ -265,7 +252,7 @@ def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_dis
     assert call(full, "GET", "/api/cluster")["name"] == "full"
 
 
-def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world, tmp_path):
+def test_a_lone_nodes_backup_takes_over_its_vote_and_its_share_under_another_name(world, tmp_path):
     a, = world.launch("a")
     for agent in "ada", "bob":
         call(a, "PUT", f"/api/agents/{agent}", {})
@@ -279,11 +266,8 @@ def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world
     copy.start()
 
     transfer = {"to": "bob", "amount": 100}
-    assert respond(copy, "POST", "/api/accounts/ada/transfers", transfer).status_code == 409
-    assert roles(copy) == {"a": "voter", "copy": "pending"}
-    assert "100 credits of 1 account are held by a" in hypha("members", "--node", copy.url)
-    hypha("members", "remove", "a", "--force", "--node", copy.url)
     poll(lambda: copy.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the share and the vote")
+    assert [name for name, role in roles(copy).items() if role != "none"] == ["copy"]
 
 
 @pytest.mark.parametrize("is_off", [False, True], ids=["running", "off"])
@@ -367,6 +351,11 @@ def test_a_restored_node_that_has_not_met_its_cluster_spends_nothing(world, tmp_
     world.cut([a], [b])
     a.command += ["--join", b.gossip_address]
     a.start()
-    settle([a])
-    poll(lambda: a.metric("hypha_retired_logs") > 0, 20, "the old id is known to have ended")
+    poll(a.status, 20, "it responds")
+    world.elapse(HOUR)
+    assert a.status() == "joining"
+    assert a.post("/api/accounts/ada/transfers", {"to": "bob", "amount": 100}).status_code == 503
+
+    world.heal()
+    settle([a, b])
     assert respond(a, "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 100}).status_code == 409

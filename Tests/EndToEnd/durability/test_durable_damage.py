@@ -377,7 +377,7 @@ def test_a_directory_of_version_0_1_is_refused_unchanged(alone):
         overwrite(path, 0, preamble + struct.pack("<I", crc32c(preamble)))
     before = {path.name: path.read_bytes() for path in files(alone.data)}
     text = refused(alone)
-    assert "Hypha 0.1.0" in text and "--data" in text
+    assert "an earlier Hypha" in text and "--data" in text
     assert {path.name: path.read_bytes() for path in files(alone.data)} == before
 
 

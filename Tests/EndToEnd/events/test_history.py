@@ -228,10 +228,10 @@ def test_a_new_node_copies_the_history_and_then_serves_it_alone(make_cluster):
     wait_for_eviction(first)
 
     added = cluster.add(data=cluster.directory / "added.data").start()
-    cluster.wait_ready()
     assert call(added, "GET", "/api/context/global/goal")["value"] == "ship"
     # While the node copies, a resume gets 503 and never a gap.
     sent += expect_replay(added, "orders", cursor, sent)
+    cluster.wait_ready(PATIENCE_S)
     eventually(lambda: added.metric("hypha_archive_missing_entries"), 0, "the new node has all history")
     assert added.metric("hypha_archive_copied_total") > 0
 

@@ -575,8 +575,7 @@ def test_a_browser_can_retry_a_stream_that_is_not_ready(make_cluster):
     """An EventSource never reconnects after a status other than 200."""
     cluster = make_cluster(1, durable=True, extra=["--join", "127.0.0.1:9"])
     node = cluster[0]
-    node.start()
-    poll(lambda: node.get("/health").status_code == 200, 20, "it serves")
+    node.start().found()
     for _ in range(200):
         node.emit(bus("a", data="y" * 200))
     node.kill()

@@ -235,6 +235,16 @@ class Node(Process):
         """Whether the process is running and /health returns 200."""
         return self.running and self.get("/health", timeout=5).status_code == 200
 
+    def status(self) -> str:
+        return self.get("/health", timeout=5).json()["status"]
+
+    def found(self) -> "Node":
+        """Founds a cluster at this node, as `hypha init` does, and waits until the node serves."""
+        reply = poll(lambda: [self.request("POST", "/api/cluster")], 20, f"{self.name} responds")[0]
+        assert reply.status_code == 201, f"{self.name} returned {reply.status_code} {reply.text!r}"
+        poll(self.alive, 20, f"{self.name} serves")
+        return self
+
 
 def close_sessions(nodes):
     """Closes the test's keep-alive connections. Otherwise a node would wait two seconds for them at shutdown."""
@@ -262,6 +272,9 @@ class Cluster:
         ports = [(free_ports(1), free_ports(1)) for _ in hosts]
         gossip = [f"{host}:{port[1]}" for host, port in zip(gossip_hosts, ports)]
         self.directory, self.profile, self.extra = directory, profile, extra
+        planned = int(extra[extra.index("--cluster-size") + 1]) if "--cluster-size" in extra else 1
+        # Empty nodes found a cluster by themselves on the loopback, or when all of a larger `--cluster-size` have met.
+        self.needs_founding = size < planned if planned > 1 else any(host != LOOPBACK for host in gossip_hosts)
         self.nodes = [
             Node(f"n{i + 1}", hosts[i], *ports[i], [a for a in gossip if a != gossip[i]], profile, directory, extra,
                  wrap(i), gossip_hosts[i], data(i))
@@ -292,6 +305,9 @@ class Cluster:
     def start(self, seconds: float = 20) -> "Cluster":
         for node in self.nodes:
             node.start()
+        if self.needs_founding:
+            self.nodes[0].found()
+            self.needs_founding = False
         self.wait_ready(seconds)
         return self
 

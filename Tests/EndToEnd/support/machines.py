@@ -5,6 +5,7 @@ import signal
 import subprocess
 
 import pytest
+import requests
 
 from support import netns
 from support.cluster import Process, clean_environment, hypha_binary, poll
@@ -14,7 +15,7 @@ class Machine(Process):
     """A host whose node serves clients only on its loopback. Commands run in the same namespace."""
 
     def __init__(self, hosts, index: int, directory, *arguments: str, key: str | None = None):
-        self.wrap, self.data = hosts.on(index), directory / f"m{index}"
+        self.namespace, self.wrap, self.data = hosts.names[index], hosts.on(index), directory / f"m{index}"
         self.key, self.address = key, hosts.peer_addresses[index]
         command = [*self.wrap, hypha_binary(), "serve", "--name", f"m{index}", "--profile", "fast",
                    "--data", str(self.data), *arguments]
@@ -36,6 +37,20 @@ class Machine(Process):
     def operate(self, *arguments: str) -> str:
         return self.hypha(*arguments, "--data", str(self.data))
 
+    def request(self, method: str, path: str, **options) -> requests.Response:
+        with netns.inside(self.namespace), requests.Session() as session:
+            session.trust_env = False
+            return session.request(method, f"http://127.0.0.1:5000{path}", timeout=20, **options)
+
+    def health(self) -> dict:
+        return self.request("GET", "/health").json()
+
+    def found(self):
+        """Runs `hypha init` as soon as the node responds, and waits until it serves."""
+        poll(self.health, 20, f"{self.name} responds")
+        self.operate("init")
+        wait_healthy(self)
+
     def members(self) -> dict[str, dict]:
         try:
             cluster = json.loads(self.hypha("members", "--json"))
@@ -47,9 +62,13 @@ class Machine(Process):
         return set(self.members()) == {machine.name for machine in machines}
 
     def metric(self, name: str) -> float:
-        text = subprocess.run([*self.wrap, "curl", "-s", "http://127.0.0.1:5000/metrics"], capture_output=True,
-                              text=True, timeout=20).stdout
+        text = self.request("GET", "/metrics").text
         return sum(float(line.split()[-1]) for line in text.splitlines() if line.startswith(name))
+
+
+def wait_healthy(*machines: Machine):
+    for machine in machines:
+        poll(lambda: machine.health()["status"] == "ok", 20, f"{machine.name} serves")
 
 
 @pytest.fixture
@@ -63,12 +82,18 @@ def lan_hosts():
 
 @pytest.fixture
 def machines(lan_hosts, tmp_path):
-    """Makes machines that end with the test: `machines(0, "--lan")`."""
+    """Makes machines that end with the test: `machines(0, "--lan")`.
+
+    A machine without a key, `--join` and `--cluster-size` is the first of its cluster, and gets `hypha init`.
+    """
     made = []
 
     def make(index: int, *arguments: str, key: str | None = None) -> Machine:
         made.append(Machine(lan_hosts, index, tmp_path, *arguments, key=key))
-        return made[-1].start()
+        machine = made[-1].start()
+        if not key and not {"--join", "--cluster-size"} & set(arguments):
+            machine.found()
+        return machine
 
     yield make
     for machine in made:
@@ -88,7 +113,6 @@ def edge(machines):
     address = f"198.18.0.1:{PORT}"
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,{address}", "--nats", "198.18.0.1:4222")
     node.url = f"https://{address}"
-    poll(lambda: node.members(), 10, "the node serves")
     return node
 
 

@@ -115,6 +115,8 @@ class World(Cluster):
     def launch(self, names: str, *extra: str, durable: bool = True) -> list[Node]:
         """Starts a node for each name, and waits until they have met."""
         nodes = [self.machine(name, *extra, durable=durable).start() for name in names.split()]
+        if self.hosts and nodes[0] is self.nodes[0]:
+            nodes[0].found()
         settle(nodes)
         return nodes
 

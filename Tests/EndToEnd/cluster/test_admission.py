@@ -1,0 +1,125 @@
+"""A new or wiped node serves only once it has the cluster's state, and is healthy only once it has all data."""
+
+import shutil
+
+import pytest
+from websockets.exceptions import InvalidStatus
+from websockets.sync.client import connect
+
+from support import nats_wire
+from support.access import fetch
+from support.callers import paused
+from support.cluster import poll
+from support.durable import replica
+from support.history import PATIENCE_S, SMALL_LOG, create_group, publish
+from support.readers import EventStream
+from support.retention import consume
+from support.tenants import in_acme, store
+from support.world import HOUR, call, settle
+
+SETTINGS = "/api/context/global/settings"
+
+
+def replace(node):
+    """Restarts a node with an empty data directory, and returns at the first moment that it is healthy."""
+    node.end()
+    shutil.rmtree(node.data)
+    poll(node.start().alive, PATIENCE_S, f"{node.name} is healthy", every=0.002)
+
+
+def test_a_node_that_has_not_reached_its_cluster_serves_nothing_also_after_a_restart(world):
+    a, b = world.launch("a b")
+    call(a, "PUT", f"{SETTINGS}?ack=2", {"value": "precious"})
+    new = world.machine("new")
+    world.cut([a, b], [new])
+    for _ in range(2):
+        poll(new.start().status, 20, "it responds")
+        world.elapse(HOUR)
+        health = new.get("/health")
+        assert (health.status_code, health.json()["status"], health.json()["mode"]) == (503, "joining", "joining")
+        assert new.metric("hypha_joined") == 0
+        assert new.get(SETTINGS).status_code == 503
+        assert new.request("PUT", SETTINGS, json={"value": "defaults"}, headers={"If-None-Match": "*"}).status_code == 503
+        new.kill()
+
+    world.heal()
+    new.start()
+    assert poll(lambda: call(new, "GET", SETTINGS), 20, "it has joined")["value"] == "precious"
+
+
+def test_a_joining_node_does_not_call_a_valid_token_invalid(secured):
+    """Clients fail over after a 503, but give up after a 401."""
+    cluster = secured()
+    token = cluster.client("ada").headers
+    [new] = nats_wire.with_nats([cluster.add()])
+    with paused(cluster[0]):
+        assert poll(new.start().status, 20, "it responds") == "joining"
+        refused = new.get("/api/events", headers=token)
+        assert (refused.status_code, refused.json()["code"]) == (503, "catching_up")
+        with pytest.raises(InvalidStatus) as upgrade:
+            connect(new.ws_url, additional_headers=token, proxy=None)
+        assert upgrade.value.response.status_code == 503
+        # An EventSource would not reconnect after a 503.
+        with EventStream(new, headers=[f"Authorization: {token['Authorization']}"]) as stream:
+            assert stream.head.status == 200 and "event: unavailable" in stream.block()
+        error = nats_wire.Wire(new.nats, nats_wire.token(token)).exchange("")
+        assert error.startswith(b"-ERR") and b"Authorization" not in error and b"Authentication" not in error, error
+    poll(new.alive, 20, "it has joined")
+    assert new.get("/api/events", headers=token).status_code == 200
+
+
+def test_a_backlog_on_disk_survives_replacing_each_node_as_soon_as_the_last_is_healthy(make_cluster):
+    cluster = make_cluster(3, durable=True, extra=SMALL_LOG).start()
+    create_group(cluster[0], "builders", "jobs")
+    settle(cluster.nodes)
+    jobs = publish(cluster[0], "jobs", 1_000, size=8_000, copies=3)
+    for node in cluster:
+        poll(lambda: node.metric("hypha_spilled_total") > 500, PATIENCE_S, f"{node.name} has moved the backlog to its disk")
+
+    for node in cluster:
+        replace(node)
+        assert node.metric("hypha_archive_missing_pending_entries") == 0 == node.metric("hypha_copying")
+    settle(cluster.nodes)
+    assert sorted(consume(cluster[0], "builders", "jobs", len(jobs))) == sorted(jobs)
+
+
+def test_a_start_without_the_data_directory_does_not_replace_the_voter(world):
+    a, b, _ = nodes = world.launch("a b c")
+    poll(lambda: [m["roster"] for m in call(a, "GET", "/api/cluster")["members"]] == ["voter"] * 3, 20, "all three vote")
+    voter, command = replica(b), b.command
+
+    def roles() -> dict[str, str]:
+        return {m["replica"]: m["roster"] for m in call(a, "GET", "/api/cluster")["members"] if m["name"] == "b"}
+
+    b.end()
+    b.command = [word for word in command if word not in ("--data", str(b.data))]
+    b.start()
+    settle(nodes)
+    poll(lambda: roles() == {voter: "voter", replica(b): "nonvoter"}, 20, "the member with the disk keeps its vote")
+
+    b.end()
+    b.command = command
+    b.start()
+    settle(nodes)
+    assert replica(b) == voter and roles()[voter] == "voter"
+
+
+def test_a_replaced_node_is_healthy_only_once_it_has_the_tenants_data(acme_cluster):
+    store(acme_cluster, "old")
+    for node in acme_cluster:
+        replace(node)
+        assert fetch(node, "GET", "/api/context/plans/old", in_acme(node))[0] == 200
+    store(acme_cluster, "new")
+
+
+def test_a_tenant_is_created_while_a_node_is_down(secured):
+    cluster = secured(3, durable=True)
+    cluster[2].kill()
+    cluster.tenant("acme")
+    store(cluster, "plan", copies=2)
+    assert cluster[0].alive() and cluster[1].alive()
+
+    cluster[2].start()
+    poll(lambda: fetch(cluster[2], "GET", "/api/context/plans/plan", in_acme(cluster[2]))[0] == 200, 20, "it has the tenant")
+    cluster.wait_ready()
+    store(cluster, "later")
