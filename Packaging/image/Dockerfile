@@ -1,5 +1,8 @@
 # An image with the program and nothing else, from the archive that Packaging/build.sh makes beside it:
 #   docker build -t hypha -f Packaging/image/Dockerfile .build/packages
+# A single container waits until you found its cluster, once for each new volume:
+#   docker run -d --name hypha -p 127.0.0.1:5000:5000 -v hypha:/data -e HYPHA_INSECURE=true hypha
+#   docker exec hypha hypha init
 FROM debian:12-slim AS unpacked
 ADD hypha-*-linux-*.tar.xz /
 RUN mv /hypha-* /hypha && mkdir /data

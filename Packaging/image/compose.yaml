@@ -6,6 +6,7 @@ x-node: &node
   stop_grace_period: 15s
   environment: &settings
     HYPHA_JOIN: hypha-1:7946,hypha-2:7946,hypha-3:7946
+    # The nodes found their cluster when all three have met.
     HYPHA_CLUSTER_SIZE: "3"
     # Any client that reaches a port has full access, so the ports below are published only to this machine.
     HYPHA_INSECURE: "true"

@@ -40,7 +40,11 @@ metadata:
 spec:
   serviceName: hypha-nodes
   replicas: 3
+  # No pod is ready before all three have met and founded the cluster, so they must start together.
   podManagementPolicy: Parallel
+  # An update stops the next pod only after the last has been ready for this long. A ready pod has all data.
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: 10
   selector:
     matchLabels: {app: hypha}
   template:
@@ -74,7 +78,7 @@ spec:
             - {name: http, containerPort: 5000}
             - {name: gossip, containerPort: 7946}
             - {name: gossip-udp, containerPort: 7946, protocol: UDP}
-          # Liveness only checks that the node responds, because a node that copies the state must not be restarted.
+          # Liveness only checks that the node responds, because a node that is joining or copying must not be restarted.
           readinessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 5

@@ -12,6 +12,7 @@ tests:
       - {series: 'hypha_peers_alive{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_peers_linked{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_joined{job="hypha", instance="a"}', values: '1x30'}
+      - {series: 'hypha_copying{job="hypha", instance="a"}', values: '0x5 1x10 0x15'}
       - {series: 'hypha_steps_waiting_since_seconds{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_journal_has_room{job="hypha", instance="a"}', values: '1x30'}
       - {series: 'hypha_disk_busy_seconds{job="hypha", instance="a"}', values: '0.01x30'}
@@ -38,6 +39,7 @@ tests:
       - {series: 'hypha_peers_alive{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_peers_linked{job="hypha", instance="a"}', values: '1x30'}
       - {series: 'hypha_joined{job="hypha", instance="a"}', values: '0x30'}
+      - {series: 'hypha_copying{job="hypha", instance="a"}', values: '1x30'}
       - {series: 'hypha_journal_has_room{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_disk_busy_seconds{job="hypha", instance="a"}', values: '6x30'}
       - {series: 'hypha_peer_unread_entries{job="hypha", instance="a", peer="b"}', values: '9000+1000x30'}
@@ -68,6 +70,7 @@ tests:
           - {labels: '{alertname="HyphaParted"}', value: 1}
           - {labels: '{alertname="HyphaNotLinked"}', value: 1}
           - {labels: '{alertname="HyphaNotJoined"}', value: 1}
+          - {labels: '{alertname="HyphaStillCopying"}', value: 1}
           - {labels: '{alertname="HyphaDiskFull"}', value: 1}
           - {labels: '{alertname="HyphaDiskHangs"}', value: 1}
           - {labels: '{alertname="HyphaPeerBehind"}', value: 1}

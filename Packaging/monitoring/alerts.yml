@@ -29,8 +29,15 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} is not in touch with the cluster that it is to join"
-          description: "Its log says why, and so does the log of the node that it asks."
+          summary: "{{ $labels.instance }} has not joined its cluster"
+          description: "Its /health and its log give the reason, and so does the log of the node that --join names."
+      - alert: HyphaStillCopying
+        expr: hypha_copying == 1
+        for: 20m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} is still copying the cluster's history, and does not vote"
+          description: "Stop no other node. If the progress in `hypha members` does not rise, start or remove the absent member."
       - alert: HyphaDiskFull
         expr: hypha_journal_has_room == 0
         labels: {severity: page}

@@ -83,6 +83,7 @@ extension Engine {
             "insecure", "1 if other machines can reach the node without authentication.",
             settings.isInsecure ? 1 : 0)
         out.gauge("joined", "1 if the node has reached the cluster that it is configured to join.", hasJoined ? 1 : 0)
+        out.gauge("copying", "1 while a new node copies the archive.", isIn(.copying) ? 1 : 0)
         out.gauge("clock_skews", "Linked peers whose clocks differ by more than --max-skew.", cluster.skews.count)
         out.counter("documents_malformed_total", "Malformed document writes from peers.", counters.malformedPuts)
         out.counter(
