@@ -10,6 +10,7 @@ import gc
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -191,6 +192,20 @@ class Node(Process):
     def end(self):
         close_sessions([self])
         super().end()
+
+    def join(self, nodes) -> "Node":
+        """Sets `--join` to the other nodes in `nodes`, for the next start. Without any, it removes the flag."""
+        if "--join" in self.command:
+            at = self.command.index("--join")
+            del self.command[at : at + 2]
+        if others := [node.gossip_address for node in nodes if node is not self]:
+            self.command += ["--join", ",".join(others)]
+        return self
+
+    def wipe(self):
+        """Deletes the data directory of a stopped node."""
+        assert not self.running, f"{self.name} is still running"
+        shutil.rmtree(self.data)
 
     def request(self, method: str, path: str, **options) -> requests.Response:
         return self.session.request(method, self.url + path, **{"timeout": 20, **options})

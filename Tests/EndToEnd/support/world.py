@@ -1,9 +1,11 @@
 """Partitions and the passing of days for nodes on the loopback, without root.
 
 A preloaded library moves the wall clock and the boot clock of all nodes forward together, as if the time had passed. It
-also keeps the nodes of different sides from reaching each other's gossip ports.
+can also set one node's wall clock wrong, and keep nodes from reaching each other's gossip ports. Such a cut either
+closes their connections, or drops their traffic without notifying either end.
 """
 
+import itertools
 import mmap
 import shutil
 import struct
@@ -24,38 +26,82 @@ SOURCE = r"""
 #include <errno.h>
 #include <fcntl.h>
 #include <netinet/in.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
 #include <time.h>
-/* Shared with the test. `side` is indexed by gossip port; side 0 reaches all others. */
-static volatile struct { int64_t seconds, cuts; uint8_t side[65536]; } *world;
+#include <unistd.h>
+/* Shared with the test and the other nodes. Nodes are numbered from 1. */
+static volatile struct {
+    int64_t seconds, cuts;
+    int64_t skew[256];       /* By node: the error of its wall clock, in seconds. */
+    uint8_t side[65536];     /* By gossip port. Side 0 reaches all others. */
+    uint8_t drops[256][256]; /* By sending and receiving node. */
+    uint8_t node[65536];     /* By gossip port, or by the port from which a node has connected to a peer. */
+} *world;
 static int me;
+/* By descriptor: whether the connection has lost bytes. */
+static uint8_t is_damaged[4096];
 #define REAL(name) static typeof(name) *real; if (!real) real = dlsym(RTLD_NEXT, #name)
 __attribute__((constructor)) static void begin(void) {
-    world = mmap(0, sizeof *world, PROT_READ, MAP_SHARED, open(getenv("WORLD_FILE"), O_RDONLY), 0);
+    world = mmap(0, sizeof *world, PROT_READ | PROT_WRITE, MAP_SHARED, open(getenv("WORLD_FILE"), O_RDWR), 0);
     me = atoi(getenv("WORLD_PORT"));
 }
-static int is_cut(const struct sockaddr *to) {
-    if (!to || to->sa_family != AF_INET) return 0;
-    int side = world->side[ntohs(((struct sockaddr_in *)to)->sin_port)];
-    return side && world->side[me] && side != world->side[me];
+static int port_of(const struct sockaddr *address) {
+    return address && address->sa_family == AF_INET ? ntohs(((struct sockaddr_in *)address)->sin_port) : 0;
 }
+/* The port at one end of a connection. `end` is getsockname or getpeername. */
+static int port_at(typeof(getsockname) *end, int fd) {
+    struct sockaddr_in address;
+    socklen_t size = sizeof address;
+    return end(fd, &address, &size) ? 0 : port_of((struct sockaddr *)&address);
+}
+static int is_cut(int port) {
+    return world->side[port] && world->side[me] && world->side[port] != world->side[me];
+}
+static int is_dropped(int from, int to) { return world->drops[world->node[from]][world->node[to]]; }
+static int64_t wall_shift(void) { return world->seconds + world->skew[world->node[me]]; }
 int clock_gettime(clockid_t clock, struct timespec *time) {
     REAL(clock_gettime);
     int result = real(clock, time);
-    if (world && (clock == CLOCK_REALTIME || clock == CLOCK_BOOTTIME)) time->tv_sec += world->seconds;
+    if (world && clock == CLOCK_BOOTTIME) time->tv_sec += world->seconds;
+    if (world && clock == CLOCK_REALTIME) time->tv_sec += wall_shift();
     return result;
+}
+int sem_timedwait(sem_t *semaphore, const struct timespec *end) {
+    REAL(sem_timedwait);
+    return real(semaphore, &(struct timespec){end->tv_sec - wall_shift(), end->tv_nsec});
 }
 int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
     REAL(connect);
-    return is_cut(to.__sockaddr__) ? (errno = EHOSTUNREACH, -1) : real(fd, to, size);
+    int port = port_of(to.__sockaddr__);
+    if (is_cut(port) || is_dropped(me, port) || is_dropped(port, me)) return errno = EHOSTUNREACH, -1;
+    int result = real(fd, to, size), error = errno, own = world->node[port] ? port_at(getsockname, fd) : 0;
+    if (own) world->node[own] = world->node[me];
+    return errno = error, result;
 }
 ssize_t sendto(int fd, const void *bytes, size_t count, int flags, __CONST_SOCKADDR_ARG to, socklen_t size) {
     REAL(sendto);
-    return is_cut(to.__sockaddr__) ? count : real(fd, bytes, count, flags, to, size);
+    int port = port_of(to.__sockaddr__);
+    return is_cut(port) || is_dropped(me, port) ? count : real(fd, bytes, count, flags, to, size);
+}
+/* Dropped bytes are not retransmitted, so their connection is reset at the first write after the heal. */
+ssize_t send(int fd, const void *bytes, size_t count, int flags) {
+    REAL(send);
+    if (fd >= sizeof is_damaged) return real(fd, bytes, count, flags);
+    int peer = port_at(getpeername, fd);
+    /* A client may connect from a port that a node has used before, so both ends are checked. */
+    if (is_dropped(me, peer) && world->node[port_at(getsockname, fd)]) return is_damaged[fd] = 1, count;
+    if (is_damaged[fd]) return shutdown(fd, SHUT_RDWR), errno = ECONNRESET, -1;
+    return real(fd, bytes, count, flags);
+}
+int close(int fd) {
+    REAL(close);
+    if (fd < sizeof is_damaged) is_damaged[fd] = 0;
+    return real(fd);
 }
 /* After each cut, closes the open connections that cross it. */
 int epoll_wait(int poll, struct epoll_event *events, int most, int timeout) {
@@ -64,15 +110,17 @@ int epoll_wait(int poll, struct epoll_event *events, int most, int timeout) {
     if (seen != world->cuts) {
         seen = world->cuts;
         for (int fd = 3; fd < 256; fd++) {
-            struct sockaddr_in peer;
-            socklen_t size = sizeof peer;
-            if (!getpeername(fd, &peer, &size) && is_cut((struct sockaddr *)&peer)) shutdown(fd, SHUT_RDWR);
+            if (is_cut(port_at(getpeername, fd))) shutdown(fd, SHUT_RDWR);
         }
     }
     return real(poll, events, most, timeout);
 }
 """
-SECONDS_AT, CUTS_AT, SIDES_AT, PORTS = 0, 8, 16, 65_536
+NODES, PORTS = 256, 65_536
+SECONDS_AT, CUTS_AT, SKEWS_AT = 0, 8, 16
+SIDES_AT = SKEWS_AT + 8 * NODES
+DROPS_AT = SIDES_AT + PORTS
+NODES_AT = DROPS_AT + NODES * NODES
 
 
 def compile_preload(folder: Path, name: str, source: str) -> Path:
@@ -92,15 +140,16 @@ class World(Cluster):
 
     def __init__(self, directory: Path, profile: str = "fast", hosts: Hosts | None = None):
         super().__init__(0, directory, profile)
-        self.hosts = hosts
+        self.hosts, self.numbers = hosts, itertools.count(1)
         self.library, self.file = compile_preload(directory, "world", SOURCE), directory / "world"
         with open(self.file, "w+b") as file:
-            file.truncate(SIDES_AT + PORTS)
+            file.truncate(NODES_AT + PORTS)
             self.shared = mmap.mmap(file.fileno(), 0)
 
     def machine(self, name: str, *extra: str, durable: bool = True) -> Node:
         """Adds a node that joins the first one. It is not started yet."""
         gossip = free_ports(1)
+        self.shared[NODES_AT + gossip] = next(self.numbers)
         wrap = ("env", f"LD_PRELOAD={self.library}", f"WORLD_FILE={self.file}", f"WORLD_PORT={gossip}")
         join = [node.gossip_address for node in self.nodes[:1]]
         host = gossip_host = LOOPBACK
@@ -131,13 +180,26 @@ class World(Cluster):
         for side in sides:
             settle([node for node in side if node.running])
 
+    def drop(self, senders: list[Node], receivers: list[Node]):
+        """Drops the traffic in one direction. Open connections stay open, and new ones fail in both directions."""
+        for sender, receiver in itertools.product(senders, receivers):
+            self.shared[DROPS_AT + NODES * self.number(sender) + self.number(receiver)] = 1
+
     def heal(self):
-        self.shared[SIDES_AT:] = bytes(PORTS)
+        self.shared[SIDES_AT:NODES_AT] = bytes(NODES_AT - SIDES_AT)
+
+    def skew(self, node: Node, seconds: int):
+        """Sets the error of a node's wall clock."""
+        struct.pack_into("<q", self.shared, SKEWS_AT + 8 * self.number(node), seconds)
+
+    def jump(self, seconds: int):
+        """Moves the clocks of all nodes forward, and does not wait for them."""
+        self.increase(SECONDS_AT, seconds)
 
     def elapse(self, *spans: int):
         """Lets each span of seconds pass. After each, the nodes get a second for collecting and forgetting."""
         for seconds in spans:
-            self.increase(SECONDS_AT, seconds)
+            self.jump(seconds)
             # A timer of the event loop counts real time, so a request has to wake the node.
             for _ in range(10):
                 for node in self.nodes:
@@ -148,6 +210,9 @@ class World(Cluster):
     def outlast_limits(self):
         """Lets four days pass, which is longer than nodes remember absent members and tombstones."""
         self.elapse(73 * HOUR, HOUR, 22 * HOUR)
+
+    def number(self, node: Node) -> int:
+        return self.shared[NODES_AT + node.gossip]
 
     def increase(self, offset: int, amount: int):
         struct.pack_into("<q", self.shared, offset, struct.unpack_from("<q", self.shared, offset)[0] + amount)
