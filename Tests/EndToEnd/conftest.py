@@ -26,7 +26,7 @@ SHARED = [
     "test_soorma_replicas.py", "test_soorma.py", "test_soorma_drain.py", "test_workflow_faults.py", "test_soorma_idle.py",
     "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
     "test_limit_probes.py",
-    "test_access_model.py", "test_merging.py", "test_docs.py",
+    "test_access_model.py", "test_merging.py", "test_docs.py", "test_nemesis.py",
 ]
 
 
