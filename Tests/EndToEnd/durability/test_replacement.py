@@ -89,7 +89,7 @@ class Load:
             self.accepted.add(id)
         except errors.PreconditionFailed:
             self.refused.add(id)
-        except (errors.ClusterUnreachable, errors.AckTimeout):
+        except (errors.ClusterUnreachable, errors.OutcomeUnknown, errors.AckTimeout):
             # The write may or may not have taken effect.
             pass
 

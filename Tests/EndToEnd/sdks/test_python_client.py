@@ -12,6 +12,7 @@ from hypha_cluster import AsyncClient, Client, errors
 from hypha_cluster.testing import LocalCluster, eventually
 
 from support.cluster import ROOT
+from support.world import World, call
 
 
 @pytest.fixture(scope="module")
@@ -137,6 +138,21 @@ def test_acknowledged_writes_survive_their_node_and_are_not_repeated(hypha_clust
     hypha_cluster.nodes[0].kill()
     publisher.join()
     assert sorted(event.data for event in client.history("orders")) == published == list(range(300))
+
+
+def test_a_conditional_write_is_not_repeated_if_the_response_of_its_coordinator_is_lost(tmp_path):
+    # With this profile, the nodes still consider each other alive when the request times out.
+    world = World(tmp_path, profile="lan")
+    try:
+        a, b = world.launch("a b", "--ack-timeout", "500ms")
+        world.drop([b], [a])
+        # The first key whose coordinator is b ends the loop. A second attempt there would raise PreconditionFailed.
+        with Client([a.url, b.url], ack="local") as client, pytest.raises(errors.OutcomeUnknown):
+            for number in range(40):
+                client.set_context(f"key{number}", "written", if_absent=True)
+        assert call(b, "GET", f"/api/context/global/key{number}")["value"] == "written"
+    finally:
+        world.stop()
 
 
 def test_a_client_on_the_minority_side_can_write(hypha_cluster):

@@ -128,7 +128,7 @@ struct ForwardTests {
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil)
         world.run(milliseconds: 6_000)
         let response = world.responses(0).last
-        #expect(response?.status == 503)
+        #expect(response?.status == 503 && response?.object["code"] as? String == "outcome_unknown")
         #expect(response?.message.contains("n1, the coordinator of task t, did not respond within 5000 ms") == true)
         #expect(world.metric(0, "forwards_waiting") == 0 && world.metric(0, "forward_timeouts_total") == 1)
         world.silent = []

@@ -258,6 +258,12 @@ class NoMajority(APIError):
     code = "no_majority"
 
 
+class OutcomeUnknown(APIError):
+    """The request may have taken effect, for example at a coordinator that has not responded."""
+
+    code = "outcome_unknown"
+
+
 class AckTimeout(APIError):
     """The write is stored here, but too few nodes have confirmed it."""
 

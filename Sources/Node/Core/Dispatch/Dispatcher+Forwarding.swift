@@ -91,7 +91,8 @@ extension Dispatcher {
                             return nil
                         }
                         guard entry.coordinator.failsOver else {
-                            throw NodeError.unavailable(
+                            throw NodeError(
+                                .outcomeUnknown,
                                 "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
                                     + "\(entry.coordinator.subject), but may have applied the request; retry with the "
                                     + "same id")
@@ -190,7 +191,9 @@ extension Dispatcher {
     ) {
         guard let entry = forwarded[number] else { return }
         withdraw(number, &engine, &reaction)
-        let error = NodeError.unavailable(message(engine.shownName(entry.coordinator.node), entry.coordinator.subject))
+        let error = NodeError(
+            entry.coordinator.guarantee == nil ? .outcomeUnknown : .unavailable,
+            message(engine.shownName(entry.coordinator.node), entry.coordinator.subject))
         finish(entry.job, Decision(error, entry.job.dialect), head: nil, &engine, &reaction)
     }
 

@@ -28,6 +28,8 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case catchingUp = "catching_up"
     case clockNotReached = "clock_not_reached"
     case noMajority = "no_majority"
+    /// The request may have taken effect. After `unavailable`, the SDKs repeat even a request that is not idempotent.
+    case outcomeUnknown = "outcome_unknown"
     case ackTimeout = "ack_timeout"
     case noReply = "no_reply"
     case unsupportedVersion = "unsupported_version"
@@ -57,7 +59,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .headersTooLarge: 431
         case .internalError, .unreadableValue: 500
         case .notImplemented: 501
-        case .unavailable, .catchingUp, .clockNotReached, .noMajority: 503
+        case .unavailable, .catchingUp, .clockNotReached, .noMajority, .outcomeUnknown: 503
         case .ackTimeout, .noReply: 504
         case .unsupportedVersion: 505
         case .limitReached, .diskFull, .backlogFull: 507

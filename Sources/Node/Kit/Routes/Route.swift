@@ -175,7 +175,7 @@ package struct Coordinator: Sendable {
     /// entries that the forwarding node has applied.
     package var after: VersionVector?
     /// A phrase for the error message that states the outcome if no decision arrives, such as `nothing was taken`. By
-    /// default the message warns that the request may have taken effect.
+    /// default the code is `outcome_unknown`, and the message warns that the request may have taken effect.
     package var guarantee: String?
     /// Whether the request goes to a successor if the coordinator fails to respond. If false, the client gets
     /// 503, because a successor cannot know whether the request took effect.

@@ -187,7 +187,7 @@ package struct Replies: Service {
             try arrival.event.flatMap { try Self.answer(request, from: $0, tx) } ?? replies.wait(request, tx)
         }.ifStopped { reason in
             request.failed(
-                .unavailable,
+                .outcomeUnknown,
                 "\(reason) before a reply arrived; the request stays published: repeat it at another node with the "
                     + "same id, or subscribe to response_topic")
         }
