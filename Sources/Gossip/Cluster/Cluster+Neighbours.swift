@@ -74,7 +74,7 @@ extension Cluster {
     /// In a partial mesh, chooses new random neighbours in place of lost ones, and closes links that neither end needs.
     mutating func keepNeighbours(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !mesh.isFull else { return }
-        mesh.closeUnwanted(now: now, into: &meshEffects)
+        mesh.closeUnwanted(hasLeft: { membership.member($0)?.state == .left }, now: now, into: &meshEffects)
         let wanted = Mesh.choices(members: membership.presentCount)
         var lacking = mesh.lackingNeighbours(of: wanted, now: now)
         guard lacking > 0 else { return }

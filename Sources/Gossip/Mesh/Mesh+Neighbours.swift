@@ -129,11 +129,12 @@ extension Mesh {
         purpose(of: link) == .entries || links.contains { $0.id == link && $0.theirs == .entries }
     }
 
-    /// Closes the links that neither end wants.
-    mutating func closeUnwanted(now: Instant, into effects: inout [Effect]) {
-        guard !isFull else { return }
+    /// Closes the links that neither end wants. A leaving node keeps all its links, because its last entries and its
+    /// handover still have to travel over them.
+    mutating func closeUnwanted(hasLeft: (ReplicaID) -> Bool, now: Instant, into effects: inout [Effect]) {
+        guard !isFull, !isLeaving else { return }
         for link in links
-        where link.theirs == .nothing && purpose(of: link.id) == .nothing
+        where link.theirs == .nothing && purpose(of: link.id) == .nothing && link.peer.map(hasLeft) != true
             && now.milliseconds(since: link.openedAt) >= profile.dialIntervalMs
         {
             close(link.id, now: now, into: &effects)

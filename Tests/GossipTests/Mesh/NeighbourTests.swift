@@ -82,6 +82,20 @@ struct NeighbourTests {
         }
     }
 
+    @Test("A leaving node keeps its links until its last entry has passed them")
+    func leaves() {
+        var world = Self.world()
+        let peers = (0..<Self.size).filter { world.isLinked(5, $0) }
+        world.stalled = Set(peers.map { [5, $0] })
+        _ = world.write(5, "last")
+        world.give(.leave, to: 5)
+        world.run(milliseconds: 3_000)
+        #expect(peers.allSatisfy { world.isLinked(5, $0) && world.isLinked($0, 5) })
+        world.stalled = []
+        world.run(milliseconds: 3_000)
+        #expect(world.states.allSatisfy { $0.contains("last") })
+    }
+
     // MARK: - Notices
 
     private static let key = Notices.Key(origin: ReplicaID(7), type: 16)

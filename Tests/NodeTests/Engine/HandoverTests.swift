@@ -130,6 +130,25 @@ struct HandoverTests {
         #expect(it.advance(ms: 299).isEmpty && it.advance(ms: 1) == [.completed(cyd)])
     }
 
+    @Test("In a partial mesh, a closed link to a leaving peer is no handover")
+    func closedInPartialMesh() {
+        var it = Successor.settled
+        it.expectsLinks = false
+        it.see(member(bob, .left), member(cyd))
+        it.links[bob] = nil
+        #expect(it.advance().isEmpty && it.advance(ms: Handover.responseLimitMs - 1).isEmpty)
+        #expect(it.advance(ms: 1) == [.completed(bob)])
+    }
+
+    @Test("In a partial mesh, an unlinked peer gets as much time as a response, unless a link opens")
+    func unlinkedInPartialMesh() {
+        var it = Successor(links: [:], expectsLinks: false)
+        #expect(it.see(member(bob), member(cyd)).isEmpty && it.advance(ms: Handover.responseLimitMs - 1).isEmpty)
+        it.links[bob] = LinkID(1)
+        let requests = it.advance()
+        #expect(it.respond(to: requests) == [.completed(bob)] && it.advance(ms: 1) == [.completed(cyd)])
+    }
+
     @Test("A predecessor responds once it has seen the requester's incarnation")
     func responds() {
         var it = Successor.settled

@@ -16,9 +16,11 @@ import Gossip
 ///
 ///     unsent ── link ──► sent ── response ──► applying ── applied ──► (over)
 ///        │  ◄── link lost ──┘
-///        └── no link is to be expected ──► relayed
+///        └── left a full mesh ──► relayed
 ///
-/// Availability comes first, so every wait also ends when the peer is declared dead, or at a time limit.
+/// Availability comes first, so every wait also ends when the peer is declared dead, or at a time limit. A large cluster
+/// opens no link for a request. The wait for an unlinked peer therefore lasts for the whole `responseLimitMs`: a slow disk
+/// holds its last writes back for as long as it would hold back a response.
 struct Handover: Sendable {
     /// How long a predecessor may take to respond. A leaving node waits up to four seconds for its slowest link.
     static let responseLimitMs: UInt64 = 5_000
@@ -40,7 +42,8 @@ struct Handover: Sendable {
             case unsent
             case sent(number: UInt64, link: LinkID)
             case applying(VersionVector)
-            /// The peer has left, or this is a large cluster, so no link will open. Other nodes relay its entries.
+            /// The peer has left a full mesh, and its link has closed before the news arrived. Other nodes relay any
+            /// entries that this node lacks.
             case relayed
         }
 
@@ -143,17 +146,19 @@ struct Handover: Sendable {
             var isComplete = false
             switch wait.phase {
             case .sent(_, let old) where link(wait.peer) == old: break
-            // A leaving node closes its links once its peers have applied its entries.
-            case .sent where wait.hasLeft: isComplete = true
+            // A leaving node closes its links once its peers have applied its entries. In a partial mesh, links also close
+            // because neither end needs them.
+            case .sent where wait.hasLeft && expectsLinks: isComplete = true
             case .unsent, .sent:
                 if let link = link(wait.peer) {
                     lastNumber += 1
                     wait.phase = .sent(number: lastNumber, link: link)
                     effects.append(.request(wait.peer, number: lastNumber))
-                } else if wait.hasLeft || !expectsLinks {
+                } else if wait.hasLeft, expectsLinks {
                     (wait.phase, wait.deadline) = (.relayed, now.advanced(milliseconds: relayMs))
                 } else {
                     wait.phase = .unsent
+                    isComplete = !expectsLinks && now >= wait.deadline
                 }
             case .applying(let vector): isComplete = hasRead(vector)
             case .relayed: isComplete = now >= wait.deadline
