@@ -213,6 +213,32 @@ struct CursorTests {
         #expect(world.tuned[1][SessionID(2)] != nil, "it has caught up")
     }
 
+    @Test("stays ahead of a log that has lost its writer until the peers have confirmed its end")
+    mutating func aheadOfStaleReport() throws {
+        world = NodeWorld(clocksAheadMs: [])
+        world.hasNetwork = true
+        for i in 1...3 { world.add(profile: .fast, replica: ReplicaID(UInt64(i) << 56)) }
+        world.run(milliseconds: 3_000)
+        world.subscribe(1, at: 2, "{}", cursor: "earliest")
+        _ = world.post(2, id: id(1), "test", "{}")
+        world.run(milliseconds: 1_000)
+        world.cutOff = [2]
+        _ = world.post(2, id: id(2), "test", "{}")
+        world.run(milliseconds: 3_000)
+        world.begin(.delete("/api/cluster/members/n2"), at: 0)
+        world.run(milliseconds: 40_000)
+        try #require(world.responses(0).last?.status == 204)
+        // The replay's timeout is over at once, and a report of node 1 could be on its way.
+        world.tamper(0) { $0.engine.settings.limits.forgetVolatileAfterMs = 0 }
+        world.silent = [1]
+        world.subscribe(2, at: 0, "{}", cursor: world.cursor(1, at: 2))
+        world.run(milliseconds: 500)
+        #expect(world.tuned[0][SessionID(2)] == nil)
+        world.silent = []
+        world.run(milliseconds: 500)
+        #expect(world.tuned[0][SessionID(2)] != nil)
+    }
+
     @Test("counts one event once, whichever copies of it the nodes saw first")
     mutating func copies() {
         _ = world.post(0, id: id(1), "test", "{}")

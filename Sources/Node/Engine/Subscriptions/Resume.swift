@@ -29,7 +29,7 @@ package struct Resume: Sendable {
     package var gaps: [Gap] = []
     /// Logs in the cursor that no node knows any more. Their later entries are lost.
     package var lost: [CompactVector.Entry] = []
-    /// When further logs first appeared to be lost. The peers are polled before the client is notified.
+    /// When further entries in the cursor first appeared to be lost. The peers are polled before they are given up.
     var seemsLostSince: Instant?
 
     /// Whether the client may need events from the archive before it continues in the log, and the progress there.
@@ -154,14 +154,18 @@ extension Engine {
     }
 
     /// Notifies a client of lost logs, once every linked peer has confirmed that it does not have them. The peers' last
-    /// reports are not enough, because they may be older than the client's cursor.
+    /// reports are not enough, because they may be older than the client's cursor, or than a peer's recovery. For the same
+    /// reason, a client whose cursor is beyond the end of a known log joins its channel only after a poll.
     private mutating func sendLost(_ session: SessionID, _ resume: inout Resume, _ reaction: inout Reaction) {
         let (lost, now) = (seeminglyLost(resume, now: reaction.now), reaction.now)
-        resume.seemsLostSince = lost.isEmpty ? nil : resume.seemsLostSince ?? now
+        let seemsLost =
+            !lost.isEmpty || !resume.seen.missing(from: cluster.log.everKnown).isEmpty && !isAhead(resume, now: now)
+        resume.seemsLostSince = seemsLost ? resume.seemsLostSince ?? now : nil
         guard let since = resume.seemsLostSince,
             cluster.poll(since: since, now: now, into: &clusterEffects, &reaction.bytes)
         else { return }
         resume.seemsLostSince = nil
+        guard !lost.isEmpty else { return }
         resume.lost += lost
         counters.gaps += 1
         sendResumed(session, gaps: [], lost: lost, &reaction)
