@@ -100,6 +100,20 @@ struct NodeModeTests {
         }
     }
 
+    @Test("An event that has expired while the node was stale is deleted as soon as that mode ends")
+    func expiry() throws {
+        var world = NodeWorld()
+        try #require(world.send(0, .put("/api/retention/news"), #"{"max_age_ms":1000}"#).status < 300)
+        let read = Request.get("/api/events/\(world.publish(0, "news"))")
+        world.tamper(0) { NodeMode.stale.set(true, &$0.engine) }
+        world.tick(0, afterMs: 1_500)
+        #expect(world.send(0, read).status == 200)
+        world.tamper(0) { NodeMode.stale.set(false, &$0.engine) }
+        world.run(milliseconds: 1)
+        world.tick(0, afterMs: 100)
+        #expect(world.send(0, read).status == 404)
+    }
+
     @Test(
         "The core runs only the background work that the mode allows, and the rest once the mode has ended",
         arguments: [

@@ -62,6 +62,8 @@ package struct Retention: Service {
     private var newBytes = 0
     private var sweepDue: Instant?
     private var mayResweep = Instant(microseconds: 0)
+    /// Whether the last sweep could not delete by age, and is repeated as soon as the node may.
+    private var hasIgnoredAge = false
     /// Drops that could not be announced yet.
     var unreported: [Consumer: Int] = [:]
     private var deleted = 0, spilled = 0
@@ -114,8 +116,9 @@ package struct Retention: Service {
     private mutating func manageMemory(_ tx: inout Transaction) {
         if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, &$1) } }
         if newBytes > last.bytes / 8 + (64 << 10) { scheduleSweep(at: tx.now) }
+        if hasIgnoredAge, tx.cluster.clockDoubtMs == nil { scheduleSweep(at: mayResweep) }
         if sweep == nil, let due = sweepDue, due <= tx.now, trackedThrough == tx.events.index.end || newBytes > 0 {
-            (sweepDue, newBytes) = (nil, 0)
+            (sweepDue, newBytes, hasIgnoredAge) = (nil, 0, false)
             if kept.isEmpty, inLog.isEmpty {
                 finish(Sweep(after: last, stuck: stuck, tx), &tx)
             } else {
@@ -276,7 +279,7 @@ package struct Retention: Service {
         if done.isOverLimit, done.totals != last { scheduleSweep(at: mayResweep) }
         // Progress that arrived during the sweep was ignored if nothing was pending before.
         if done.totals.hasPending, !last.hasPending { scheduleSweep(at: mayResweep) }
-        last = done.totals
+        (last, hasIgnoredAge) = (done.totals, done.ignoresAge)
         let toSpill = done.toSpill
         if spill == nil, !toSpill.isEmpty { spill = Spill(toSpill) }
         stuck.formIntersection(toSpill.keys)

@@ -101,6 +101,9 @@ struct Sweep: Sendable {
         sizes = Array(repeating: (0, 0, 0), count: policies.count)
     }
 
+    /// Whether the node's mode has kept this sweep from deleting by age.
+    var ignoresAge: Bool { nowMs == nil }
+
     var isOverLimit: Bool { totals.pinned.total > pinnedLimit || totals.reserved.total > reserveLimit }
 
     /// Whether the result can change without any new event or progress.
