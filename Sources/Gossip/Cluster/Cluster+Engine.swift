@@ -119,6 +119,10 @@ extension Cluster {
     /// a large cluster, it advances only after writes.
     package var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
 
+    /// The hybrid timestamp up to which this node has applied the writes of all members. Unlike `settledMs`, it does not
+    /// wait for the peers to apply them too, except in a large cluster.
+    package var completeTime: UInt64 { max(replication.stability.completeTime, replication.survey.settledForRoster) }
+
     /// Returns the latest hybrid timestamp up to which every known member has applied everything; nil if it has not
     /// changed. The caller may then collect tombstones and operations up to that time.
     package mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {

@@ -69,6 +69,8 @@ struct Stability: Sendable {
     /// The latest hybrid timestamp up to which all members have applied every entry, and for which this node has also
     /// applied everything in their reports. It then has all writes that were concurrent with those entries.
     private(set) var settledTime: UInt64 = 0
+    /// The latest hybrid timestamp up to which this node has applied the entries of all members.
+    private(set) var completeTime: UInt64 = 0
 
     /// The latest recorded hybrid timestamp up to which every cluster member has applied all entries; nil if there is
     /// none, or if a member is absent.
@@ -145,6 +147,7 @@ struct Stability: Sendable {
         complete = departures.reduce(min(complete, ownFloor)) { min($0, $1.stampFloor) }
         for peer in known { meet(peer) }
         self.known = Set(known)
+        if !hasAbsent { completeTime = max(completeTime, complete) }
         for i in rings.indices {
             take(complete, i, log)
             while rings[i].stable < rings[i].cuts.count {

@@ -46,6 +46,28 @@ struct MailboxFaultTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
+    @Test("A broadcast outlives its age limit for a mailbox that was opened on the other side of a partition")
+    func broadcastForUnknownMailbox() throws {
+        var world = trio()
+        let policy = Request.put("/api/retention/hypha.direct_messages.broadcast")
+        try #require(world.send(0, policy, #"{"max_age_ms":1000}"#).status < 300)
+        _ = world.send(0, message(1, to: "broadcast"))
+        world.run(milliseconds: 3_000)
+        #expect(world.history(0).isEmpty, "no mailbox is open")
+        world.cutOff = [2]
+        world.run(milliseconds: 5_000)
+        #expect(world.taken(2).isEmpty)
+        world.run(milliseconds: 100)
+        _ = world.send(0, message(2, to: "broadcast"))
+        world.run(milliseconds: 5_000)
+        world.cutOff = []
+        world.run(milliseconds: 10_000)
+        for i in 0..<3 { #expect(world.peek(i) == [id(2)]) }
+        #expect(world.taken(1) == [id(2)])
+        world.run(milliseconds: 3_000)
+        for i in 0..<3 { #expect(world.history(i).isEmpty) }
+    }
+
     @Test("The same id posted at two partitioned nodes is one message, and is taken once")
     func copies() {
         for takesFirst in [false, true] {

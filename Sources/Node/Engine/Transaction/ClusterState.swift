@@ -243,6 +243,9 @@ package struct ClusterState: ~Copyable, EngineView {
             bytesForAbsent: engine.bytesForAbsent, isLargeCluster: engine.cluster.replication.isRelaying)
     }
 
+    /// Whether this node has applied all writes up to a stamp, including those of absent members.
+    package func hasAllWrites(through stamp: HybridTimestamp) -> Bool { stamp.time <= engine.cluster.completeTime }
+
     /// Deletes a finished task, vote or execution. If an absent member has not seen it finish,
     /// `Counters.compactedEarly` records that.
     @discardableResult

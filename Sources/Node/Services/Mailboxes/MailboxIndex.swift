@@ -240,9 +240,10 @@ struct MailboxIndex: Sendable {
         return (direct + others).sorted { $0.isBefore($1, tx) }
     }
 
-    /// Whether the broadcast at a position waits in the mailbox of any agent other than its sender.
+    /// Whether the broadcast at a position waits, or may wait, in the mailbox of any agent other than its sender.
     mutating func awaitsBroadcast(at position: Int, _ tx: borrowing Transaction) -> Bool {
         guard let entry = broadcasts.last(where: { $0.position == position }) else { return false }
+        if Mailboxes.mayHaveUnknownReceivers(at: position, for: Self.broadcastName, tx) { return true }
         refresh(tx)
         return boxes.values.indices.contains { place in
             !boxes.values[place].waiting([entry], tx).isEmpty

@@ -14,6 +14,15 @@ extension Mailboxes {
         return index.mailbox(of: receiver, tx)?.waiting([entry], tx).isEmpty == false
     }
 
+    /// Whether a broadcast may wait in a mailbox that this node has not received yet, because a member has opened it
+    /// elsewhere. A policy that drops waiting messages does not wait for that.
+    package static func mayHaveUnknownReceivers(at position: Int, for receiver: Name, _ tx: borrowing Transaction)
+        -> Bool
+    {
+        receiver == MailboxIndex.broadcastName && !tx.cluster.hasAllWrites(through: tx.events.stamp(at: position))
+            && !dropsOldest(receiver, tx)
+    }
+
     /// Whether a receiver's backlog may hold up senders. One abandoned mailbox must not stop all broadcasts.
     package static func mayBlock(_ receiver: Name) -> Bool { receiver != MailboxIndex.broadcastName }
 

@@ -85,6 +85,11 @@ struct Consumers: ~Copyable {
         }
     }
 
+    /// Whether the consumer may stop waiting for the event at a position merely because the peers' reports arrive.
+    func isPresumed(_ consumer: Consumer, for position: Int, _ tx: borrowing Transaction) -> Bool {
+        consumer.kind == .mailbox && Mailboxes.mayHaveUnknownReceivers(at: position, for: consumer.name, tx)
+    }
+
     /// The events to refuse because a consumer is behind. Nil if refusing is not possible, so that the backlog can only be limited by
     /// dropping.
     func filterToRefuse(_ overflow: Overflow, _ tx: borrowing Transaction) -> Filter? {

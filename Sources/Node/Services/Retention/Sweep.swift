@@ -55,6 +55,8 @@ struct Sweep: Sendable {
     private var ownDrops: Set<Int> = []
     /// Whether an event waits for another node to drop it.
     private var isWaitingToDrop = false
+    /// Whether an event is pending for a consumer that may not exist (`Consumers.isPresumed`).
+    private var hasPresumed = false
     private(set) var nextExpiryMs: UInt64?
     private let last: Totals
     private let pinnedLimit: Int, pinnedEvents: Int, reserveLimit: Int
@@ -108,7 +110,7 @@ struct Sweep: Sendable {
 
     /// Whether the result can change without any new event or progress.
     var isProvisional: Bool {
-        !filters.isEmpty || isWaitingToDrop || untalliedBytes > 0 && !spillable.isEmpty
+        !filters.isEmpty || isWaitingToDrop || hasPresumed || untalliedBytes > 0 && !spillable.isEmpty
     }
 
     /// The events to spill, by group. A group starts early, so that it is done before its share of the memory is full.
@@ -232,6 +234,7 @@ struct Sweep: Sendable {
             return .deleted
         }
         totals.hasPending = true
+        if consumers.isPresumed(consumer, for: position, tx) { hasPresumed = true }
         sizes[backlog.rule].pending += bytes
         if isKept { totals.pinned.add(share, to: consumer) }
         return isKept ? .pinned : .log
