@@ -105,9 +105,10 @@ extension Cluster {
         let before = views.map { response(of: node, $0.request) }
         let end = node.core?.engine.cluster.log.end
         // A cursor names the end of the log, so it moves if the rebuild finds work to do. For example, a queue group
-        // that scans the log again settles a duplicate at once, instead of at its next delivery attempt.
+        // that scans the log again settles a duplicate at once, instead of at its next delivery attempt. So does the
+        // number of entries that the node has read.
         func isSame(_ a: [UInt8], _ b: [UInt8]) -> Bool {
-            a == b || node.core?.engine.cluster.log.end != end && Self.withoutCursor(a) == Self.withoutCursor(b)
+            a == b || node.core?.engine.cluster.log.end != end && Self.withoutLogEnd(a) == Self.withoutLogEnd(b)
         }
         rebuild(node)
         for (view, before) in zip(views, before) {
@@ -125,12 +126,15 @@ extension Cluster {
         return nil
     }
 
-    /// Removes the value of the last field `cursor` from a response.
-    private static func withoutCursor(_ response: [UInt8]) -> [UInt8] {
-        let field = Array(#""cursor":""#.utf8)
-        guard let at = response.indices.last(where: { response[$0...].starts(with: field) }) else { return response }
-        let value = at + field.count
-        return Array(response[..<value]) + response[value...].drop { $0 != UInt8(ascii: "\"") }
+    /// Removes the values that name the end of the log: the last `cursor`, and `read` in the node's view of the cluster.
+    private static func withoutLogEnd(_ response: [UInt8]) -> [UInt8] {
+        [#""cursor":""#, #""state":"alive","read":"#].reduce(response) { response, field in
+            guard let at = response.indices.last(where: { response[$0...].starts(with: field.utf8) }) else {
+                return response
+            }
+            let value = at + field.utf8.count
+            return Array(response[..<value]) + response[value...].drop { $0 != UInt8(ascii: "\"") }
+        }
     }
 
     private func response(of node: Node, _ request: Request) -> [UInt8] {
