@@ -47,7 +47,7 @@ extension Cluster {
         for (place, posting) in ledger.postings.enumerated() where !posting.body.isEmpty {
             let witness =
                 posting.acknowledgements.first { isArchived(posting, by: $0) && nodes[$0.node].isRunning }?.node
-                ?? archives.first { $0.observer.place[place] != nil && !mayExceedArchive(posting) }?.index
+                ?? archives.first { hasDelivered(place, $0) && !mayExceedArchive(posting) }?.index
             guard let witness else { continue }
             let detail = "\(posting.key.text) on \(posting.scope), acknowledged or delivered by node \(witness)"
             guard listed.values.contains(where: { $0.contains(posting.key) }) else {
@@ -60,5 +60,14 @@ extension Cluster {
             lack = Violation("every archive is a full copy", "node \(node.index) lacks \(detail)")
         }
         return lack
+    }
+
+    /// Whether a node has delivered an event, or has listed it at a start, and its disk must still have it. The list after
+    /// damage proves nothing: it comes from the log, which evicts the event before a scrub finds the archive's copy damaged.
+    private func hasDelivered(_ place: Int, _ node: Node) -> Bool {
+        guard node.observer.place[place] != nil else { return false }
+        let postedAt = ledger[place].requestedAt ?? 0
+        return !node.observer.unordered.contains(place)
+            || !losses.contains { $0.node == node.index && $0.at >= postedAt }
     }
 }
