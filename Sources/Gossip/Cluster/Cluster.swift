@@ -560,7 +560,7 @@ package struct Cluster: Sendable {
                 // detects the clone.
                 let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
                 if mesh.isFull || isMistaken || hello.member.isPending
-                    || hello.members < membership.presentCount * 15 / 16
+                    || hello.members < membership.presentCount - membership.presentCount / 16
                 {
                     sendTable(link, onlyAway: false, now: now, into: &effects, &out)
                 } else if membership.awayCount > 0 {

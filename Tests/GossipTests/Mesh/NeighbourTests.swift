@@ -96,6 +96,22 @@ struct NeighbourTests {
         #expect(world.states.allSatisfy { $0.contains("last") })
     }
 
+    @Test("A peer that lacks one of three members is sent the member table")
+    func table() throws {
+        var world = LinkWorld(0)
+        world.meshLimit = 1
+        for id in 1...3 as ClosedRange<UInt64> { world.add(ReplicaID(id)) }
+        for (a, b) in [(0, 1), (1, 2)] {
+            world.connect(a, b)
+            world.settle()
+        }
+        try #require(world.clusters[0].membership.presentCount == 2 && !world.clusters[1].mesh.isFull)
+        world.disconnect(0, 1)
+        world.connect(0, 1)
+        world.settle()
+        #expect(world.clusters[0].membership.presentCount == 3)
+    }
+
     // MARK: - Notices
 
     private static let key = Notices.Key(origin: ReplicaID(7), type: 16)

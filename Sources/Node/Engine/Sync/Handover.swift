@@ -169,6 +169,7 @@ struct Handover: Sendable {
         }
         wake = waits.lazy.map(\.deadline).min()
         // Each response came after the peer's member table, so this node knows all members that could have had its keys.
+        // A large cluster may skip the table, but there the waits for unlinked members last as long as the meeting.
         if waits.isEmpty, case .meeting = ownReturn { ownReturn = .over }
         return effects
     }
