@@ -163,7 +163,7 @@ extension Cluster {
     func asked(_ chat: String, _ response: JSON, at asked: Node) throws(Violation) {
         guard response["granted"] == .bool(true), let speaker = response["current_speaker"]?.text,
             let name = response["decided_by"]?.text,
-            let node = nodes.first(where: { "n\($0.index)" == name }),
+            let node = nodes.first(where: { $0.name == name }),
             let token = response["token"]?.number.flatMap({ Int(exactly: $0) })
         else { return }
         // Count the response only if the coordinator has written this grant itself. It may instead be reporting a grant

@@ -95,9 +95,7 @@ final class CounterWorkload: Workload {
     func settle() { noteInterruptions() }
 
     func check() throws(Violation) {
-        // Without a disk, the only seed node would not find its cluster again.
-        let candidates = cluster.running.filter { $0.disk != nil || $0.index > 0 || cluster.options.knowsAll }
-        guard cluster.nodes.count > 1, let node = random.pick(candidates) else { return }
+        guard cluster.running.count > 1, let node = random.pick(cluster.running) else { return }
         if let interruptedAt { try cluster.run(until: interruptedAt + Self.recoveryUs) }
         try restart(node, everyMs: 20)
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 30_000 + cluster.clockSpreadMs)

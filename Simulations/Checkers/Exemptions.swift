@@ -19,12 +19,11 @@ struct DiskImage {
     var read = VersionVector()
     /// Whether the original had damage that was not repaired yet.
     var isDamaged = false
+    var clusterID: ClusterID?
 }
 
 /// The conditions under which checkers relax an invariant. Each must follow from the injected faults and the options,
 /// so that a bug in a node cannot excuse itself. docs/internals/simulator.md lists them with their reasons.
-///
-/// Two nodes are called strangers if faults have kept them from ever learning of each other.
 extension Cluster {
     /// Whether some log has a hole: a disk has lost writes from the middle of the log, and no other machine has kept
     /// them or an operator has accepted the loss. Later writes that depend on the lost ones may remain.
@@ -41,7 +40,7 @@ extension Cluster {
     }
 
     /// The entries on a machine's disk, even if the disk is an image from which no node has started yet.
-    private func written(to node: Node) -> VersionVector {
+    func written(to node: Node) -> VersionVector {
         var read = node.read
         read.merge(node.diskDamage.copied)
         return read
@@ -49,7 +48,7 @@ extension Cluster {
 
     /// Copies a machine's disk, including any damage.
     func takeImage(of node: Node) -> DiskImage {
-        var image = DiskImage(disk: node.disk!.image(), read: written(to: node))
+        var image = DiskImage(disk: node.disk!.image(), read: written(to: node), clusterID: node.clusterID)
         for damage in damages where damage.node == node.index && !node.read.covers(damage.read) {
             image.read.merge(damage.read)
             image.isDamaged = true
@@ -100,6 +99,7 @@ extension Cluster {
         if posting.repeats.contains(given) { return losses.isEmpty && nodes.allSatisfy { hasArchive($0) } }
         let node = nodes[given.node]
         if hasArchive(node), node.history == given.history { return true }
+        if nodes.allSatisfy({ hasArchive($0) }) { return outlivesLosses(given) }
         // Assume the worst case: the other copies are on the machines without an archive, or that have lost state.
         let unsafe = nodes.count { other in
             !hasArchive(other) || losses.contains { $0.node == other.index && $0.at >= given.at }
@@ -135,12 +135,11 @@ extension Cluster {
     }
 
     /// Whether the faults exceed the guarantee of strict leases: a node without a disk has stopped, a majority of the
-    /// disks has lost data, or a clock was wrong. Without `--cluster-size`, strangers may also found a second cluster.
+    /// disks has lost data, or a clock was wrong.
     var mayBreakStrictLeases: Bool {
-        let durable = nodes.filter { $0.disk != nil }
+        let durable = nodes.filter { options.hasDisk($0.index) }
         let hasLostMajority = 2 * durable.count(where: \.diskDamage.wasEverDamaged) > durable.count
-        return losses.contains { nodes[$0.node].disk == nil } || hasLostMajority || hadWrongClocks
-            || !options.statesSize && hadStrangers
+        return losses.contains { !options.hasDisk($0.node) } || hasLostMajority || hadWrongClocks
     }
 
     /// The number of faults so far that can keep a coordinator's last write from its successor. Such a fault separates
@@ -151,7 +150,7 @@ extension Cluster {
             .partitions, .oneWayCuts, .bridges, .bursts, .crashes, .powerLosses, .pauses, .jumps, .stuckDisks,
             .fullDisks, .diskFailures,
         ]
-        let damage = losses.count { nodes[$0.node].disk != nil }
+        let damage = losses.count { options.hasDisk($0.node) }
         return kinds.reduce(damage + leavesWithoutSuccessor + startsAmongSlowPeers) { $0 + statistics[$1] }
     }
 
@@ -168,8 +167,9 @@ extension Cluster {
     var isInterrupted: Bool {
         if !network.cuts.isEmpty || network.burst != nil || network.lossRate >= 0.1 { return true }
         return nodes.contains { node in
-            let hasCrashed = node.state == .down && node.life > 0
-            return hasCrashed || node.isPaused || node.disk?.capacity != nil || node.disk?.stuckUntil ?? 0 > now
+            let hasCrashed = node.state == .down && node.life > 0 && !node.isRetired
+            if hasCrashed || node.isPaused || node.unmounted != nil { return true }
+            return node.disk?.capacity != nil || node.disk?.stuckUntil ?? 0 > now
         }
     }
 
@@ -204,69 +204,18 @@ extension Cluster {
     var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farClockErrorMs) >= 7 * 86_400_000 }
 
     /// Whether a write may have reached nodes after they had compacted the history around its timestamp. Compaction
-    /// waits for all known members, so this requires a writer that the nodes did not know, a timestamp from a wrong
-    /// clock, or a write that was kept only on a copy of a disk or lost through damage.
+    /// waits for all members, so this requires a timestamp from a wrong clock, or a write that was kept only on a copy of a disk or lost through damage.
     var hadLateWrites: Bool {
         let copies = statistics[.clones] + statistics[.staleDisks] + statistics[.restoredDisks]
-        return hadStrangers || hadWrongClocks || copies > 0 || hadHoles
+        return hadWrongClocks || copies > 0 || hadHoles
     }
 
-    /// Whether faults have kept some nodes from learning of each other.
-    private var hadStrangers: Bool {
-        let cuts = statistics[.partitions] + statistics[.bridges] + statistics[.oneWayCuts]
-        return cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadLateJoin
-    }
+    /// Whether nodes may report an entry as lost although `holder` has it: an operator has removed the holder, or it may
+    /// share its id with a clone.
+    func isOffRoster(_ holder: Node) -> Bool { removedByOperator.contains(holder.replica) || statistics[.clones] > 0 }
 
-    /// Whether a fault has kept some machine off this node's roster (its list of members), so that the node may drop
-    /// tombstones that the machine has not seen.
-    func isAmongStrangers(_ node: Node) -> Bool {
-        guard hadStrangers, let roster = node.core?.engine.cluster.roster else { return false }
-        return nodes.contains { $0.life > 0 && !roster.contains($0.replica) }
-    }
-
-    /// Whether `node` may report an entry as lost although `holder` has it. An operator has removed the holder, it shares
-    /// its id with a clone, or a late start has kept it off the node's roster so far.
-    func mayOverlook(_ holder: Node, at node: Node) -> Bool {
-        if removedByOperator.contains(holder.replica) || statistics[.clones] > 0 { return true }
-        // `hadStrangers` covers a second cluster only once the holder has returned.
-        let isStranger = hadStrangers || (!holder.isRunning || holder.isPaused) && isFoundedAgain(without: holder)
-        guard isStranger || holder.isUnexpected && holder.startedAt > 0 else { return false }
-        return node.core?.engine.cluster.roster.contains(holder.replica) == false
-    }
-
-    /// Whether an entry may arrive after a node was right to give it up: from a stranger, from a removed member, or from
-    /// a copy of a disk.
-    var mayRegainLostEntries: Bool {
-        hadStrangers || !removedByOperator.isEmpty || startedImages || statistics[.restoredDisks] > 0
-    }
-
-    /// Sets `hadLateJoin` if a fault keeps a new node from joining: it stops before it has met a peer, or none of its
-    /// seeds is running.
-    func noteLateJoins(stopping: Node? = nil) {
-        for node in running where node.isUnexpected && node.core?.engine.cluster.roster.members.count == 1 {
-            let seeds = nodes.filter { $0 !== node && (options.knowsAll || $0.index == 0) }
-            guard seeds.contains(where: { $0.life > 0 }) else { continue }
-            let hasSeed = seeds.contains { $0.isRunning && !$0.isPaused && $0 !== stopping }
-            if node === stopping || !hasSeed { hadLateJoin = true }
-        }
-    }
-
-    /// Sets `wasFoundedAgain` if a node returns with its state and finds that other nodes have founded a second cluster
-    /// meanwhile.
-    func noteReturn(of node: Node) {
-        if isFoundedAgain(without: node) { wasFoundedAgain = true }
-    }
-
-    /// Whether other nodes have founded a second cluster while this node keeps its state. That requires two nodes that
-    /// have started without state, do not know this node, and have spent most of their three-second search for an
-    /// existing cluster.
-    private func isFoundedAgain(without node: Node) -> Bool {
-        guard node.life > 0, node.disk != nil || node.isRunning else { return false }
-        let new = nodes.filter { $0 !== node && $0.startedAt > 0 && (!$0.hasRecovered || $0.diskDamage.wasEverDamaged) }
-        let isKnown = running.contains { $0 !== node && $0.core?.engine.cluster.roster.contains(node.replica) == true }
-        return !isKnown && new.count(where: { $0.startedAt + 2_000_000 <= now }) >= 2
-            && new.contains(where: \.isRunning)
-    }
+    /// Whether an entry may arrive after a node was right to give it up: from a removed member, or from a copy of a disk.
+    var mayRegainLostEntries: Bool { !removedByOperator.isEmpty || startedImages || statistics[.restoredDisks] > 0 }
 
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
     var forgetsCopies: Bool { options.keptEntries > 0 && statistics[.twins] + statistics[.retries] > 0 }

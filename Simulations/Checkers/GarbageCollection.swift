@@ -94,7 +94,7 @@ extension Cluster {
     func checkRefusesReads(_ node: Node, health: [UInt8]) throws(Violation) {
         let status = (try? JSONReader.parse(health))?["status"]?.text
         let complete: [HealthProblem] = [
-            .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
+            .copying, .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
         ]
         if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [Request] = [
@@ -167,7 +167,7 @@ extension Cluster {
                 // Match the name as well as the id, because a node that was started from a cloned disk has the id of
                 // its original.
                 let member = running.first {
-                    "\($0.replica)" == memberView.replica && "n\($0.index)" == memberView.name
+                    "\($0.replica)" == memberView.replica && $0.name == memberView.name
                 }
                 // Skip a member that has restarted on the other side of a partition, because this node cannot know of
                 // the restart.

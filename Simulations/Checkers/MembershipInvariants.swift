@@ -143,7 +143,10 @@ extension Cluster {
     /// events is extended by the time that one link needs to carry all posted data twice.
     func awaitConvergence(trustMs: UInt64, eventsMs: UInt64) throws(Violation) {
         try eventually("all running nodes see each other as alive", withinMs: trustMs) { (cluster) throws(Violation) in
-            try cluster.membershipMismatch()
+            guard cluster.running.isEmpty || cluster.running.contains(where: \.isMember) else {
+                return "no node has founded a cluster or has its state"
+            }
+            return try cluster.membershipMismatch()
         }
         let moreMs = carryingMs
         try eventually("all nodes have the same events", withinMs: eventsMs + moreMs) {
@@ -171,7 +174,7 @@ extension Cluster {
     var hasSurveys: Bool { running.contains { $0.core?.engine.cluster.mesh.isFull == false } }
 
     /// The time that one link needs to carry all posted events twice.
-    private var carryingMs: UInt64 {
+    var carryingMs: UInt64 {
         2 * ledger.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
     }
 

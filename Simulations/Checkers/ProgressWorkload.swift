@@ -47,14 +47,14 @@ final class ProgressWorkload: Workload {
     }
 
     private func isHealthy(_ node: Node) -> Bool {
-        guard node.state == .up, !node.isPaused else { return false }
+        guard node.state == .up, !node.isPaused, node.isMember else { return false }
         guard let disk = node.disk else { return true }
         return disk.capacity == nil && max(disk.slowUntil, disk.stuckUntil) < cluster.now
             && !node.diskDamage.wasEverDamaged
     }
 
     func check() throws(Violation) {
-        guard cluster.nodes.count > 1, let victim = cluster.anyNode(&random) else { return }
+        guard cluster.running.count > 1, let victim = cluster.anyNode(&random) else { return }
         let ms = 2 * Self.coordinatorLimitMs
         var faults: [Fault] = [
             .partition([victim.index]), .pause(victim.index, ms: ms), .crash(victim.index, downMs: ms),

@@ -19,9 +19,7 @@ final class StrictWorkload: Workload {
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
     /// The grants for the task and for the turn, with the times of their requests.
     private var grants: [String: [(node: Int, sentAt: UInt64)]] = [:]
-    /// The machines that could reach a member of the original cluster, each with its count of state losses
-    /// (`Node.history`) at that time.
-    private var acquainted: [Int: Int] = [:]
+    private var foundings = 0
     private var turnTokens: Set<Double> = []
     /// Whether a turn was requested after the last grant that the agent has seen.
     private var awaitsTurn = false
@@ -42,11 +40,6 @@ final class StrictWorkload: Workload {
         if cut.cuts != cluster.network.cuts {
             cut = (cluster.network.cuts, cluster.now)
             mayOweTurn = awaitsTurn ? Set(cluster.nodes.indices) : []
-        }
-        let running = cluster.running.map(\.index)
-        let isNew = acquainted.isEmpty || cut.cuts.isEmpty && !cluster.nodes.indices.contains(where: remembers)
-        for node in cluster.running where isNew || side(of: node.index, among: running).contains(where: isAcquainted) {
-            acquainted[node.index] = node.history
         }
         guard let node = cluster.anyNode(&random) else { return }
         guard let setup, cluster.survives(setup) else { return create(at: node) }
@@ -80,34 +73,21 @@ final class StrictWorkload: Workload {
     private func noteGrant(of subject: String, _ response: Response) throws(Violation) {
         let (node, sentAt) = (response.source.node, response.source.at)
         guard cut.cuts == cluster.network.cuts, sentAt >= cut.since else { return }
+        // A cluster that was founded after the loss of all members knows nothing of their grants.
+        if exchange(&foundings, with: cluster.operatorState.foundings) != foundings { grants = [:] }
         let earlier = grants[subject, default: []].filter { $0.sentAt >= cut.since }
         grants[subject] = earlier + [(node, sentAt)]
         let side = side(of: node)
-        guard let other = earlier.first(where: { !side.contains($0.node) }), cluster.statistics[.clones] == 0,
-            !isSecondCluster(side), !isSecondCluster(self.side(of: other.node))
+        guard let other = earlier.first(where: { !side.contains($0.node) }), cluster.statistics[.clones] == 0
         else { return }
         throw Violation(
             "only one side of a partition grants strict requests",
             "the \(subject) was granted at node \(other.node) and at node \(node)")
     }
 
-    private func remembers(_ index: Int) -> Bool {
-        let node = cluster.nodes[index]
-        return node.disk != nil ? acquainted[index] != nil : node.isRunning && acquainted[index] == node.history
-    }
-
-    private func isAcquainted(_ index: Int) -> Bool { cluster.nodes[index].isRunning && remembers(index) }
-
-    /// Whether these nodes have all started without state and have met only each other. Without `--cluster-size`, they
-    /// cannot distinguish that from the founding of a cluster.
-    private func isSecondCluster(_ side: Set<Int>) -> Bool {
-        !cluster.options.statesSize && !side.contains(where: isAcquainted)
-            && (side.count > 1 || side == [0] && !cluster.options.knowsAll)
-    }
-
     /// The nodes that are connected to a node in any direction, directly or through others.
-    private func side(of node: Int, among nodes: [Int]? = nil) -> Set<Int> {
-        let (network, nodes) = (cluster.network, nodes ?? Array(cluster.nodes.indices))
+    private func side(of node: Int) -> Set<Int> {
+        let (network, nodes) = (cluster.network, cluster.nodes.indices)
         var side: Set = [node]
         for _ in cluster.nodes {
             side = Set(

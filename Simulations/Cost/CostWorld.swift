@@ -173,6 +173,7 @@ final class CostWorld {
         case .log: viewMayHaveChanged = hasBeliefs
         case .forked, .cloned:
             preconditionFailure("peer \(peer.index) reports a clone, which the cost simulation never creates")
+        case .clusterFound: preconditionFailure("peer \(peer.index) meets another cluster, which the run does not have")
         // Documents and snapshots belong to the node core, which does not run here.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .resumed,

@@ -202,8 +202,7 @@ extension Cluster {
                 clientPool.calls[call].taken = .graph(id: id, stamp)
                 let read = write.removes ? node.core?.engine.cluster.log.heads.context : nil
                 ledger.graph.take(
-                    place, of: id, at: stamp, now: now, by: clientPool.calls[call].acknowledgement(nodes.count),
-                    isAmongStrangers: write.removes && isAmongStrangers(node)
+                    place, of: id, at: stamp, now: now, by: clientPool.calls[call].acknowledgement(nodes.count)
                 ) { read?.covers($0) ?? true }
             } else if !write.mayChangeNothing {
                 fail("the response to a graph write has a stamp", "\(response.status) at node \(node.index)")
@@ -299,8 +298,10 @@ extension Cluster {
                 return fail("the response to a post matches the posted event", Self.text(response))
             }
             if response.status == 200 { statistics.add(.repeats) }
-            ledger[place].acknowledgements.append(call.acknowledgement(nodes.count))
-            if response.status == 200 { ledger[place].repeats.insert(call.acknowledgement(nodes.count)) }
+            var given = call.acknowledgement(nodes.count)
+            given.confirmedAt = now
+            ledger[place].acknowledgements.append(given)
+            if response.status == 200 { ledger[place].repeats.insert(given) }
             if let request = workerPool.responses[place] { answered(request, isTaken: true) }
             clientPool.remember(place)
             remember(.event(place), response, call)

@@ -7,9 +7,9 @@ extension Cluster {
             return fail("a datagram has at most 1,400 bytes", "node \(node.index) sent one of \(bytes.count)")
         }
         statistics.add(.datagramsSent)
-        if let to = Node.index(of: address, size: nodes.count) { eavesdrop(from: node.index, to: to, bytes) }
+        if let to = machine(at: address) { eavesdrop(from: node.index, to: to, bytes) }
         traffic.datagramBytes += bytes.count
-        guard let to = Node.index(of: address, size: nodes.count) else { return statistics.add(.datagramsLost) }
+        guard let to = machine(at: address) else { return statistics.add(.datagramsLost) }
         if network.isCut(node.index, to) { return statistics.add(.datagramsCut) }
         if network.happens(network.currentLoss) { return statistics.add(.datagramsLost) }
         var delay = network.delay(node.index, to)

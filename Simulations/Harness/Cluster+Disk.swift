@@ -182,8 +182,9 @@ extension Cluster {
     func open(_ node: Node, _ settings: NodeSettings, _ rng: SeededRandom) -> Bool {
         let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
         var opening = Engine.Opening(freshReplica: node.replica)
-        opening.source = node.diskDamage.isRestored ? .restored : .own
+        opening.source = node.diskDamage.source
         opening.acceptsLoss = node.diskDamage.isAccepted
+        var settings = settings
         node.disk!.mount()
         while true {
             do throws(StoreError) {
@@ -194,12 +195,18 @@ extension Cluster {
                 return true
             } catch {
                 trace.line(at: now, "n\(node.index) does not start: \(error.message)")
-                // Act as an operator who reads the error and retries with `--accept-loss`.
+                // Act as an operator who reads the error and retries with `--join`, or with `--accept-loss` if no
+                // other machine can have the data.
                 let mayRefuse = error.cause == .damaged && node.diskDamage.wasEverDamaged && settings.seeds.isEmpty
                 guard mayRefuse, !opening.acceptsLoss else {
                     fail("a node starts from its disk", "node \(node.index): \(error.message)")
                     node.state = .down
                     return false
+                }
+                if inService.count > 1 {
+                    node.seeding = .all
+                    (settings.seeds, settings.joins) = (seeds(of: node), true)
+                    continue
                 }
                 statistics.add(.refusedStarts)
                 opening.acceptsLoss = true

@@ -61,9 +61,7 @@ extension Cluster {
             markDamaged(node)
         case .wipe(let downMs):
             guard takeDown(node, downMs) else { return }
-            statistics.add(.wipedDisks)
-            node.disk!.wipe()
-            markDamaged(node)
+            wipe(node)
         case .stale(let afterMs, let downMs, let isReported):
             images.append(takeImage(of: node))
             eventQueue.add(
@@ -74,22 +72,30 @@ extension Cluster {
 
     /// Kills a node and restarts it from an earlier image of its disk.
     func setBack(_ node: Node, to image: Int, downMs: UInt64, isReported: Bool) {
-        guard !isCalm, takeDown(node, downMs) else { return }
+        guard !isCalm, node.disk != nil, takeDown(node, downMs) else { return }
         statistics.add(isReported ? .restoredDisks : .staleDisks)
         install(images[image], on: node)
-        node.diskDamage.isRestored = isReported
+        if isReported { markRestored(node, as: .restored) }
+    }
+
+    /// Empties the disk of a stopped machine.
+    func wipe(_ node: Node) {
+        statistics.add(.wipedDisks)
+        node.disk!.wipe()
+        markDamaged(node)
+        (node.standing, node.clusterID, node.diskDamage.source) = (.newcomer(Newcomer()), nil, .own)
     }
 
     /// Replaces the content of a machine's disk.
     func install(_ image: DiskImage, on node: Node) {
         node.disk!.adopt(image.disk)
         markDamaged(node)
-        node.diskDamage.copied = image.read
+        (node.diskDamage.copied, node.diskDamage.source, node.clusterID) = (image.read, .own, image.clusterID)
         if image.isDamaged { noteDamage(node) }
     }
 
     /// Kills a running node and schedules its restart. Returns false if the machine has never run a node.
-    private func takeDown(_ node: Node, _ downMs: UInt64) -> Bool {
+    func takeDown(_ node: Node, _ downMs: UInt64) -> Bool {
         guard node.life > 0 else { return false }
         forgetRepairedDamage()
         if node.isRunning {
@@ -103,6 +109,7 @@ extension Cluster {
     func markDamaged(_ node: Node) {
         trace.line(at: now, "the disk of n\(node.index) is damaged")
         node.history += 1
+        node.standing = .unknown
         (node.readAtEnd, node.diskDamage.copied) = (VersionVector(), VersionVector())
         node.diskDamage.isDamaged = true
         node.diskDamage.wasEverDamaged = true
@@ -129,14 +136,30 @@ extension Cluster {
         eventQueue.add(.diskIsDone(node: node.index, life: node.life, turn: node.disk!.turn), at: now + 1_000)
     }
 
-    /// Whether an acknowledged write must still exist: either its node has kept its state, or fewer machines have lost
-    /// their state than the write had copies.
+    /// Whether an acknowledged write must still exist: either its node has kept its state, or the losses since then
+    /// cannot have destroyed all of its copies.
     func survives(_ given: Acknowledgement, leftGracefully: Bool = false) -> Bool {
         let node = nodes[given.node]
         let isThere = node.disk != nil || node.isRunning || leftGracefully && node.state == .left
-        if node.history == given.history, isThere { return true }
-        // Assume the worst case: every machine that lost state since then held a copy, and no copy was repaired.
-        return Set(losses.filter { $0.at >= given.at }.map(\.node)).count < given.copies
+        return node.history == given.history && isThere || outlivesLosses(given)
+    }
+
+    /// Whether some copy of a write has existed after each loss. It assumes the worst case: every machine that lost
+    /// state held a copy, and only the successor of a repaired loss has made a new one.
+    func outlivesLosses(_ given: Acknowledgement) -> Bool {
+        let later = losses.filter { $0.at >= given.at }
+        // The machines that certainly have a copy, and those that may have lost one.
+        var holders: Set = later.contains { $0.node == given.node } ? [given.node] : []
+        var lost: Set<Int> = []
+        for loss in later {
+            holders.remove(loss.node)
+            lost.insert(loss.node)
+            guard !holders.isEmpty || lost.count < given.copies else { return false }
+            guard loss.isRepaired else { continue }
+            lost.remove(loss.node)
+            if given.confirmedAt < loss.at { holders.insert(loss.node) }
+        }
+        return true
     }
 
     /// Checks a 507 response. It is allowed only while the disk is full, and for `roomPatienceUs` afterwards.

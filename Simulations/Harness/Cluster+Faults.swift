@@ -5,7 +5,7 @@ import NodeCore
 
 /// Executes fault schedules.
 extension Cluster {
-    /// Runs a plan to its end. Afterwards all faults have ended, all nodes are running, and the agents have stopped.
+    /// Runs a plan to its end. Afterwards all faults have ended, all machines in service are running, and the agents have stopped.
     func play(_ plan: Plan) throws(Violation) {
         let late = plan.latecomers
         for node in nodes where !late.contains(node.index) { start(node.index) }
@@ -21,7 +21,10 @@ extension Cluster {
 
         heal()
         calm()
-        for node in nodes { setSafeMode(false, at: node) }
+        for node in nodes {
+            mountDisk(of: node)
+            setSafeMode(false, at: node)
+        }
         // Restart all nodes at the end, because a node cannot join while its only seed is down.
         try eventually("a leaving node exits", withinMs: 15_000) { (cluster) throws(Violation) in
             cluster.nodes.first { $0.isPaused || $0.state == .leaving }.map {
@@ -29,6 +32,7 @@ extension Cluster {
             }
         }
         startAll()
+        try awaitOperator()
         try run(milliseconds: plan.settleMs)
         stopClientPool()
         if statistics[.farClocks] > 0 { try correctFarClocks() }
@@ -87,6 +91,20 @@ extension Cluster {
             guard nodes[node].life == 0 else { return }
             statistics.add(.joins)
             start(node)
+        case .backup(let node):
+            if nodes[node].disk != nil, nodes[node].life > 0 { nodes[node].backup = takeImage(of: nodes[node]) }
+        case .replace(let node, let downMs, let successor): replace(nodes[node], downMs: downMs, by: successor)
+        case .rolling(let machines, let successor):
+            operatorState.replacements += machines.map { ($0, successor) }
+            summonOperator()
+        case .remove(let node): retire(nodes[node])
+        case .diskless(let node, let ms):
+            // The checkers can follow the repair of a damaged disk only while it is in use.
+            guard nodes[node].state == .up, nodes[node].disk != nil, !nodes[node].diskDamage.wasEverDamaged else {
+                return
+            }
+            unmountDisk(of: nodes[node])
+            eventQueue.add(.mountDisk(node: node), at: now + ms * 1_000)
         case .rotate(let node): rotate(nodes[node])
         case .step(let node, let byMs): step(node, byMs: byMs)
         case .drift(let node, let ppm):
@@ -107,7 +125,7 @@ extension Cluster {
             // Only a disk can be cloned. A run has at most one clone, because Hypha does not guarantee to tell three
             // copies of a node apart.
             guard of != on, nodes[of].state == .up, nodes[of].disk != nil, nodes[on].disk != nil,
-                statistics[.clones] == 0
+                !nodes[on].isRetired, statistics[.clones] == 0
             else { return }
             if nodes[on].isRunning { crash(on) }
             statistics.add(.clones)

@@ -11,6 +11,16 @@ extension Cluster {
         /// In microseconds since the start of the run.
         let at: UInt64
         let node: Int
+        /// Whether the machine's next node has become healthy while it could reach all other machines. It must then
+        /// have every write that they had (see `beginRepair`).
+        var isRepaired = false
+    }
+
+    /// The index of the machine that has this address now.
+    func machine(at address: Address) -> Int? {
+        guard let ipv4 = address.ipv4 else { return nil }
+        let index = Int(ipv4 & 255) - 1
+        return nodes.indices.contains(index) && nodes[index].address == address ? index : nil
     }
 
     /// Starts all nodes that are not running, in index order.
@@ -19,24 +29,16 @@ extension Cluster {
     }
 
     /// Starts a node. An in-memory node keeps only the address of its predecessor, and a durable node recovers from its
-    /// disk.
+    /// disk. A machine that was removed stays off.
     func start(_ index: Int) {
         let node = nodes[index]
         precondition(!node.isRunning, "node \(index) is already running")
+        guard !node.isRetired else { return }
+        convertForeignDisk(of: node)
         if node.life > 0 { statistics.add(.restarts) }
         // Save the last process's observer session, against which the recovered events are checked. If that process
         // stopped before it had synced anything but its own start, keep the observer of the process before it.
         if node.disk == nil || node.commitsSynced > 1 { node.lastObserver = node.sessions.first }
-        node.isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
-        // A node without state founds a second cluster if it reaches no peer, or if it is the only seed.
-        let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
-        let isFounder = isAlone && (node.disk == nil || node.diskDamage.isDamaged)
-        if node.isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
-        // If node 0 is the only seed, it has no address to contact. So it also founds a second cluster if the first one
-        // survives only on the disks of stopped nodes.
-        let isOnDisks = index == 0 && !options.knowsAll && nodes.dropFirst().contains { $0.disk != nil && $0.life > 0 }
-        if isFounder, node.life > 0, !running.isEmpty || isOnDisks { wasFoundedAgain = true }
-        noteReturn(of: node)
         if peersAreTooSlow { startsAmongSlowPeers += 1 }
         node.startedAt = now
         let (previous, last) = (node.lastObserver, node.life > 0 ? node.replica : nil)
@@ -54,7 +56,7 @@ extension Cluster {
             guard open(node, settings, rng) else { return }
         }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
-        noteLateJoins()
+        beginRepair(by: node)
         let diskDamage = node.diskDamage
         feed(node, .tick)
         guard node.isRunning else { return }
@@ -67,14 +69,27 @@ extension Cluster {
         if diskDamage.isDamaged { node.lastObserver = nil }
         for log in node.logs { deliveries.begins(log, observer: node.observer) }
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }
+        noteSources()
+        summonOperator()
+        // Found at once, so that a scenario can use its first node without waiting.
+        let isFirst = node.life == 1 && nodes.count { $0.life > 0 } == 1
+        if isFirst, operatorState.clusterSize == 1, operatorState.isAutomatic { found(at: node) }
+    }
+
+    func seeds(of node: Node) -> [Address] {
+        switch node.seeding {
+        case .none: []
+        case .only(let seed): node.index == seed ? [] : [nodes[seed].address]
+        case .usual where !options.knowsAll: node.index == 0 ? [] : [nodes[0].address]
+        case .usual, .all: nodes.filter { $0 !== node }.map(\.address)
+        }
     }
 
     func settings(of node: Node) -> NodeSettings {
-        let others = nodes.filter { $0.index != node.index }.map(\.address)
         var settings = NodeSettings(
-            name: "n\(node.index)", replica: node.replica, advertise: node.address,
-            httpAddress: "10.0.0.\(node.index + 1):5000",
-            seeds: options.knowsAll ? others : node.index == 0 ? [] : [nodes[0].address], profile: options.profile)
+            name: node.name, replica: node.replica, advertise: node.address,
+            httpAddress: "10.0.0.\(node.index + 1):5000", seeds: seeds(of: node), profile: options.profile)
+        settings.founding = .onRequest
         if options.keptEntries > 0 {
             settings.replication.retention = ReplicatedLog.Retention(bytes: 4 << 20, entries: options.keptEntries)
             settings.replication.retention.entries = node.keptEntries ?? options.keptEntries
@@ -92,7 +107,7 @@ extension Cluster {
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
         if hasArchive(node) { settings.archiveBytes = options.archiveBytes }
-        if options.statesSize { settings.clusterSize = nodes.count }
+        settings.clusterSize = operatorState.clusterSize
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings
     }
@@ -127,7 +142,6 @@ extension Cluster {
         guard node.isRunning, !node.isPaused else { return }
         statistics.add(.pauses)
         trace.line(at: now, "n\(index) is stopped for \(milliseconds) ms")
-        noteLateJoins(stopping: node)
         node.isPaused = true
         node.isAsleep = isAsleep
         recorder?.note(.stopped(index, ms: milliseconds), at: now)
@@ -136,7 +150,6 @@ extension Cluster {
 
     func unpause(_ node: Node, _ life: Int) {
         guard node.life == life, node.isPaused else { return }
-        noteReturn(of: node)
         node.isPaused = false
         node.calmSince = now
         let backlog = node.backlog
@@ -161,7 +174,11 @@ extension Cluster {
     /// Cleans up after a process has ended, and breaks its connections.
     func end(_ node: Node, as state: Node.State) {
         forgetRepairedDamage()
-        noteLateJoins(stopping: node)
+        if node.seeding == .none { node.seeding = .usual }
+        // The record of a join is in the next commit, which a new segment may precede.
+        if let commits = node.commitsAtJoin, node.commitsSynced < commits + 2, node.core?.engine.isSynced == false {
+            node.standing = .unknown
+        }
         node.readAtEnd = node.disk == nil ? VersionVector() : node.read
         pastApproximations += node.core?.engine.signals.approximations ?? 0
         node.core = nil
@@ -170,6 +187,7 @@ extension Cluster {
         node.backlog = []
         if node.disk == nil {
             losses.append(Loss(at: now, node: node.index))
+            (node.standing, node.clusterID) = (.newcomer(Newcomer()), nil)
         } else {
             // Pending disk jobs end with the process, because one of its threads runs them.
             interruptArchive(node)
@@ -241,6 +259,7 @@ extension Node {
         logs = []
         archiveRunner = ArchiveRunner(fault: archiveRunner.fault)
         (commitsRequested, commitsSynced, commitsCloned) = (0, 0, 0)
+        (commitsAtJoin, repair) = (nil, nil)
         (turnEndIsScheduled, hasPendingDiskResult, hasRecovered) = (false, false, false)
     }
 }

@@ -14,6 +14,20 @@ extension Cluster {
         try awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
     }
 
+    /// Advances time from one event to the next, for up to a minute, until a condition holds.
+    func awaitMoment(_ invariant: String, _ hasCome: () -> Bool) throws(Violation) {
+        let limit = now + 60_000_000
+        while !hasCome() {
+            guard now < limit else { throw Violation(invariant, "not within a minute") }
+            try run(until: min(eventQueue.nextTime ?? limit, limit))
+        }
+    }
+
+    /// Waits until a node that has started without the cluster's state has it, and no longer.
+    func awaitJoin(of node: Int) throws(Violation) {
+        try awaitMoment("a node joins a member that it can reach") { nodes[node].isMember }
+    }
+
     /// Kills a node, starts it again at once, and waits for a second.
     func restartNow(_ node: Int) throws(Violation) {
         crash(node)
@@ -34,7 +48,7 @@ extension Cluster {
     {
         try expect(
             status..<status + 1, "a removal needs a majority, or force",
-            .delete("/api/cluster/members/\("n\(member)")", query: ["force": force ? "true" : nil]),
+            .delete("/api/cluster/members/\(nodes[member].name)", query: ["force": force ? "true" : nil]),
             by: nodes[index].operatorClaim, [], at: index)
         if status == 204 { removedByOperator.insert(nodes[member].replica) }
     }

@@ -12,7 +12,7 @@ extension Cluster {
     // MARK: Dialling
 
     func dial(from node: Node, to address: Address) {
-        guard let to = Node.index(of: address, size: nodes.count) else {
+        guard let to = machine(at: address) else {
             return eventQueue.add(
                 .refused(node: node.index, life: node.life, address: address), at: now + Network.dialTimeoutUs)
         }
@@ -22,8 +22,9 @@ extension Cluster {
 
     func connectionAttempt(from: Int, life: Int, to: Int, began: UInt64) {
         guard nodes[from].life == life else { return }
-        let address = nodes[to].address
-        if network.isCut(from, to) || network.isCut(to, from) {
+        let hasMoved = nodes[to].movedAt.map { $0 >= began } ?? false
+        let address = nodes[to].address(afterMoves: nodes[to].moves - (hasMoved ? 1 : 0))
+        if hasMoved || network.isCut(from, to) || network.isCut(to, from) {
             return eventQueue.add(
                 .refused(node: from, life: life, address: address), at: max(now, began + Network.dialTimeoutUs))
         }

@@ -42,12 +42,7 @@ final class Cluster {
     var leavesWithoutSuccessor = 0
     /// The number of starts at which `peersAreTooSlow`.
     var startsAmongSlowPeers = 0
-    /// Whether a node may have been cut off before its peers knew of it. The two sides may then be separate clusters.
-    var startedAmongStrangers = false
-    /// Whether a node without state has founded a second cluster while the first was running or survived on disks.
-    var wasFoundedAgain = false
-    /// Whether a new node was unable to join, so that its peers could not know of its writes.
-    var hadLateJoin = false
+    var operatorState: OperatorState
     /// The members that an operator has removed at some node.
     var removedByOperator: Set<ReplicaID> = []
     var trace = Trace()
@@ -112,6 +107,7 @@ final class Cluster {
         clientPool = ClientPool(options, rng: rng(3))
         collaboration = Collaboration(rng: rng(7), market: rng(17))
         workerPool = WorkerPool(rng: rng(8))
+        operatorState = OperatorState(clusterSize: options.statesSize ? options.size : 1)
         faults = rng(4)
         starts = rng(5)
         var disks = rng(6)
@@ -152,6 +148,8 @@ final class Cluster {
         case .unpause(let node, let life): unpause(nodes[node], life)
         case .boot(let node, let life): boot(nodes[node], life)
         case .safeModeEnds(let node): setSafeMode(false, at: nodes[node])
+        case .operatorVisit: operatorVisits()
+        case .mountDisk(let node): mountDisk(of: nodes[node])
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
         case .archiveIsDone(let node, let life): archiveIsDone(nodes[node], life)
@@ -252,6 +250,7 @@ final class Cluster {
         swap(&effects, &spare)
         guard node.core != nil else { return }
         if replica != node.replica { rename(node, as: replica) }
+        if !node.isMember { checkJoining(node) }
         if node.disk != nil { inputTaken(input, node) }
     }
 
@@ -392,11 +391,7 @@ final class Cluster {
     /// Replaces the current set of network cuts.
     func cut(_ cuts: [Cut]) {
         network.cuts = cuts
-        for node in running where !cuts.isEmpty {
-            for other in running where node.core?.engine.cluster.membership.member(other.replica) == nil {
-                startedAmongStrangers = true
-            }
-        }
+        noteSources()
         recorder?.note(.cut(cuts), at: now)
         trace.line(at: now, cuts.isEmpty ? "the network heals" : "the network is cut: \(cuts)")
         retransmitAll()

@@ -15,6 +15,10 @@ enum SimulationEvent {
     case boot(node: Int, life: Int)
     /// The operator restarts a machine's node without `--safe-mode`.
     case safeModeEnds(node: Int)
+    /// The operator looks at the cluster.
+    case operatorVisit
+    /// The operator restarts a machine's node with the disk that it has lacked.
+    case mountDisk(node: Int)
     /// An iteration of the node's event loop ends.
     case turnEnds(node: Int, life: Int)
     /// The disk completes the job with the sequence number `turn`.

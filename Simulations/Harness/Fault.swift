@@ -28,6 +28,16 @@ enum Fault: Equatable, Sendable {
     case safeMode(Int, ms: UInt64)
     /// Starts a machine for the first time, later than the others.
     case join(Int)
+    /// Copies the machine's disk. Its next replacement is restored from that copy.
+    case backup(Int)
+    /// Destroys the machine, and starts its successor after `downMs`.
+    case replace(Int, downMs: UInt64, Successor)
+    /// Replaces these machines in turn, each as soon as all nodes are healthy.
+    case rolling([Int], Successor)
+    /// Destroys the machine for good, and has the operator remove its member (see `Cluster.retire`).
+    case remove(Int)
+    /// Kills a durable node and starts it without its disk. After `ms`, does the same with the disk.
+    case diskless(Int, ms: UInt64)
     /// Rotates the cluster key at this node. It does nothing in a run without encryption.
     case rotate(Int)
     /// Steps a machine's wall clock. Only a node that starts afterwards sees the new time.
@@ -85,6 +95,14 @@ extension Fault {
         case .leave(let node, let awayMs): return moved(node).map { .leave($0, awayMs: awayMs) }
         case .safeMode(let node, let ms): return moved(node).map { .safeMode($0, ms: ms) }
         case .join(let node): return moved(node).map { .join($0) }
+        case .backup(let node): return moved(node).map { .backup($0) }
+        case .replace(let node, let downMs, let successor):
+            return moved(node).map { .replace($0, downMs: downMs, successor) }
+        case .rolling(let nodes, let successor):
+            let rest = nodes.compactMap(moved)
+            return rest.isEmpty ? nil : .rolling(rest, successor)
+        case .remove(let node): return moved(node).map { .remove($0) }
+        case .diskless(let node, let ms): return moved(node).map { .diskless($0, ms: ms) }
         case .rotate(let node): return moved(node).map { .rotate($0) }
         case .step(let node, let byMs): return moved(node).map { .step($0, byMs: byMs) }
         case .drift(let node, let ppm): return moved(node).map { .drift($0, ppm: ppm) }
@@ -107,7 +125,11 @@ extension Fault {
         case .burst(let burst, let ms): return half(ms) { .burst(burst, ms: $0) }
         case .slowLink(let a, let b, let times, let ms): return half(ms) { .slowLink(a, b, times: times, ms: $0) }
         case .jump(let ms): return half(ms) { .jump(ms: $0) }
-        case .partition, .oneWay, .bridge, .heal, .join, .rotate, .step, .drift, .clone: return nil
+        case .replace(let node, let downMs, let successor):
+            return half(downMs) { .replace(node, downMs: $0, successor) }
+        case .diskless(let node, let ms): return half(ms) { .diskless(node, ms: $0) }
+        case .partition, .oneWay, .bridge, .heal, .join, .backup, .rolling, .remove, .rotate, .step, .drift, .clone:
+            return nil
         }
     }
 
@@ -131,6 +153,13 @@ extension Fault {
             return "n\(node) leaves gracefully, and starts again after \(seconds(awayMs))"
         case .safeMode(let node, let ms): return "n\(node) is killed, and runs in safe mode for \(seconds(ms))"
         case .join(let node): return "n\(node) joins for the first time"
+        case .backup(let node): return "the operator backs n\(node) up"
+        case .replace(let node, let downMs, let successor):
+            return "n\(node) is destroyed, and replaced after \(seconds(downMs)) \(successor.summary)"
+        case .rolling(let nodes, let successor):
+            return "the operator begins to replace \(list(nodes)) in turn, \(successor.summary)"
+        case .remove(let node): return "n\(node) is destroyed, and the operator removes it"
+        case .diskless(let node, let ms): return "n\(node) is killed, and runs without its disk for \(seconds(ms))"
         case .rotate(let node): return "the operator rotates the key at n\(node)"
         case .step(let node, let byMs): return "the wall clock of n\(node) jumps by \(signed(byMs)) ms"
         case .drift(let node, let ppm): return "the clock of n\(node) runs \(signed(ppm)) ppm fast from now on"

@@ -13,6 +13,7 @@ struct FaultForm: Sendable {
         var words: [Substring] = []
 
         subscript<Value: LosslessStringConvertible>(_ index: Int) -> Value { Value(String(words[index]))! }
+        subscript(successor index: Int) -> Successor { Successor(rawValue: String(words[index]))! }
         subscript(nodes index: Int) -> [Int] { words[index].split(separator: ".").map { Int($0)! } }
     }
 
@@ -27,7 +28,7 @@ struct FaultForm: Sendable {
 
     var syntax: String { (["\(name)@TIME"] + parameters.map(\.name)).joined(separator: ":") }
 
-    static let all = network + processes + clocks + disks
+    static let all = network + processes + machines + clocks + disks
 
     private static let network: [Self] = [
         Self("partition", [.nodes], "separate NODES from the others; replaces earlier cuts") {
@@ -61,6 +62,20 @@ struct FaultForm: Sendable {
         Self("safe", [.node(), .ms], "kill a node, and run it in safe mode for MS") { .safeMode($0[0], ms: $0[1]) },
         Self("join", [.node()], "start a node for the first time") { .join($0[0]) },
         Self("rotate", [.node()], "rotate the cluster key at a node") { .rotate($0[0]) },
+    ]
+
+    private static let machines: [Self] = [
+        Self("backup", [.node()], "copy a disk, from which the node's next replacement is restored") { .backup($0[0]) },
+        Self("replace", [.node(), .ms, .successor], "replace a machine after MS; HOW is same, unjoined or renamed") {
+            .replace($0[0], downMs: $0[1], $0[successor: 2])
+        },
+        Self("rolling", [.nodes, .successor], "replace NODES in turn, each as soon as all nodes are healthy") {
+            .rolling($0[nodes: 0], $0[successor: 1])
+        },
+        Self("remove", [.node()], "destroy a machine, and remove it from the roster") { .remove($0[0]) },
+        Self("diskless", [.node(), .ms], "kill a node, and run it without its disk for MS") {
+            .diskless($0[0], ms: $0[1])
+        },
     ]
 
     private static let clocks: [Self] = [
@@ -109,6 +124,10 @@ struct FaultForm: Sendable {
 
 extension FaultForm.Parameter {
     fileprivate static let ms = duration("MS")
+
+    fileprivate static let successor = Self(name: "HOW", expected: "same, unjoined or renamed") {
+        Successor(rawValue: String($0)) != nil
+    }
 
     fileprivate static let nodes = Self(name: "NODES", expected: "a list of nodes with dots, such as 0.1") { list in
         list.split(separator: ".", omittingEmptySubsequences: false).allSatisfy(node().accepts)

@@ -110,9 +110,6 @@ struct GraphTaken: Sendable {
     var holders: Set<Acknowledgement>
     /// If this write is a removal: the timestamps of the earlier writes that had not reached its node.
     var concurrent: Set<HybridTimestamp> = []
-    /// If this write is a removal: whether its node was unaware of some other node, and so may drop the tombstone too
-    /// early.
-    var isAmongStrangers = false
 }
 
 /// The history of all graph writes in a run. It is the model against which reads are checked: `allowed` computes the
@@ -134,13 +131,12 @@ struct GraphLedger: Sendable {
     /// Records that a node has acknowledged a write with this stamp, either as new or as a duplicate.
     mutating func take(
         _ place: Int, of id: String, at stamp: HybridTimestamp, now: UInt64, by life: Acknowledgement,
-        isAmongStrangers: Bool = false, hasRead: (HybridTimestamp) -> Bool = { _ in true }
+        hasRead: (HybridTimestamp) -> Bool = { _ in true }
     ) {
         if let known = taken[id]?.firstIndex(where: { $0.stamp == stamp }) {
             taken[id]![known].holders.insert(life)
         } else {
-            var new = GraphTaken(
-                place: place, stamp: stamp, at: now, holders: [life], isAmongStrangers: isAmongStrangers)
+            var new = GraphTaken(place: place, stamp: stamp, at: now, holders: [life])
             if writes[place].removes { new.concurrent = Set((taken[id] ?? []).map(\.stamp).filter { !hasRead($0) }) }
             taken[id, default: []].append(new)
         }
@@ -175,7 +171,7 @@ struct GraphLedger: Sendable {
 
     /// The values that a reader may see in a field if it has all writes that satisfy `isKnown`: that of the last such
     /// write, of any later write, or of a write with an unknown outcome. A write may also survive a concurrent removal
-    /// if a node was started from a copied disk (`hadCopies`), or if the removing node did not know all other nodes.
+    /// if a node was started from a copied disk (`hadCopies`).
     func allowed(
         _ field: GraphField, of id: String, number: GraphValue? = nil, hadCopies: Bool = false,
         isKnown: (GraphTaken) -> Bool
@@ -188,7 +184,7 @@ struct GraphLedger: Sendable {
             known = (taken.stamp, value)
         }
         let last = known.flatMap { taken($0.stamp, of: id) }
-        let concurrent = last.map { hadCopies || $0.isAmongStrangers ? $0.concurrent : [] } ?? []
+        let concurrent = hadCopies ? last?.concurrent ?? [] : []
         let others = writes.filter { taken, _ in
             known.map { $0.stamp < taken.stamp } ?? true || concurrent.contains(taken.stamp)
         }

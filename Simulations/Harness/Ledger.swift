@@ -41,6 +41,8 @@ struct Acknowledgement: Hashable, Sendable {
     var copies = 1
     /// The earliest simulated time at which a copy can have been written.
     var at: UInt64 = 0
+    /// A time at which the write had certainly been made, if one is known.
+    var confirmedAt = UInt64.max
 }
 
 /// The history of all events and graph writes in a run, with their acknowledgements. Checkers compare the nodes against

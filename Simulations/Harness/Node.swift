@@ -18,8 +18,45 @@ final class Node {
         case left
     }
 
+    /// Whether a machine has the cluster's state, according to the faults and to the reads that it has served.
+    enum Standing {
+        /// The machine is new, wiped or restored, or its node without a disk has stopped.
+        case newcomer(Newcomer)
+        /// The disk is damaged or outdated, or the node has stopped just after it joined.
+        case unknown
+        case member
+    }
+
+    /// The addresses in `--join`.
+    enum Seeding: Equatable {
+        /// As `Options.knowsAll` says.
+        case usual
+        /// All other machines.
+        case all
+        /// One machine, which has no seed itself.
+        case only(Int)
+        /// None, until the next process ends.
+        case none
+    }
+
     let index: Int
-    let address: Address
+    /// The number of times that the machine was replaced under a new name and address, and the time of the last one.
+    private(set) var moves = 0
+    private(set) var movedAt: UInt64?
+    var name: String { "n\(index)" + (moves == 0 ? "" : "-\(moves)") }
+    var address: Address { address(afterMoves: moves) }
+    var seeding = Seeding.usual
+    /// Whether the machine is gone for good.
+    var isRetired = false
+    var standing = Standing.newcomer(Newcomer())
+    var isMember: Bool { if case .member = standing { true } else { false } }
+    var newcomer: Newcomer? { if case .newcomer(let newcomer) = standing { newcomer } else { nil } }
+    /// The value of `commitsRequested` when the current process joined; nil if it has not.
+    var commitsAtJoin: Int?
+    /// The cluster to which the machine's data belong.
+    var clusterID: ClusterID?
+    /// The index in `Cluster.losses` that this node is repairing, and the number of faults when it began.
+    var repair: (loss: Int, faults: Int)?
     var state = State.down
     /// The production node; nil while no process is running.
     var core: NodeCore?
@@ -27,8 +64,6 @@ final class Node {
     var life = 0
     /// The simulated time of the last start.
     var startedAt: UInt64 = 0
-    /// Whether no peer expected the last start: the machine is new, or it has no disk and had left.
-    var isUnexpected = false
     /// The node's member id.
     var replica = ReplicaID(0)
     /// The logs that the current process has written, with the current log last.
@@ -63,6 +98,10 @@ final class Node {
     var secrets: Gossip.Cluster.Secrets?
     /// Nil for a machine whose nodes run in memory.
     var disk: Disk?
+    /// The machine's disk while its node runs without it.
+    var unmounted: UnmountedDisk?
+    /// The copy of the disk from which the machine's successor is restored.
+    var backup: DiskImage?
     var archiveRunner = ArchiveRunner()
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
@@ -109,7 +148,7 @@ final class Node {
         /// Whether data was lost or corrupted.
         var isDamaged = false
         /// Whether the disk is a backup, and the node is started as a restore.
-        var isRestored = false
+        var source = Engine.Opening.Source.own
         /// If the disk is a copy: the version vector of the entries on the original.
         var copied = VersionVector()
         var isAccepted = false
@@ -119,22 +158,19 @@ final class Node {
 
     init(index: Int, skewMs: Int64, driftPpm: Int64, clockBase: UInt64) {
         self.index = index
-        address = Node.address(of: index)
         self.skewMs = skewMs
         self.driftPpm = driftPpm
         self.clockBase = clockBase
         anchor = (0, clockBase)
     }
 
-    /// Machine 0 is 10.0.0.1.
-    static func address(of index: Int) -> Address { Address(ipv4: 0x0a00_0001 + UInt32(index), port: 7946) }
-
-    /// The inverse of `address(of:)`; nil if no machine has the address.
-    static func index(of address: Address, size: Int) -> Int? {
-        guard let ipv4 = address.ipv4, address.port == 7946, ipv4 >= 0x0a00_0001, ipv4 - 0x0a00_0001 < UInt32(size)
-        else { return nil }
-        return Int(ipv4 - 0x0a00_0001)
+    /// Machine 0 is 10.0.0.1 at first, and 10.0.1.1 after one move.
+    func address(afterMoves moves: Int) -> Address {
+        Address(ipv4: 0x0a00_0001 + UInt32(moves << 8 + index), port: 7946)
     }
+
+    /// Gives the machine a new name and address. No peer knows them, so it needs all peers as seeds.
+    func move(at now: UInt64) { (moves, movedAt, seeding) = (moves + 1, now, .all) }
 
     var isRunning: Bool { core != nil }
     /// The log in which this node has accepted an event: the event's log if the current process wrote it, or otherwise

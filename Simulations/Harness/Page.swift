@@ -107,7 +107,7 @@ enum Page {
         case .schedule(let fault):
             let lasts: UInt64
             switch fault {
-            case .burst(_, let ms), .slowLink(_, _, _, let ms): lasts = ms
+            case .burst(_, let ms), .slowLink(_, _, _, let ms), .diskless(_, let ms): lasts = ms
             case .disk(_, let fault): lasts = fault.lastsMs
             default: lasts = 0
             }

@@ -93,10 +93,12 @@ extension Plan {
         faults.compactMap { timed in
             let cause: String? =
                 switch timed.fault {
-                case .disk, .clone, .safeMode:
+                case .disk, .clone, .safeMode, .backup, .diskless:
                     timed.fault.machines.first { !options.hasDisk($0) }.map {
                         "node \($0) has no disk; add the setting disks=\(Options.allDisks(options.size))"
                     }
+                case .remove(let node) where node == 0 || options.size < 3:
+                    "node 0 and the last two nodes are never removed"
                 case .rotate where !options.isSealed: "the cluster has no key; add the setting sealed=true"
                 case .partition(let side) where Set(side).count == options.size: "all nodes are on one side"
                 case .oneWay(let a, let b) where a == b, .slowLink(let a, let b, _, _) where a == b:
@@ -153,6 +155,12 @@ extension Fault {
         case .pause(let node, let ms): return ["pause", "\(node)", "\(ms)"]
         case .leave(let node, let awayMs): return ["leave", "\(node)", "\(awayMs)"]
         case .join(let node): return ["join", "\(node)"]
+        case .backup(let node): return ["backup", "\(node)"]
+        case .replace(let node, let downMs, let successor):
+            return ["replace", "\(node)", "\(downMs)", successor.rawValue]
+        case .rolling(let nodes, let successor): return ["rolling", list(nodes), successor.rawValue]
+        case .remove(let node): return ["remove", "\(node)"]
+        case .diskless(let node, let ms): return ["diskless", "\(node)", "\(ms)"]
         case .step(let node, let byMs): return ["step", "\(node)", "\(byMs)"]
         case .safeMode(let node, let ms): return ["safe", "\(node)", "\(ms)"]
         case .rotate(let node): return ["rotate", "\(node)"]
@@ -167,12 +175,12 @@ extension Fault {
     /// The machines that the fault refers to.
     var machines: [Int] {
         switch self {
-        case .partition(let side), .power(let side, _): side
+        case .partition(let side), .power(let side, _), .rolling(let side, _): side
         case .bridge(let over, let side): [over] + side
         case .oneWay(let a, let b), .slowLink(let a, let b, _, _), .clone(let a, let b): [a, b]
         case .heal, .burst, .jump: []
         case .crash(let node, _), .pause(let node, _), .safeMode(let node, _), .leave(let node, _), .join(let node),
-            .step(let node, _),
+            .step(let node, _), .backup(let node), .replace(let node, _, _), .remove(let node), .diskless(let node, _),
             .drift(let node, _), .disk(let node, _), .rotate(let node):
             [node]
         }

@@ -80,7 +80,8 @@ final class Recorder {
     /// Records a fault, unless it is recorded through its effect, such as a cut or a killed node.
     func note(_ fault: Fault, at time: UInt64) {
         switch fault {
-        case .rotate, .safeMode, .step, .jump, .drift, .burst, .slowLink, .clone, .power, .disk:
+        case .rotate, .safeMode, .step, .jump, .drift, .burst, .slowLink, .clone, .power, .disk, .backup, .replace,
+            .rolling, .remove, .diskless:
             note(.schedule(fault), at: time)
         case .partition, .oneWay, .bridge, .heal, .crash, .pause, .leave, .join: break
         }
@@ -142,7 +143,7 @@ final class Recorder {
         for other in nodes where other !== node && other.life > 0 {
             let current = memberViews.first { $0.replica == other.replica.description }
             let isOutdated =
-                current == nil && memberViews.contains { $0.name == "n\(other.index)" && $0.state == "alive" }
+                current == nil && memberViews.contains { $0.name == other.name && $0.state == "alive" }
             let observedState = current.map { ObservedState($0.state) } ?? (isOutdated ? .outdated : .unknown)
             guard observedState != observedStates[node.index][other.index], changes.count < Recorder.maxNotes else {
                 continue

@@ -13,6 +13,7 @@ struct BackloggedPeer: Scenario {
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 3, &rng)
         (options.profile, options.bytesPerMs, options.forgetMs, options.knowsAll) = (.fast, 200, 4_000, false)
+        options.disks = 1 << 2
         return options
     }
 
@@ -34,7 +35,7 @@ struct BackloggedPeer: Scenario {
         cluster.cut(Cut.between([1], [2]))
         try cluster.run(milliseconds: 1_000)
 
-        // Node 2 restarts with a new id and a new log, so none of the progress reports that were sent before the
+        // Node 2 restarts with a new log, so none of the progress reports that were sent before the
         // backlog mentions that log.
         try cluster.restartNow(2)
         cluster.publish(EventKey(&cluster.faults), "news", "done", at: 2)

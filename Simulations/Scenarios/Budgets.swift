@@ -143,14 +143,13 @@ struct LostSpending: BudgetScenario {
 /// A node restarts without its data while it is cut off, so it knows neither its peers nor the budget.
 struct BudgetAtNewcomer: BudgetScenario {
     static let name = "budget-at-newcomer"
-    static let invariant = "A node that has not met its cluster spends nothing of a budget that is set there again."
+    static let invariant = "A node that has not met its cluster spends nothing, although it knows of no budget."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.isolate([2])
         cluster.crash(2)
         cluster.start(2)
         try cluster.run(milliseconds: 10_000)
-        try set(600, at: 2, cluster)
         try expect(0, then: 503, at: 2, cluster)
         try expect(400, then: 503, at: 0, cluster)
         try cluster.healAndConverge()

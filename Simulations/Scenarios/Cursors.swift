@@ -76,20 +76,21 @@ struct StaleReports: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func cursorOfNewLog() throws(Violation) -> String {
+        func cursorOfNewLog(isolating side: [Int]) throws(Violation) -> String {
+            // The node needs a member to join. Its new log begins with its first write.
             try cluster.restartNow(1)
+            try cluster.awaitJoin(of: 1)
+            cluster.inject(.partition(side))
             try cluster.writeKey("key", 1, at: 1)
             return try cluster.latestCursor(at: 1)
         }
         try cluster.startTogether()
         try cluster.run(milliseconds: 10_000)
-        cluster.inject(.partition([0]))
-        let early = cluster.openSubscriber(at: 0, cursor: try cursorOfNewLog())
+        let early = cluster.openSubscriber(at: 0, cursor: try cursorOfNewLog(isolating: [0]))
         try cluster.healAndConverge()
         try check(cluster, "a log that a peer has is not lost") { _ in early.gaps.isEmpty }
 
-        cluster.inject(.partition([1]))
-        let cursor = try cursorOfNewLog()
+        let cursor = try cursorOfNewLog(isolating: [1])
         cluster.crash(1)
         cluster.heal()
         let waiting = cluster.openSubscriber(at: 0, cursor: cursor)

@@ -38,7 +38,7 @@ struct ReplacedWriter: Scenario {
 /// All machines lose power. Two nodes without disks start first and meet, and the node with the disk follows.
 struct LateDisk: Scenario {
     static let name = "late-disk"
-    static let invariant = "New nodes do not compact while they still look for an existing cluster."
+    static let invariant = "Empty nodes wait for the member that has the state, so nothing is compacted without it."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 3, &rng)
@@ -52,6 +52,7 @@ struct LateDisk: Scenario {
         for node in 0..<3 { cluster.crash(node) }
         for node in 0..<2 { cluster.start(node) }
         for _ in 0..<28 { try cluster.reward(at: 0) }
+        try cluster.expectJoining([0, 1], Self.invariant)
         cluster.start(2)
         try cluster.healAndConverge()
         try cluster.expectZero(FinalStateInvariants.approximations)
@@ -157,7 +158,7 @@ struct DistantCopy: Scenario {
 
 extension Cluster {
     /// Writes a megabyte, which takes five seconds over a link of 200 bytes a millisecond.
-    fileprivate func writeBacklog(at node: Int) throws(Violation) {
+    func writeBacklog(at node: Int) throws(Violation) {
         let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<50 {
             let request = Request.put("/api/context/\(AgentAction.namespace)/padding")

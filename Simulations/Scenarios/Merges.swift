@@ -261,6 +261,7 @@ struct MergedDates: Scenario {
         }
         for node in [0, 2] { cluster.start(node) }
         try cluster.writeKey("before", 1, at: 0)
+        try cluster.awaitJoin(of: 2)
         try cluster.writeKey("ahead", 1, at: 2)
         try cluster.run(milliseconds: 5_000)
         cluster.crash(2)

@@ -17,6 +17,7 @@ struct RandomRun: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.play(schedule)
         try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 30_000)
+        try cluster.awaitVoters(withinMs: 30_000)
         try cluster.settleWorkloads()
         try cluster.runFaultFreePhase()
         // Old finished work is deleted some ten seconds after the last member's return. Compare the nodes after that.

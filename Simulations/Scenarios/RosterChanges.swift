@@ -84,11 +84,11 @@ struct FullCoordinator: Scenario {
     }
 }
 
-/// In a large cluster, the only seed restarts without its data and admits two other nodes. Then they meet a node that
+/// In a large cluster, the only seed and two other nodes restart without their data. Then they meet a node that
 /// remembers a member which is down.
-struct RosterOfStrangers: Scenario {
-    static let name = "roster-of-strangers"
-    static let invariant = "When two large clusters meet, all nodes learn of the members that are away."
+struct RosterOfNewcomers: Scenario {
+    static let name = "roster-of-newcomers"
+    static let invariant = "Nodes that join a large cluster learn of the members that are away."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 5, &rng)

@@ -55,8 +55,15 @@ enum Scenarios {
             [
                 TwoPeers.self, LonePeer.self, ManyPeers.self, LossyLAN.self, LostSeed.self, LateJoiner.self,
                 QuietNewcomer.self, GracefulLeave.self, LeaveWithBacklog.self, BackloggedPeer.self, RosterChanges.self,
-                RosterOfStrangers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
+                RosterOfNewcomers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
                 RemovedByMinority.self, RemovedByBothHalves.self, ReturnAfterForce.self,
+            ]),
+        Group(
+            "Founding, joining and replacing",
+            [
+                FoundingBySize.self, FoundingAtTheCut.self, LastMemberLost.self, ClustersStayApart.self, LossOfAll.self,
+                EmptyNodeWaits.self, FirstNodeEmpty.self, ReplacedInTurn.self, SourceGoesDown.self,
+                RestartsWhileJoining.self, StartWithoutDisk.self,
             ]),
         Group(
             "Health",

@@ -1,0 +1,197 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import NodeCore
+
+/// The plans and the records of the simulated operator.
+struct OperatorState {
+    /// A scenario turns this off to found and restore the cluster itself.
+    var isAutomatic = true
+    /// Whether the operator's next visit is in the event queue.
+    var isExpected = false
+    /// The value of `--cluster-size`.
+    var clusterSize: Int
+    /// The cluster that was founded last, and the number of times that a node has founded one.
+    var clusterID: ClusterID?
+    var foundings = 0
+    /// The names of the machines that are gone for good, whose members must be removed from the roster.
+    var formerNames: Set<String> = []
+    /// The time of the last request to remove a member, and whether it was refused.
+    var lastRemoval = (at: UInt64(0), wasRefused: false)
+    /// The machines that are still to be replaced, one after the other.
+    var replacements: [(node: Int, successor: Successor)] = []
+}
+
+/// Acts as the operator of a cluster on a network, where no empty node founds a cluster unless it is asked to.
+///
+/// The operator founds the cluster, founds it again if the faults have destroyed every member, and removes the members
+/// of machines that are gone. It is not a checker, so it may read the nodes' state.
+extension Cluster {
+    /// Schedules a visit of the operator, who then returns for as long as there is work.
+    func summonOperator(afterUs wait: UInt64 = 1) {
+        guard !operatorState.isExpected else { return }
+        operatorState.isExpected = true
+        eventQueue.add(.operatorVisit, at: now + wait)
+    }
+
+    func operatorVisits() {
+        noteRepairs()
+        if operatorState.isAutomatic {
+            foundIfLost()
+            removeFormerMember()
+            continueReplacements()
+        }
+        operatorState.isExpected = false
+        if !operatorState.replacements.isEmpty {
+            summonOperator(afterUs: 20_000)
+        } else if !operatorState.formerNames.isEmpty || running.contains(where: { !$0.isMember || $0.repair != nil }) {
+            summonOperator(afterUs: 200_000)
+        }
+    }
+
+    // MARK: Founding
+
+    /// Sends `hypha init` to a node.
+    func found(at node: Node) {
+        trace.line(at: now, "the operator founds a cluster at n\(node.index)")
+        node.newcomer?.mayFound = true
+        send(.post("/api/cluster"), by: node.operatorClaim, to: node) { (response) throws(Violation) in
+            guard ![201, 503, 507].contains(response.status) else { return }
+            throw Violation("an empty node founds a cluster on request", "\(response.status) \(response.json)")
+        }
+    }
+
+    /// Whether no machine can bring the cluster back: all running nodes are joining, and no other machine has a disk
+    /// that a node has used. A node that should have the state does not count as joining, whatever it reports.
+    private var isClusterLost: Bool {
+        !running.isEmpty
+            && nodes.allSatisfy { node in
+                guard node.unmounted == nil else { return false }
+                guard node.isRunning else { return node.disk == nil || node.life == 0 || node.isRetired }
+                guard node.takesClients, !node.isMember, node.core!.engine.isSynced else { return false }
+                return !node.core!.engine.admission.hasState
+            }
+    }
+
+    /// Founds the cluster if there is none, unless `--cluster-size` lets the nodes do that. If some disk has data, that
+    /// node is restored with `--new-cluster`.
+    private func foundIfLost() {
+        guard isClusterLost else { return }
+        let machines = running
+        let best = machines.filter { $0.disk != nil && $0.clusterID != nil }.max { entries(of: $0) < entries(of: $1) }
+        let size = operatorState.clusterSize
+        // Wait for an in-memory node that restarts, but not for a machine that has not been added yet.
+        if best == nil, size > 1, nodes.count(where: { $0.life > 0 }) >= size, operatorState.formerNames.isEmpty {
+            return
+        }
+        guard operatorState.foundings > 0, machines.count > 1 || machines[0].clusterID != nil else {
+            return found(at: machines[0])
+        }
+        // Stop all nodes, because they may have the id of the lost cluster, or be about to receive it.
+        statistics.add(.refoundings)
+        for node in machines { crash(node.index) }
+        let founder = best ?? machines[0]
+        if best != nil { restore(founder, as: .newCluster) }
+        start(founder.index)
+        if best == nil { found(at: founder) }
+        for node in machines where node !== founder { start(node.index) }
+    }
+
+    private func entries(of node: Node) -> UInt64 { node.read.entries.reduce(0) { $0 + $1.sequence } }
+
+    /// Marks the disk of a stopped machine as a backup, as `hypha data restore` does.
+    func restore(_ node: Node, as source: Engine.Opening.Source = .restored) {
+        let read = written(to: node)
+        statistics.add(.restoredDisks)
+        markDamaged(node)
+        node.diskDamage.copied = read
+        markRestored(node, as: source)
+    }
+
+    /// Makes a machine start its next node as a restore of the data on its disk.
+    func markRestored(_ node: Node, as source: Engine.Opening.Source) {
+        node.diskDamage.source = source
+        node.standing = .newcomer(Newcomer(mayFound: source == .newCluster || nodes.count == 1))
+        // Without `--join` and `--cluster-size`, a backup from before the second node joined would serve alone.
+        if operatorState.clusterSize == 1, node.seeding == .none || seeds(of: node).isEmpty { node.seeding = .all }
+    }
+
+    /// Restores or empties a disk that belongs to an earlier cluster, whose node the current one would refuse.
+    func convertForeignDisk(of node: Node) {
+        guard operatorState.isAutomatic, node.disk != nil, node.diskDamage.source != .newCluster,
+            let stored = node.clusterID, let current = operatorState.clusterID, stored != current
+        else { return }
+        if stored.origin != current.origin { return wipe(node) }
+        if node.newcomer == nil { restore(node) }
+    }
+
+    // MARK: Removing
+
+    /// A member of a machine that is gone, and a node that still has it on its roster.
+    var formerMember: (member: Member, at: Node)? {
+        guard !operatorState.formerNames.isEmpty else { return nil }
+        for node in nodes where node.takesClients && node.isMember {
+            let members = node.core!.engine.cluster.roster.members
+            if let member = members.first(where: { operatorState.formerNames.contains($0.name) }) {
+                return (member, node)
+            }
+        }
+        return nil
+    }
+
+    /// Requests one removal per second. It uses force only after the faults have ended, because a side without a
+    /// majority may just be cut off before that.
+    private func removeFormerMember() {
+        guard now >= operatorState.lastRemoval.at + 1_000_000, let (member, node) = formerMember, !member.isPresent
+        else { return }
+        let force = isCalm && operatorState.lastRemoval.wasRefused
+        operatorState.lastRemoval = (now, false)
+        trace.line(at: now, "the operator removes \(member.name) at n\(node.index)\(force ? " by force" : "")")
+        let request = Request.delete(
+            "/api/cluster/members/\(member.replica.description)", query: ["force": force ? "true" : nil])
+        send(request, by: node.operatorClaim, to: node) { [unowned self] response in
+            operatorState.lastRemoval.wasRefused = response.status == 409
+            if response.isSuccess { statistics.add(.removals) }
+        }
+    }
+
+    // MARK: Replacing
+
+    /// Whether `/health` responds with 200.
+    func isHealthy(_ node: Node) -> Bool {
+        node.takesClients && node.core!.look(.get("/health"), now: node.clock(at: now)).status == 200
+    }
+
+    /// The machines that have been added and not removed.
+    var inService: [Node] { nodes.filter { $0.life > 0 && !$0.isRetired } }
+
+    /// Replaces the next machine as soon as all nodes are healthy, and the last one's member is off the roster.
+    private func continueReplacements() {
+        guard let (node, successor) = operatorState.replacements.first,
+            inService.allSatisfy({ isHealthy($0) && $0.core!.engine.isSynced }), formerMember == nil
+        else { return }
+        operatorState.replacements.removeFirst()
+        replace(nodes[node], downMs: 100, by: successor)
+    }
+
+    /// Waits until the operator has replaced and removed all the machines that it was asked to.
+    func awaitOperator() throws(Violation) {
+        for left in (0...operatorState.replacements.count).reversed().dropFirst() {
+            try eventually("all nodes become healthy, so that the next can be replaced", withinMs: 120_000 + carryingMs)
+            {
+                cluster in
+                guard cluster.operatorState.replacements.count > left else { return nil }
+                return "nodes \(cluster.inService.filter { !cluster.isHealthy($0) }.map(\.index)) are not healthy"
+            }
+        }
+        guard !operatorState.formerNames.isEmpty || inService.contains(where: { !$0.isRunning }) else { return }
+        try eventually("the member of a machine that is gone can be removed", withinMs: 120_000 + carryingMs) {
+            cluster in
+            if let node = cluster.inService.first(where: { !$0.isRunning || !$0.isMember }) {
+                return "node \(node.index) has not joined"
+            }
+            return cluster.formerMember.map { "node \($0.at.index) has \($0.member.name) on its roster" }
+        }
+    }
+}
