@@ -19,6 +19,7 @@ enum Minimums {
         (.stuckDisks, 80), (.diskFailures, 25), (.rottenDisks, 80),
         (.lostFiles, 35), (.wipedDisks, 45), (.staleDisks, 30),
         (.restoredDisks, 20), (.refusedStarts, 5),
+        (.replacements, 200), (.removals, 40), (.repairedLosses, 50), (.unmountedDisks, 10),
         (.replicatedAcks, 40_000), (.tooFew, 25_000),
         (.tooLate, 12_000),
         (.resumes, 8_000), (.aheadResumes, 200), (.gapsReported, 50), (.overruns, 200),

@@ -115,6 +115,7 @@ extension Plan {
         faults += farClock(seed: seed)
         addArchives(seed: seed)
         faults += safeMode(seed: seed)
+        faults += changesOfMachines(seed: seed)
         // Sort by time and then by index, so that faults with equal times keep their order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
@@ -167,6 +168,38 @@ extension Plan {
         var rng = SeededRandom(seed: (seed, 0x7361_6665, 0, 0))
         guard rng.oneIn(6), let node = rng.pick((0..<options.size).filter(options.hasDisk)) else { return [] }
         return [TimedFault(atMs: rng.below(durationMs), fault: .safeMode(node, ms: 500 + rng.below(15_000)))]
+    }
+
+    /// In half of the plans with several machines, up to three faults add, replace or remove one, or start it without its
+    /// disk.
+    private func changesOfMachines(seed: UInt64) -> [TimedFault] {
+        var rng = SeededRandom(seed: (seed, 0x6d61_6368_696e_6573, 0, 0))
+        guard options.size > 1, rng.oneIn(2) else { return [] }
+        var changes: [TimedFault] = []
+        for _ in 0...rng.below(3) {
+            let (node, atMs) = (Int(rng.below(UInt64(options.size))), rng.below(durationMs))
+            let successor = rng.pick(Successor.allCases)!
+            func add(_ fault: Fault, at ms: UInt64? = nil) {
+                changes.append(TimedFault(atMs: ms ?? atMs, fault: fault))
+            }
+            func mayBackUp(_ node: Int) {
+                if options.hasDisk(node), rng.oneIn(3) { add(.backup(node), at: rng.below(atMs + 1)) }
+            }
+            switch rng.below(8) {
+            case 0: if node > 0, !latecomers.contains(node) { add(.join(node)) }
+            case 1...3:
+                mayBackUp(node)
+                if rng.oneIn(3) { add(.partition([node])) }
+                add(.replace(node, downMs: Plan.downMs(&rng), successor))
+            case 4, 5:
+                let machines = (0..<min(options.size, 3)).map { (node + $0) % options.size }
+                machines.forEach(mayBackUp)
+                add(.rolling(machines, successor))
+            case 6: if node > 0, options.size > 2 { add(.remove(node)) }
+            default: if options.hasDisk(node) { add(.diskless(node, ms: 500 + rng.below(15_000))) }
+            }
+        }
+        return changes
     }
 
     /// In one of eight plans, a machine restarts with a clock that is days ahead or behind.

@@ -26,7 +26,7 @@ struct PlanTests {
             "partition", "oneway", "bridge", "heal", "crash", "pause", "leave", "join", "step", "drift", "burst",
             "slow", "rotate", "jump", "clone", "power", "slowdisk", "stuckdisk", "fulldisk", "baddisk", "rot",
             "lostfile", "flakyarchive",
-            "wipe", "stale", "restore", "safe",
+            "wipe", "stale", "restore", "safe", "backup", "replace", "rolling", "remove", "diskless",
         ]
         #expect(drawn == menu)
         #expect(Set(FaultForm.all.map(\.name)) == menu, "the help gives the form of each")
