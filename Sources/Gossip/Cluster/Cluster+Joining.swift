@@ -69,23 +69,25 @@ extension Cluster {
         }?.id
     }
 
-    /// Whether this node has a link to every alive member that a full mesh would link it to.
-    package var isLinkedToAlive: Bool {
+    /// Whether every alive member has recorded this node over a link. Always true in a partial mesh.
+    package var hasMetAlive: Bool {
         !mesh.isFull
             || membership.members.allSatisfy {
-                $0.state != .alive || $0.replica == membership.me.replica || mesh.link(to: $0.replica) != nil
+                $0.state != .alive || $0.replica == membership.me.replica || tableSenders.contains($0.replica)
             }
     }
 
     /// Whether this node is the one to found the cluster: all present members are ready to, and it is the first of them,
-    /// by disk and then by id. Each must also have recorded this node, so that no other one considers itself the first.
+    /// by disk and then by id. Each must also have recorded this node, so that no other one considers itself the first. A
+    /// member that goes before it may have founded one just before it went down, so it counts although it is absent.
     package var isChosenFounder: Bool {
         let me = membership.me
         func rank(_ member: Member) -> (Int, ReplicaID) { (member.isDurable ? 0 : 1, member.replica) }
         return me.admission == .founding
-            && membership.members.allSatisfy { other in
-                guard other.isPresent, other.replica != me.replica else { return true }
-                return other.admission == .founding && rank(me) < rank(other) && hasRecordedMe(other)
+            && roster.members.allSatisfy { other in
+                guard other.replica != me.replica else { return true }
+                return rank(me) < rank(other)
+                    && (!other.isPresent || other.admission == .founding && hasRecordedMe(other))
             }
     }
 }

@@ -44,6 +44,8 @@ package struct NodeSettings: Sendable {
     package var joins = false
     /// When the node may found a cluster if it has no data.
     package var founding: Founding
+    /// Distinguishes this machine from others with the same host name, for `Founding.local`.
+    package var machine = ""
     /// The cluster's keys. If nil, any node that can reach the cluster may join.
     package var secrets: Cluster.Secrets?
     /// Whether the node discovers peers by multicast while it is alone.

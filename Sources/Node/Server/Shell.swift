@@ -149,6 +149,7 @@ final class Shell {
         traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint) { log(.warning, $0) }
         settings.exportsTraces = traces != nil
         (settings.joins, settings.founding) = (!options.join.isEmpty, options.founding)
+        settings.machine = (try? ProcessEnvironment.current.readFile("/proc/sys/kernel/random/boot_id")) ?? ""
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
         settings.isInsecure =

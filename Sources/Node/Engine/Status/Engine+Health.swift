@@ -92,6 +92,8 @@ extension Engine {
         if isIn(.joining) { return joiningProblem }
         if isIn(.copying) { return .copying }
         if isIn(.catchingUp), !postponesClients { return .catchingUp }
+        // An operator may stop the other nodes as soon as this one is healthy, so a restart must not make it join again.
+        if !store.isComplete.synced { return .catchingUp }
         // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster
         // has a key, because clients of other clusters rarely use tokens.
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)

@@ -66,6 +66,7 @@ extension Engine {
             rng: SeededRandom(seed: rng.next()))
         self.journal = journal
         joining.isProvisional = affiliation.isProvisional
+        store.isComplete = (admission.isComplete, admission.isComplete)
         // The node has forgotten which members it had reached before it stopped.
         if case .copying = admission {
             joining.sources = Set(remembered.filter { $0.isDurable && $0.replica != node }.map(\.replica))

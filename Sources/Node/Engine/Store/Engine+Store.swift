@@ -100,7 +100,9 @@ extension Engine {
         }
         store.barrier.launch()
         store.launchedDigest = cluster.log.digest
-        if journal?.notedMembers == cluster.memberChanges { store.launchedRoster = cluster.rosterHash() }
+        if journal?.notedMembers == cluster.memberChanges {
+            (store.launchedRoster, store.isComplete.launched) = (cluster.rosterHash(), admission.isComplete)
+        }
     }
 
     mutating func beginSegment() {
@@ -113,7 +115,7 @@ extension Engine {
         switch result {
         case .committed(let hasCapacity):
             journal?.committed(hasCapacity: hasCapacity, now: reaction.now)
-            cluster.syncedDigest = store.launchedDigest
+            (cluster.syncedDigest, store.isComplete.synced) = (store.launchedDigest, store.isComplete.launched)
             if let launchedRoster = store.launchedRoster { cluster.syncedRoster = launchedRoster }
             if journal?.isUnsynced ?? false {
                 store.barrier.release(&reaction)

@@ -488,9 +488,10 @@ struct Recovery: ~Copyable {
                     + ". Start the node with --join and the address of a peer that has the data, or continue with "
                     + "the remaining data: \(opening.commandToAcceptLoss)")
         }
+        let source = opening.source == .own && own.map { $0.replica != node } == true ? .restored : opening.source
         let stored = Affiliation.Stored(
             id: clusterID, admission: own?.admission, hasEntries: !engine.cluster.log.everKnown.entries.isEmpty,
-            source: opening.source, isDamaged: isDamaged, hasPeers: remembered.contains { $0.replica != own?.replica },
+            source: source, isDamaged: isDamaged, hasPeers: remembered.contains { $0.replica != own?.replica },
             hasMoved: own.map { !isEarlierSelf($0) } ?? false)
         let affiliation = Affiliation(engine.settings, stored, random: opening.freshReplica.rawValue)
         if !affiliation.keepsRoster { remembered = [] }

@@ -8,6 +8,8 @@ struct StoreState: Sendable {
     var launchedDigest: UInt64?
     /// The hash of the roster at the time when the commit in flight was submitted.
     var launchedRoster: UInt64?
+    /// Whether the disk says that the node has all data (`Admission.isComplete`), and whether the commit in flight does.
+    var isComplete = (synced: true, launched: true)
     /// The snapshot that is being written.
     var saving: Engine.SavingState?
     /// Log lines about opening the data directory, written with the first effects.

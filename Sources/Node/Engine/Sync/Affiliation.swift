@@ -47,7 +47,7 @@ struct Affiliation: Equatable, Sendable {
         case .shared(let id, let isFounder): self.init(id, isFounder ? .voter : .joining)
         case .local where settings.standsAlone:
             // The id depends only on the node's place, so a first node that restarts without data finds its cluster again.
-            let place = Array("\(settings.name) \(settings.advertise)".utf8)
+            let place = Array("\(settings.machine) \(settings.name) \(settings.advertise)".utf8)
             self.init(ClusterID(origin: XXH64.hash(place.span.bytes)), .voter, isProvisional: true)
         case .local, .onRequest: self.init(nil, .joining)
         }
@@ -67,7 +67,7 @@ struct Affiliation: Equatable, Sendable {
             // Nothing binds the node yet, so it can recover from a wrong --join.
             self.init(settings)
         } else if isRenewed, admission.hasState, !stored.hasPeers,
-            stored.isDamaged ? !settings.joins : settings.standsAlone
+            settings.standsAlone
         {
             // The original of a copy that runs elsewhere may still be running.
             self.init(sharedID ?? (stored.hasMoved ? nil : stored.id) ?? successor, .voter, isProvisional: true)

@@ -29,6 +29,9 @@ extension Engine {
                     : "this node is joining the cluster \(id); start one of its members, or, if all are lost, restore a "
                         + "backup with `hypha data restore --new-cluster`")
         }
+        guard !cluster.roster.members.allSatisfy({ $0.isPresent && $0.admission == .founding }) else {
+            throw .conflict("as many nodes as --cluster-size have met, and are founding a cluster without init")
+        }
         guard !isLeaving else { throw .unavailable(HealthProblem.leaving.reason) }
         return foundCluster(&reaction)
     }
@@ -128,7 +131,7 @@ extension Engine {
             }
             return !isReadyToFound(at: now) ? .joining : cluster.isChosenFounder ? .voter : .founding
         case .copying(let percent):
-            if let until = joining.linksUntil, now >= until || cluster.isLinkedToAlive { joining.linksUntil = nil }
+            if let until = joining.linksUntil, now >= until || cluster.hasMetAlive { joining.linksUntil = nil }
             guard hasAllData else { return .copying(percent: max(percent, copiedPercent)) }
             joining = JoinProgress()
             return .pending

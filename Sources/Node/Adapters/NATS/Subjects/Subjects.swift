@@ -134,8 +134,10 @@ package struct Subjects: Service {
     /// Closes the connection of a client that is not authorised or has exceeded its limits.
     package mutating func refuse(_ session: SessionID, _ error: NodeError, _ tx: inout Transaction) {
         counters.refused += 1
+        // Clients stop reconnecting after an authorization error, so a temporary refusal must not look like one.
         let reason =
-            error.status == 429 ? "Connection throttling is active. Please try again later." : "Authorization Violation"
+            error.status == 429 || error.status == 503
+            ? "Connection throttling is active. Please try again later." : "Authorization Violation"
         tx.clients.disconnect(session, code: 1_008, "-ERR '\(reason)'\r\n")
         close(session)
     }
