@@ -147,7 +147,7 @@ struct ServiceSet: Sendable {
 }
 
 /// A type-erased service with its reconcilers.
-private protocol ServiceHost: Sendable {
+private protocol ServiceHost: AnyObject, Sendable {
     var type: ObjectIdentifier { get }
     var backlog: Int? { get }
     func delaysHandover(_ tx: borrowing Transaction) -> Bool
@@ -160,13 +160,51 @@ private protocol ServiceHost: Sendable {
     func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction)
 }
 
-private struct Host<Owner: Service>: ServiceHost {
-    let entry: ServiceDirectory.Entry<Owner>
-    let reconcilers = Owner.reconcilers
-    let background = Owner.background
+/// A reconciler that is bound to its service.
+private struct BoundReconciler: Sendable {
+    let follow: @Sendable (Change) -> Void
+    let notice: @Sendable (Occurrence) -> Void
+    let run: @Sendable (inout Transaction) -> Void
+    let wake: @Sendable (BackgroundLevel) -> Instant?
+    let backlog: @Sendable () -> Int?
+
+    init<Owner>(_ reconciler: Reconciler<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
+        follow = { reconciler.follow($0, &entry.service) }
+        notice = { reconciler.follow($0, &entry.service) }
+        run = { reconciler.run(&entry.service, &$0) }
+        wake = { reconciler.wake(&entry.service, at: $0) }
+        backlog = { reconciler.backlog(&entry.service) }
+    }
+}
+
+/// Background work that is bound to its service.
+private struct BoundWork: Sendable {
+    let level: BackgroundLevel
+    let run: @Sendable (inout Transaction) -> Void
+    let wake: @Sendable () -> Instant?
+
+    init<Owner>(_ work: BackgroundWork<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
+        level = work.level
+        run = { work.run(&entry.service, &$0) }
+        wake = { work.wake?(&entry.service) }
+    }
+}
+
+/// The methods run for every service on most inputs. The arrays are not generic, because each loop over a generic array
+/// looks up metadata, which costs more than the work of an idle service.
+private final class Host<Owner: Service>: ServiceHost {
+    private let entry: ServiceDirectory.Entry<Owner>
+    private let reconcilers: [BoundReconciler]
+    private let background: [BoundWork]
+
+    init(entry: ServiceDirectory.Entry<Owner>) {
+        self.entry = entry
+        reconcilers = Owner.reconcilers.map { BoundReconciler($0, entry) }
+        background = Owner.background.map { BoundWork($0, entry) }
+    }
 
     var type: ObjectIdentifier { ObjectIdentifier(Owner.self) }
-    var backlog: Int? { inPlace { service in reconcilers.compactMap { $0.backlog(service) }.first } }
+    var backlog: Int? { reconcilers.compactMap { $0.backlog() }.first }
 
     func delaysHandover(_ tx: borrowing Transaction) -> Bool { entry.service.delaysHandover(tx) }
 
@@ -174,40 +212,36 @@ private struct Host<Owner: Service>: ServiceHost {
     private func inPlace<Result>(_ work: (inout Owner) -> Result) -> Result { work(&entry.service) }
 
     func follow(_ change: Change, _ tx: borrowing Transaction) {
-        inPlace { service in
-            if case .event(let event) = change {
-                guard service.followedEvents.contains(EventKinds(event.kind)) else { return }
-            } else {
-                for reconciler in reconcilers { reconciler.follow(change, &service) }
-            }
-            service.apply(change, tx)
+        if case .event(let event) = change {
+            guard inPlace({ $0.followedEvents }).contains(EventKinds(event.kind)) else { return }
+        } else {
+            for reconciler in reconcilers { reconciler.follow(change) }
         }
+        entry.service.apply(change, tx)
     }
 
     func deliver(_ event: AppliedEvent, _ tx: inout Transaction) { entry.service.deliver(event, &tx) }
 
     func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        for reconciler in reconcilers { reconciler.follow(occurrence, &entry.service) }
+        for reconciler in reconcilers { reconciler.notice(occurrence) }
         entry.service.notice(occurrence, &tx)
     }
 
     func advance(at level: BackgroundLevel, _ tx: inout Transaction) {
-        for reconciler in reconcilers { reconciler.run(&entry.service, &tx) }
+        for reconciler in reconcilers { reconciler.run(&tx) }
         for work in background where work.level <= level {
             tx.meter.beginUnit()
-            work.run(&entry.service, &tx)
+            work.run(&tx)
         }
     }
 
     func plan(at level: BackgroundLevel, _ wake: inout Instant?, _ events: inout EventKinds) {
-        inPlace { service in
-            for reconciler in reconcilers { wake = .earliest(wake, reconciler.wake(service, at: level)) }
-            for work in background where work.level <= level { wake = .earliest(wake, work.wake?(&service)) }
-            events.formUnion(service.followedEvents)
-        }
+        for reconciler in reconcilers { wake = .earliest(wake, reconciler.wake(level)) }
+        for work in background where work.level <= level { wake = .earliest(wake, work.wake()) }
+        events.formUnion(inPlace { $0.followedEvents })
     }
 
-    func checkInvariants(_ tx: borrowing Transaction) { entry.service.checkInvariants(tx) }
+    func checkInvariants(_ tx: borrowing Transaction) { inPlace { $0.checkInvariants(tx) } }
 
     func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         inPlace { service in

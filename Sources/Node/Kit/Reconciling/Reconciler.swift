@@ -66,12 +66,19 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     package func follow(_ occurrence: Occurrence, _ owner: inout Owner) { owner[keyPath: queue].note(occurrence) }
 
-    package func wake(_ owner: Owner, at level: BackgroundLevel) -> Instant? { owner[keyPath: queue].wake(at: level) }
+    package func wake(_ owner: inout Owner, at level: BackgroundLevel) -> Instant? {
+        withQueue(of: &owner) { $0.wake(at: level) }
+    }
 
     /// Nil if list requests may read this reconciler's index now. Otherwise the reconciler has a backlog, and this is
     /// the number of times that its work queue has been refilled. A list request waits until the number has risen by
     /// two: the next refill takes in all current changes, and the one after that shows that they were processed.
-    package func backlog(_ owner: Owner) -> Int? { feedsLists ? owner[keyPath: queue].backlog : nil }
+    package func backlog(_ owner: inout Owner) -> Int? { feedsLists ? withQueue(of: &owner) { $0.backlog } : nil }
+
+    /// Accesses the queue in place. Reading it through the key path would copy it.
+    private func withQueue<Result>(of owner: inout Owner, _ work: (inout ReconcileQueue) -> Result) -> Result {
+        work(&owner[keyPath: queue])
+    }
 
     package func run(_ owner: inout Owner, _ tx: inout Transaction) {
         while let (key, dueMs) = owner[keyPath: queue].next(tx) {
