@@ -12,7 +12,7 @@ package struct ClusterState: ~Copyable, EngineView {
     package var me: ReplicaID { engine.replica }
 
     /// The log that this node writes. Each start of a node begins another one.
-    package var myLog: ReplicaID { engine.cluster.log.me }
+    package var myLog: ReplicaID { logs.me }
 
     /// When this process started.
     package var nodeStartedAt: Instant { engine.startedAt }
@@ -42,7 +42,7 @@ package struct ClusterState: ~Copyable, EngineView {
     package func name(of node: ReplicaID) -> String { engine.shownName(node) }
 
     /// The node that writes a log.
-    package func node(of log: ReplicaID) -> ReplicaID { engine.cluster.log.node(of: log) }
+    package func node(of log: ReplicaID) -> ReplicaID { logs.node(of: log) }
 
     /// Whether a node is a member that is alive or suspect.
     package func isPresent(_ node: ReplicaID) -> Bool { engine.isPresent(node) }
@@ -102,7 +102,7 @@ package struct ClusterState: ~Copyable, EngineView {
 
     /// Whether a node is absent, all its logs have ended, and retention has dropped all their entries.
     package func isAbsentWithoutEntries(_ node: ReplicaID) -> Bool {
-        node != me && !isPresent(node) && engine.cluster.log.allLogs(of: node).allSatisfy(engine.cluster.log.isFreed)
+        node != me && !isPresent(node) && logs.allLogs(of: node).allSatisfy(logs.isFreed)
     }
 
     /// Decides who inherits the shares of a counter whose holders have left the roster. Returns those holders (possibly
@@ -115,7 +115,7 @@ package struct ClusterState: ~Copyable, EngineView {
     ) -> (gone: [ReplicaID], heir: ReplicaID)? {
         let removed = engine.cluster.removed
         var gone = holders.filter { node in
-            node != me && (removed.contains(node) || !isPresent(node) && engine.cluster.log.hasEnded(node: node))
+            node != me && (removed.contains(node) || !isPresent(node) && logs.hasEnded(node: node))
         }
         // A node restored from a backup inherits nothing until it has rejoined its cluster, because it does not know
         // how much of the shares was spent since the backup.
@@ -144,8 +144,8 @@ package struct ClusterState: ~Copyable, EngineView {
                 return false
             }
             return vector.entries.allSatisfy {
-                engine.cluster.log.hasRead($0.replica, $0.sequence)
-                    || roster.contains(engine.cluster.log.node(of: $0.replica))
+                logs.hasRead($0.replica, $0.sequence)
+                    || roster.contains(logs.node(of: $0.replica))
             }
         }
     }

@@ -212,7 +212,7 @@ package struct Connections: ~Copyable, EngineView {
     /// Sends a private event to a resuming client. `event` appends its JSON.
     package mutating func sendMissed(to session: SessionID, _ event: (inout [UInt8]) -> Void) {
         guard let state = engine.sessions[session], var resume = state.resume else { return }
-        let cursor = resume.cursorText(engine.cluster.log)
+        let cursor = resume.cursorText(logs)
         let start = reaction.bytes.count
         EventFrame.open(state.form, cursor, into: &reaction.bytes)
         event(&reaction.bytes)
@@ -225,7 +225,7 @@ package struct Connections: ~Copyable, EngineView {
 
     /// Whether the cursor of a resuming client covers a position. True for a client that is not resuming.
     package func hasSeen(_ position: Int, _ session: SessionID) -> Bool {
-        engine.sessions[session]?.resume?.covers(position, engine.cluster.log) ?? true
+        engine.sessions[session]?.resume?.covers(position, logs) ?? true
     }
 
     /// Whether a resuming client has seen another copy of an event, or was just sent one.

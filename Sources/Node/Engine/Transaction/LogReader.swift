@@ -59,7 +59,7 @@ package struct LogReader: ~Copyable, EngineView {
     package var index: EventIndex { _read { yield engine.index } }
 
     /// The position of the event with an id; nil if the id is unknown. The entry itself may have been dropped.
-    package func position(of id: UUID) -> Int? { engine.index.newest(id, log: engine.cluster.log) }
+    package func position(of id: UUID) -> Int? { engine.index.newest(id, log: logs) }
 
     /// Like `position(of:)`, but nil if a new event with this id would not be a duplicate.
     package func original(of id: UUID) -> Int? {
@@ -77,7 +77,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     /// The position of an entry of any kind.
     package func entryPosition(log: ReplicaID, sequence: UInt64) -> Int? {
-        engine.cluster.log.knownSlot(of: log).flatMap { engine.cluster.log.position(slot: $0, sequence: sequence) }
+        logs.knownSlot(of: log).flatMap { logs.position(slot: $0, sequence: sequence) }
     }
 
     /// The other copies of an event, which nodes have accepted under the same id within ten minutes.
@@ -86,18 +86,18 @@ package struct LogReader: ~Copyable, EngineView {
     // MARK: - Entries
 
     /// The positions of the log's blocks. Retention may have kept single events at earlier positions.
-    package var positions: Range<Int> { engine.cluster.log.start..<engine.cluster.log.end }
+    package var positions: Range<Int> { logs.start..<logs.end }
 
     /// The first position from `position` on that may hold an entry.
     package func nextStored(from position: Int) -> Int { engine.nextStored(from: position) }
 
     /// Whether `stamp(at:)` and `name(ofEntryAt:)` work for a position. They do for a while after its entry is dropped.
     package func hasStamp(at position: Int) -> Bool {
-        position >= engine.cluster.log.remembered || engine.cluster.log.isKept(position)
+        position >= logs.remembered || logs.isKept(position)
     }
 
     /// The number of entries that retention has not dropped.
-    package var heldCount: Int { engine.cluster.log.heldEntries + engine.cluster.log.keptCount }
+    package var heldCount: Int { logs.heldEntries + logs.keptCount }
 
     /// Changes whenever events of a kind may have been dropped or deleted.
     package func removalCount(of kind: EventKind) -> Int { engine.history.removals[Int(kind.rawValue)] }
@@ -116,36 +116,36 @@ package struct LogReader: ~Copyable, EngineView {
     // MARK: - Logs
 
     /// This node's version vector: the last sequence number that it has applied from each log.
-    package var vector: VersionVector { engine.cluster.log.vector }
+    package var vector: VersionVector { logs.vector }
 
     /// Like `vector`, but includes the logs that have ended and that this node still tracks.
     package var vectorWithEndedLogs: VersionVector {
         var read = vector
-        for entry in engine.cluster.log.everKnown.entries where engine.cluster.log.knownSlot(of: entry.replica) != nil {
+        for entry in logs.everKnown.entries where logs.knownSlot(of: entry.replica) != nil {
             read.advance(entry.replica, to: entry.sequence)
         }
         return read
     }
 
-    package func hasRead(_ entry: EntryName) -> Bool { engine.cluster.log.hasRead(entry.log, entry.sequence) }
+    package func hasRead(_ entry: EntryName) -> Bool { logs.hasRead(entry.log, entry.sequence) }
 
     /// The last sequence number of a log that this node has applied.
-    package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }
+    package func head(of log: ReplicaID) -> UInt64 { logs.head(of: log) }
 
     /// The lowest sequence number from which all entries of a log are in memory; nil if this node does not track the log.
     package func firstHeldSequence(of log: ReplicaID) -> UInt64? {
-        engine.cluster.log.knownSlot(of: log).map { engine.cluster.log.floor(of: $0) }
+        logs.knownSlot(of: log).map { logs.floor(of: $0) }
     }
 
     /// The sequence number of a log's first entry at or after a hybrid clock value (`HybridTimestamp.time`).
     package func firstSequence(of log: ReplicaID, from time: UInt64) -> UInt64 {
-        engine.cluster.log.first(of: log, from: time)
+        logs.first(of: log, from: time)
     }
 
     /// The last dropped entry of each log from which retention has dropped any.
     package var lastDropped: [EntryName] {
-        (0..<engine.cluster.log.slotCount).filter { engine.cluster.log.floor(of: $0) > 1 }.map {
-            EntryName(log: engine.cluster.log.replica(in: $0), sequence: engine.cluster.log.floor(of: $0) - 1)
+        (0..<logs.slotCount).filter { logs.floor(of: $0) > 1 }.map {
+            EntryName(log: logs.replica(in: $0), sequence: logs.floor(of: $0) - 1)
         }
     }
 
@@ -157,14 +157,14 @@ package struct LogReader: ~Copyable, EngineView {
 
     /// Whether a log has ended, retention has dropped all its entries, and no queue group has spilled any.
     package func isFreed(_ log: ReplicaID) -> Bool {
-        engine.cluster.log.isFreed(log) && engine.history.hasHolds
+        logs.isFreed(log) && engine.history.hasHolds
             && engine.history.holds.values.allSatisfy { $0.spilled[log] == 0 }
     }
 
-    package var hasFreedLogs: Bool { engine.cluster.log.hasFreedLogs }
+    package var hasFreedLogs: Bool { logs.hasFreedLogs }
 
     /// Increases when logs begin or end.
-    package var logChangeCount: Int { engine.cluster.log.logChanges }
+    package var logChangeCount: Int { logs.logChanges }
 
     // MARK: - Cursors, with which a client resumes at any node
 
@@ -177,7 +177,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     /// Decodes a cursor into a version vector, omitting logs that this node does not know.
     package func vector(ofCursor cursor: String) throws(DecodeError) -> VersionVector {
-        engine.cluster.log.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
+        logs.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
     }
 
     // MARK: - Signals

@@ -40,7 +40,7 @@ package struct RetentionView: ~Copyable, EngineView {
     package var archivedThrough: Int? { engine.history.archive?.storedThrough }
 
     /// The number of events that are in memory although the log has evicted them.
-    package var keptCount: Int { engine.cluster.log.keptCount }
+    package var keptCount: Int { logs.keptCount }
 
     /// The positions of the block that the log must evict now; nil if there is none.
     package var evictableBlock: Range<Int>? { engine.evictableBlock }

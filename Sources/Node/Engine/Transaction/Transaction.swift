@@ -239,6 +239,9 @@ extension EngineView where Self: ~Copyable {
         unsafeAddress { UnsafePointer(scope.reactionPointer) }
         nonmutating unsafeMutableAddress { scope.reactionPointer }
     }
+
+    /// Use this instead of `engine.cluster.log`, whose accessor copies the whole cluster if it is reached by a pointer.
+    @inline(__always) var logs: ReplicatedLog { engine.cluster.replication.log }
 }
 
 /// A handler on the hot path. It sends its own response and has no access to a service's state.
