@@ -43,10 +43,10 @@ public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, 
 
     /// Parses the format of ``description``. Returns nil if `text` is malformed.
     public init?(text: some StringProtocol) {
-        let parts = text.split(separator: "-", omittingEmptySubsequences: false)
-        guard parts.count == 2, parts[0].utf8.count == 16, let time = parsedHexadecimal(parts[0]),
-            let replica = ReplicaID(text: parts[1])
+        let text = String(text).utf8[...]
+        guard text.dropFirst(16).first == UInt8(ascii: "-"), let time = parsedHexadecimal(text.prefix(16)),
+            let replica = parsedHexadecimal(text.dropFirst(17))
         else { return nil }
-        self.init(time: time, replica: replica)
+        self.init(time: time, replica: ReplicaID(replica))
     }
 }

@@ -18,15 +18,24 @@ public struct ReplicaID: Hashable, Comparable, BitwiseCopyable, Sendable, Custom
 
     /// Parses exactly 16 hexadecimal digits. Returns nil for any other text.
     public init?(text: some StringProtocol) {
-        guard text.utf8.count == 16, let value = parsedHexadecimal(text) else { return nil }
+        guard let value = parsedHexadecimal(String(text).utf8[...]) else { return nil }
         rawValue = value
     }
 }
 
-/// Parses hexadecimal digits. `UInt64(_:radix:)` would also accept a sign.
-func parsedHexadecimal(_ text: some StringProtocol) -> UInt64? {
-    guard let first = text.utf8.first, first != UInt8(ascii: "+"), first != UInt8(ascii: "-") else { return nil }
-    return UInt64(text, radix: 16)
+/// Parses exactly 16 hexadecimal digits. `UInt64(_:radix:)` would also accept a sign.
+func parsedHexadecimal(_ text: Substring.UTF8View) -> UInt64? {
+    guard text.count == 16 else { return nil }
+    var value: UInt64 = 0
+    for byte in text {
+        switch byte {
+        case UInt8(ascii: "0")...UInt8(ascii: "9"): value = value << 4 | UInt64(byte - UInt8(ascii: "0"))
+        case UInt8(ascii: "a")...UInt8(ascii: "f"): value = value << 4 | UInt64(byte - UInt8(ascii: "a") + 10)
+        case UInt8(ascii: "A")...UInt8(ascii: "F"): value = value << 4 | UInt64(byte - UInt8(ascii: "A") + 10)
+        default: return nil
+        }
+    }
+    return value
 }
 
 /// `value` in lower-case hexadecimal, padded with zeros to `digits`.

@@ -44,7 +44,7 @@ struct CloudEvent {
         if value.count > 1, value.hasPrefix("\""), let quoted = (try? JSONValue(Array(value.utf8)))?.string {
             text = quoted
         }
-        return String(percentEncoded: text.utf8) ?? text
+        return String(percentEncoded: text.utf8[...]) ?? text
     }
 
     /// Reads structured mode (JSON format, section 3).

@@ -43,8 +43,9 @@ extension String {
 
     /// Decodes one segment of a path, or one name or value of a query, where `+` means a space. Returns nil unless the
     /// result is valid UTF-8.
-    package init?(percentEncoded text: some Collection<UInt8>, isInQuery: Bool = false) {
-        var (out, rest) = ([UInt8](), text[...])
+    package init?(percentEncoded text: Substring.UTF8View, isInQuery: Bool = false) {
+        var (out, rest) = ([UInt8](), text)
+        out.reserveCapacity(text.count)
         while let byte = rest.popFirst() {
             guard byte == UInt8(ascii: "%") else {
                 out.append(isInQuery && byte == UInt8(ascii: "+") ? UInt8(ascii: " ") : byte)
