@@ -98,7 +98,8 @@ package struct JSONField<Record: Sendable>: Sendable {
             }
         }
         var rule = Part(name: "", role: .rule)
-        rule.validate = { (record) throws(NodeError) in try record[keyPath: path].validate(Inner.fields) }
+        let fields = Inner.fields
+        rule.validate = { (record) throws(NodeError) in try record[keyPath: path].validate(fields) }
         field.parts.append(rule)
         return field
     }
@@ -187,6 +188,12 @@ struct PartKey {
 
 extension JSONField.Part {
     var isRead: Bool { read != nil && (role.isNamed || role == .echo) }
+
+    func key(field: Int, part: Int) -> PartKey {
+        PartKey(
+            field: field, part: part, name: name, isRead: isRead, isRequired: isRequired, isRest: role == .rest,
+            acceptsNull: acceptsNull)
+    }
 
     var responseProperty: Schema.Property? {
         guard write != nil, role.isNamed else { return nil }

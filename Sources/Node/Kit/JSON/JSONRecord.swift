@@ -72,8 +72,10 @@ extension JSONView {
 
     @Sendable fileprivate static func write(_ record: Self, into out: inout [UInt8]) {
         var object = JSONObjectWriter(&out)
-        for field in fields {
-            for part in field.parts { part.write?(record, &object, &out) }
+        let fields = fields
+        for field in fields.span.indices {
+            let parts = fields.span[field].parts
+            for at in parts.span.indices { parts.span[at].write?(record, &object, &out) }
         }
         object.close(into: &out)
     }
@@ -110,7 +112,7 @@ extension JSONRecord {
     /// Reads the fields of a JSON object into this record. `ignored` names fields that the caller has read itself.
     ///
     /// This runs for every decoded record. Each access to `fields` looks up generic metadata, so it searches a plain copy of
-    /// their keys.
+    /// their keys. It reads the parts through spans, because the subscript of a generic array copies the whole part.
     mutating func read(
         _ json: JSONValue, into fields: [JSONField<Self>], _ strictness: Strictness, ignoring ignored: [String] = []
     ) throws(NodeError) {
@@ -118,15 +120,9 @@ extension JSONRecord {
         guard case .object(let given) = json else { throw .expected("an object", found: json) }
         var keys: [PartKey] = []
         keys.reserveCapacity(fields.count)
-        for field in 0..<fields.count {
-            let parts = fields[field].parts
-            for at in 0..<parts.count {
-                let part = parts[at]
-                keys.append(
-                    PartKey(
-                        field: field, part: at, name: part.name, isRead: part.isRead, isRequired: part.isRequired,
-                        isRest: part.role == .rest, acceptsNull: part.acceptsNull))
-            }
+        for field in fields.span.indices {
+            let parts = fields.span[field].parts
+            for at in parts.span.indices { keys.append(parts.span[at].key(field: field, part: at)) }
         }
         var others: [(key: String, value: JSONValue)] = []
         for (key, value) in given {
@@ -140,7 +136,8 @@ extension JSONRecord {
             guard !exchange(&keys[at].isSeen, with: true) else { throw .duplicate(field: key) }
             if case .null = value, !keys[at].acceptsNull { continue }
             keys[at].isSet = true
-            do { try fields[keys[at].field].parts[keys[at].part].read?(value, strictness, &self) } catch {
+            let parts = fields.span[keys[at].field].parts
+            do { try parts.span[keys[at].part].read?(value, strictness, &self) } catch {
                 throw error.located(at: key)
             }
         }

@@ -40,12 +40,9 @@ public enum JSONText {
 
     /// The text of a scanned string.
     package static func text(_ string: JSONScanner.Value, _ bytes: RawSpan) -> String {
+        guard string.isLoose else { return bytes.extracting(string.inner).string }
         var out: [UInt8] = []
-        if string.isLoose {
-            unescape(string, bytes, into: &out)
-        } else {
-            out.append(copying: bytes.extracting(string.inner))
-        }
+        unescape(string, bytes, into: &out)
         return String(decoding: out, as: UTF8.self)
     }
 

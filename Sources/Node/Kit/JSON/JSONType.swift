@@ -265,11 +265,14 @@ extension JSONType {
             schema: { .array(element.schema($0), length: count == 0...Int.max ? nil : count) }, expected: expected,
             reader: { (json, strictness) throws(NodeError) in
                 guard let all = json.elements, count.contains(all.count) else { throw .expected(expected, found: json) }
-                return try all.indices.map { (index) throws(NodeError) in
-                    do throws(NodeError) { return try element.reader(all[index], strictness) } catch {
+                var values: [Element] = []
+                values.reserveCapacity(all.count)
+                for index in all.indices {
+                    do throws(NodeError) { values.append(try element.reader(all[index], strictness)) } catch {
                         throw error.located(at: "[\(index)]")
                     }
                 }
+                return values
             },
             writer: { values, out in
                 out.append(UInt8(ascii: "["))
@@ -330,7 +333,8 @@ extension JSONType {
         of element: JSONType<Element>, atMost most: Int = .max, keyBytes: ClosedRange<Int>? = nil
     ) -> Self where Value == [Name: Element] {
         JSONType<[(key: Name, value: Element)]>.entries(of: element, atMost: most, keyBytes: keyBytes).converting(
-            read: { Dictionary(uniqueKeysWithValues: $0) }, write: { $0.sorted { $0.key < $1.key } })
+            read: { $0.reduce(into: [:]) { all, entry in all[entry.key] = entry.value } },
+            write: { $0.sorted { $0.key < $1.key } })
     }
 
     /// An optional field. A missing or null field is read as nil, and nil is written as null.
