@@ -176,7 +176,11 @@ extension SeenTokens: JSONRepresentable {
 extension Array where Element: FencedDecision {
     /// The winning decision: the last revision of the grant with the highest token, or an ending of that revision. The
     /// higher node id breaks ties.
-    package var highest: Element? { lazy.filter { !isVoid($0) }.max { $0.ranks(before: $1) } }
+    package var highest: Element? {
+        var highest: Element?
+        for decision in self where !isVoid(decision) && highest?.ranks(before: decision) != false { highest = decision }
+        return highest
+    }
 
     /// The highest token in use, which a new one must exceed. It may belong to a losing decision.
     package var lastToken: (token: FencingToken, node: ReplicaID)? {
