@@ -113,7 +113,8 @@ extension Cluster {
         for (view, before) in zip(views, before) {
             var after = response(of: node, view.request)
             // A rebuild may need several loop iterations.
-            for _ in 0..<100 where !isSame(before, after) {
+            for _ in 0..<100 {
+                if isSame(before, after) { break }
                 feed(node, .tick)
                 after = response(of: node, view.request)
             }

@@ -170,7 +170,11 @@ struct JSONReader {
         guard bytes[range].contains(UInt8(ascii: "\\")) else { return String(decoding: bytes[range], as: UTF8.self) }
         var units: [UInt16] = []
         var text: [UInt8] = []
-        func flush() { text.append(contentsOf: String(decoding: units, as: UTF16.self).utf8); units.removeAll() }
+        func flush() {
+            guard !units.isEmpty else { return }
+            text.append(contentsOf: String(decoding: units, as: UTF16.self).utf8)
+            units.removeAll()
+        }
         var i = range.lowerBound
         while i < range.upperBound {
             guard bytes[i] == UInt8(ascii: "\\") else {

@@ -120,19 +120,20 @@ package struct Sessions: Sendable {
             channels.count == 1 + numbers.count + freeChannels.count,
             "\(channels.count) channels, but \(numbers.count) subscriptions and \(freeChannels.count) free numbers")
         guard sessions.count <= 256 else { return }
-        var listeners: [Int: Int] = [:]
+        var listeners = [Int](repeating: 0, count: channels.count)
         var (resumes, watches) = (0, 0)
         for session in sessions.values {
-            if let channel = session.channel { listeners[Int(channel.rawValue), default: 0] += 1 }
+            if let channel = session.channel { listeners[Int(channel.rawValue)] += 1 }
             if session.resume != nil { resumes += 1 }
             if session.signals != nil { watches += 1 }
         }
-        listeners[0] = listeners[0] ?? 0
-        precondition(listeners.count == channelCount, "\(channelCount) channels, \(listeners.count) of them in use")
-        for (number, count) in listeners {
+        var used = 0
+        for (number, count) in listeners.enumerated() where number == 0 || count > 0 {
+            used += 1
             let counted = channels[number]?.listeners ?? -1
             precondition(counted == count, "channel \(number) counts \(counted) listeners, and has \(count)")
         }
+        precondition(used == channelCount, "\(channelCount) channels, \(used) of them in use")
         precondition(resumes == resuming.count, "\(resumes) sessions resume, and \(resuming.count) are listed")
         precondition(watches == watchers.count, "\(watches) sessions watch signals, and \(watchers.count) are listed")
     }
