@@ -78,7 +78,7 @@ struct ServeCommand: Command, Equatable {
                 "a second node on the same machine"
             ),
             ("serve --data data/node-1", "keeps its data across restarts"),
-            ("serve --lan --data ~/hypha", "the first node on a LAN; then run `hypha init`"),
+            ("serve --lan --data ~/hypha", "the first node on a LAN"),
         ])
 
     static let profiles: [(String, Profile)] = [("lan", .lan), ("fast", .fast)]
@@ -143,7 +143,7 @@ struct ServeCommand: Command, Equatable {
                 "cluster", "NAME", \.cluster, "Cluster name; peers with another name are refused", default: "hypha",
                 Read.name),
             .count(
-                "cluster-size", \.clusterSize, "Minimum size for founding a cluster, and for majorities", 1...16_384),
+                "cluster-size", \.clusterSize, "Minimum cluster size, for founding and majorities", 1...16_384),
             .count("mesh-limit", \.meshLimit, "Largest cluster that is linked as a full mesh", 1...1_024),
             .value(
                 "decay", "FACTOR", \.decay, "Signal decay factor per minute; same on all nodes", default: "0.95",

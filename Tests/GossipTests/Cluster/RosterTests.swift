@@ -153,7 +153,7 @@ struct AbsentMemberTests {
         ])
     func replacement(isDurable: Bool, hasName: Bool, hasAddress: Bool, isReplaced: Bool) {
         let old = peer(1, durable: isDurable)
-        var new = peer(2)
+        var new = peer(2, durable: isDurable)
         if hasName { new.name = old.name }
         if hasAddress { new.gossip = old.gossip }
         var one = node(after: old)

@@ -125,9 +125,10 @@ struct MergeWriters: ~Copyable {
                 replica: ReplicaID(UInt64(i + 1) << 40), name: "writer\(i)", gossip: address(i),
                 incarnation: Incarnation(epoch: 1), nonce: UInt64(i))
             // Only the first writer sends the reader its missing entries, so only it needs to retain the whole log.
-            let settings = Cluster.Settings(
+            var settings = Cluster.Settings(
                 me: me, name: "hypha", seeds: [], profile: .lan,
                 replication: .init(retention: .init(bytes: i == 0 ? logBytes : 16 << 20)))
+            settings.id = ClusterID(origin: 1)
             clusters.append(Cluster(settings, wallMs: wallMs, now: moment, rng: SeededRandom(seed: UInt64(i) + 2)))
         }
         for (a, b) in [(0, 1), (0, 2), (1, 2)] { connect(a, b) }

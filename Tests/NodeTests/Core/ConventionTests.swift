@@ -81,10 +81,12 @@ struct ConventionTests {
         let secrets = ["/api/access/tokens", "/api/access/tickets", "/api/cluster/keys"]
         // These write the resource that their body names, as a `PUT` does. No id could stand for a key, so they refuse it.
         let upserts = ["/api/workflows", "/api/graph/nodes/{id}/edges"]
+        // A node belongs to one cluster for good, so a repetition gets 409.
+        let once = ["/api/cluster"]
         for operation in operations where operation.method == .post {
             let place: Comment = "\(operation.path)"
             if operation.statuses.contains(where: { $0.code == 201 || $0.code == 202 }) {
-                #expect((operation.idempotency == .none) == (secrets + upserts).contains(operation.path), place)
+                #expect((operation.idempotency == .none) == (secrets + upserts + once).contains(operation.path), place)
             }
             #expect(operation.idempotency != .inherent, "\(place) would ignore its key")
             if operation.idempotency == .byID { #expect(fields(of: operation).contains { $0.name == "id" }, place) }

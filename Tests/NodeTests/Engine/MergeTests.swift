@@ -86,7 +86,8 @@ struct MergeTests {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
         for _ in 0..<2 { world.add(replication: settings, profile: .fast) }
-        _ = world.makeNode(1, 1)
+        world.run(milliseconds: 1_000)
+        #expect(world.makeNode(1, 1).status == 201)
         world.run(milliseconds: 2_000)
         world.cutOff = [1]
         #expect(world.send(0, .delete("/api/graph/nodes/\(id(1))")).status == 204)
@@ -158,7 +159,9 @@ struct MergeTests {
         world.run(milliseconds: 2_000)
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"first","value":0.5}"#)
         // Simulate a copied data directory: a second process with node 0's id at another address.
-        world.add(profile: .fast, replica: world.nodes[0].engine.replica)
+        world.add(profile: .fast, replica: world.nodes[0].engine.replica) {
+            $0.founding = .shared(ClusterID(origin: 1), isFounder: true)
+        }
         world.tamper(2) { $0.engine.cluster.beginLog(ReplicaID(0xc1)) }
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"second","value":0.5}"#)
         world.open(1, at: 2)

@@ -72,7 +72,7 @@ struct SnapshotStateTests {
             let status = world.send(2, .get("/api/signals")).status
             if world.nodes[2].isCatchingUp {
                 #expect(status == 503)
-                #expect(world.send(2, .get("/health")).object["status"] as? String == "catching up")
+                #expect(world.send(2, .get("/health")).object["status"] as? String == "joining")
                 refused += 1
             } else {
                 #expect(status == 200)
@@ -161,11 +161,10 @@ struct SnapshotStateTests {
         if afterMs >= 60 {
             #expect(world.nodes[2].engine.documents.count == 0 && world.nodes[2].engine.signals.count == 0)
         }
-        // A write that the node accepts in the meantime is not lost.
-        #expect(world.post(2, id: id(900), "proposal", #"{"action":"own"}"#).status == 201)
+        #expect(world.post(2, id: id(900), "proposal", #"{"action":"own"}"#).status == 503, "it is still joining")
         world.run(milliseconds: 6_000)
         #expect(world.state(2) == world.state(0) && world.state(1) == world.state(0))
-        #expect(world.strengths(0)["ui/own"] != nil && world.strengths(2) == world.strengths(0))
+        #expect(world.strengths(2) == world.strengths(0))
         #expect(!world.nodes[2].isCatchingUp)
     }
 

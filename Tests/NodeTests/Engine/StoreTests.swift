@@ -262,7 +262,7 @@ import Testing
     @Test("A node with a torn end writes at once, to a new log, without waiting for a peer")
     func tornWithPeers() throws {
         var world = try StoreWorld(seeds: [Address(ipv4: 0x7f00_0002, port: 7946)])
-        world.post(1)
+        #expect(world.post(1) == 201)
         let replica = world.node.engine.replica
         let file = world.directory.contents.keys.max()!
         world.directory.contents[file]! += [1, 2, 3]

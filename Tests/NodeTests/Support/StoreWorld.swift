@@ -56,7 +56,10 @@ struct StoreWorld {
             name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7946), seeds: seeds,
             replication: .init(retention: retention))
         (settings.segmentBytes, settings.archiveBytes) = (segmentBytes, archiveBytes)
+        // The node has founded its cluster, and its seeds have joined it later.
+        settings.founding = .shared(ClusterID(origin: 1), isFounder: true)
         node = try Self.open(settings, &directory, 0, now)
+        settings.founding = .shared(ClusterID(origin: 1), isFounder: seeds.isEmpty)
         feed(.tick)
         feed(.turnEnded)
     }
