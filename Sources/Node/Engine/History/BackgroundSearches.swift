@@ -63,6 +63,7 @@ extension Engine {
         history.searches.lastTicket += 1
         history.searches.queued.append((history.searches.lastTicket, query))
         startQueuedSearches(&reaction)
+        flushCluster(RawSpan(), &reaction)
         return history.searches.lastTicket
     }
 
