@@ -243,6 +243,8 @@ final class SagaWorkload: Workload {
             return
                 "\(try running.first?["id"]?.text.map { (id) throws(Violation) in try cluster.response(.get("/api/executions/\(id)"), at: cluster.running[0].index).1 } ?? .null)"
         }
+        // An overruled ending is reported after a short delay.
+        try cluster.run(milliseconds: 1_000)
     }
 
     func check() throws(Violation) {

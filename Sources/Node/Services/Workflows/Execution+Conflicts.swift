@@ -18,16 +18,13 @@ extension Execution {
         overruled.filter { !tx.isReported($0.rawValue, in: DocumentKind.execution.name(id)) }
     }
 
-    /// Returns whether it wrote anything.
-    func reportEndings(_ tx: inout Transaction) throws(NodeError) -> Bool {
-        let lost = unreportedEndings(tx)
-        for status in lost {
+    func reportEndings(_ tx: inout Transaction) throws(NodeError) {
+        for status in unreportedEndings(tx) {
             let conflict = Conflict(
                 kind: .overruledEnding, subject: id.text, detail: "status", kept: expectedStatus.rawValue,
                 lost: status.rawValue)
             try tx.report(conflict, in: DocumentKind.execution.name(id), as: status.rawValue)
         }
-        return !lost.isEmpty
     }
 
     /// The results and timeouts since a time that a merge has overruled, for the report after a partition.

@@ -10,6 +10,9 @@ import Tasks
 extension Workflows {
     /// The work of checking one execution, in steps of the `Meter`, besides reading it.
     private static let stepsPerCheck = 300
+    /// While a merge passes from children to their parents, an ending may be overruled and then hold again. The report waits
+    /// for that.
+    private static let reportDelayMs: UInt64 = 250
 
     /// What `load` has found out about an execution.
     struct Loaded {
@@ -30,6 +33,7 @@ extension Workflows {
             if let parent = index.all[key]?.parent { wake(parent, tx) }
             index.note(key, nil)
             unreported.remove(key)
+            dueReports[key] = nil
             expiredWaits.note(key, [])
             archivedWaits.forget(key)
             listeners.remove(key)
@@ -76,12 +80,17 @@ extension Workflows {
             }
         }
         guard Self.coordinates(name, tx) else { return nextCheck(elsewhere: execution, keptUntilMs, tx) }
-        do throws(NodeError) { if try execution.reportEndings(&tx) { return .unchanged } } catch {
-            tx.log(.warning, "execution \(key.shown): \(error.message)")
-            return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
+        let reportMs = reportTimeMs(of: execution, tx)
+        if let reportMs, reportMs <= max(timerMs ?? 0, tx.nowMs) {
+            do throws(NodeError) { try execution.reportEndings(&tx) } catch {
+                tx.log(.warning, "execution \(key.shown): \(error.message)")
+                return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
+            }
+            return .unchanged
         }
         var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
+            if let reportMs { return NextCheck(atMs: reportMs, isLive: true) }
             guard index.all[key]?.isAwaited != true else { return .onChange }
             _ = try? tx.cluster.forgetFinished(name)
             return .unchanged
@@ -111,7 +120,19 @@ extension Workflows {
         agenda.removeNext()
         agenda.dueMs = [agenda.dueMs, decider.dueMs].compactMap { $0 }.min()
         if !agenda.isEmpty { documents.recheck(key) }
-        return NextCheck(atMs: keptUntilMs ?? agenda.dueMs, isLive: execution.end == nil)
+        let dueMs = [keptUntilMs ?? agenda.dueMs, reportMs].compactMap { $0 }.min()
+        return NextCheck(atMs: dueMs, isLive: execution.end == nil || reportMs != nil)
+    }
+
+    /// When to report an execution's overruled endings; nil if there are no new ones.
+    private mutating func reportTimeMs(of execution: Execution, _ tx: borrowing Transaction) -> UInt64? {
+        guard !execution.unreportedEndings(tx).isEmpty else {
+            if !dueReports.isEmpty { dueReports[execution.id] = nil }
+            return nil
+        }
+        let dueMs = min(dueReports[execution.id] ?? .max, tx.nowMs + Self.reportDelayMs)
+        dueReports[execution.id] = dueMs
+        return dueMs
     }
 
     /// Decides about an execution and some of its parts. Returns whether it wrote anything.

@@ -69,6 +69,8 @@ package struct Workflows: Service {
     var agendas: [Name: Agenda] = [:]
     /// The executions that have changed during a partition, until their conflicts are reported.
     var unreported: Set<Name> = []
+    /// When to report the overruled endings of executions, in milliseconds since the Unix epoch.
+    var dueReports: [Name: UInt64] = [:]
     /// The changes that `Tasks` has not taken yet.
     var taskChanges = SourceChanges()
     var listeners = Listeners()
