@@ -68,6 +68,36 @@ struct CursorThroughAbsence: Scenario {
     }
 }
 
+/// A client resumes with a cursor from a later run of a member that is away. Such a cursor omits the member's retired log.
+struct CursorOfAbsentMember: Scenario {
+    static let name = "cursor-of-absent-member"
+    static let invariant =
+        "A client whose cursor may cover an absent member's events gets none of them, but the code 1012."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 2, hasDisks: true, &rng)
+        options.profile = .fast
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        cluster.publishJob(at: 1)
+        try cluster.run(milliseconds: 1_000)
+        cluster.crash(1)
+        try cluster.run(milliseconds: 5_000)
+        var cursor: [UInt8] = []
+        CompactVector(ReplicaID(cluster.faults.next() | 1), sequence: 1).encode(into: &cursor)
+        let client = cluster.openSubscriber(at: 0, cursor: String(decoding: cursor, as: UTF8.self))
+        let session = client.session
+        try cluster.run(milliseconds: 20_000)
+        try check(cluster, "the client waits, because the member may return") { _ in session?.isOpen == true }
+        try cluster.run(milliseconds: 11_000)
+        // The harness refuses any other code from a node that is not leaving.
+        try check(cluster, Self.invariant) { _ in session?.isOpen == false && client.takeJobs().isEmpty }
+    }
+}
+
 /// A client resumes at a node whose peers' last reports are older than the cursor. Later a log is really lost.
 struct StaleReports: Scenario {
     static let name = "stale-reports"

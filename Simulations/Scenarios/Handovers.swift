@@ -53,7 +53,9 @@ struct PendingHandshake: Scenario {
         }
         try cluster.startTogether()
         try cluster.run(milliseconds: 1_000)
-        cluster.pause(1, milliseconds: 8_000)
+        // Datagrams pass, but the handshake waits behind a write that the disk does not store.
+        cluster.inject(DiskFault.stuck(ms: 8_000), cluster.nodes[1])
+        cluster.send(.put("/api/context/global/key"), #"{"value":1}"#, to: cluster.nodes[1])
         try cluster.restartNow(0)
         for _ in 0..<30 {
             try expect(isStale: true, "a node does not coordinate while a handshake is pending")
@@ -62,7 +64,7 @@ struct PendingHandshake: Scenario {
         try cluster.run(milliseconds: 2_000)
         try expect(isStale: false, "a peer that never responds stops nobody")
         try cluster.run(milliseconds: 2_000)
-        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
     }
 }
 

@@ -110,25 +110,6 @@ struct MergeTests {
         }
     }
 
-    @Test("closes a connection with 1012 if its cursor may cover the events of an absent member")
-    func cursorOfAbsentMember() {
-        var world = trio()
-        _ = world.post(2, id: id(1), "reward", #"{"pattern":"p","value":0.5}"#)
-        world.run(milliseconds: 1_000)
-        world.cutOff = [2]
-        world.run(milliseconds: 5_000)
-        // After a restart of node 2, a cursor names its new log and omits the retired one.
-        var cursor: [UInt8] = []
-        CompactVector(ReplicaID(0xfedc_ba98_7654_3210), sequence: 1).encode(into: &cursor)
-        let text = String(decoding: cursor, as: UTF8.self)
-        world.open(1, at: 0)
-        world.sendText(1, #"{"type":"subscribe","filter":{},"cursor":"\#(text)"}"#, to: 0)
-        #expect(world.closedSessions[0].isEmpty, "the member may return soon")
-        world.run(milliseconds: 35_000)
-        #expect(world.closedSessions[0].map(\.code) == [1_012])
-        #expect(world.delivered(1, at: 0).isEmpty, "the event may be a repetition")
-    }
-
     @Test("joins the writes of both sides to one document")
     func document() {
         var world = trio()
