@@ -97,7 +97,7 @@ def test_unread_counts_include_archived_messages(node):
     assert call(node, "GET", "/api/agents/bob/unread", None, "bob") == {
         "agent_id": "bob", "unread": 61, "chats": [{"chat_id": "busy", "unread": 60}, {"chat_id": "quiet", "unread": 1}]}
     assert call(node, "POST", f"/api/chats/busy/messages/{sent[4]}/read", None, "bob")["unread"] == 55
-    assert call(node, "PUT", "/api/agents/bob/attention/busy", {}, "bob")["dialogues"][0]["unread"] == 55
+    assert call(node, "PUT", "/api/agents/bob/attention/busy", {}, "bob")["attention_queue"][0]["unread"] == 55
 
 
 def test_the_history_of_direct_messages_includes_archived_ones(node):
