@@ -1,7 +1,6 @@
 """A tenant's tokens and data end with its removal, and survive a backup."""
 
 import json
-import shutil
 import socket
 import time
 
@@ -95,7 +94,7 @@ def test_a_backup_restores_the_tenants(acme_cluster, tmp_path):
     poll(lambda: node.alive() and status(node, token) == 200, 30, "the restored node has the tenant's token and data")
 
     for each in acme_cluster.nodes[1:]:
-        shutil.rmtree(each.data)
+        each.wipe()
         each.start()
     acme_cluster.wait_ready()
     assert [status(each, token) for each in acme_cluster] == [200] * 3

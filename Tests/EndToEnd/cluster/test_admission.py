@@ -1,7 +1,5 @@
 """A new or wiped node serves only once it has the cluster's state, and is healthy only once it has all data."""
 
-import shutil
-
 import pytest
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
@@ -11,7 +9,7 @@ from support.access import fetch
 from support.callers import paused
 from support.cluster import poll
 from support.durable import replica
-from support.history import PATIENCE_S, SMALL_LOG, create_group, publish
+from support.history import PATIENCE_S, SMALL_LOG, create_group, publish, segments_with
 from support.readers import EventStream
 from support.retention import consume
 from support.tenants import in_acme, store
@@ -23,7 +21,7 @@ SETTINGS = "/api/context/global/settings"
 def replace(node):
     """Restarts a node with an empty data directory, and returns at the first moment that it is healthy."""
     node.end()
-    shutil.rmtree(node.data)
+    node.wipe()
     poll(node.start().alive, PATIENCE_S, f"{node.name} is healthy", every=0.002)
 
 
@@ -78,7 +76,8 @@ def test_a_backlog_on_disk_survives_replacing_each_node_as_soon_as_the_last_is_h
 
     for node in cluster:
         replace(node)
-        assert node.metric("hypha_archive_missing_pending_entries") == 0 == node.metric("hypha_copying")
+        assert segments_with(node.data, jobs[0]), f"{node.name} lacks the oldest job"
+        assert node.metric("hypha_copying") == 0
     settle(cluster.nodes)
     assert sorted(consume(cluster[0], "builders", "jobs", len(jobs))) == sorted(jobs)
 

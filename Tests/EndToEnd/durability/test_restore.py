@@ -38,7 +38,7 @@ def test_after_the_loss_of_all_nodes_one_is_restored_as_a_new_cluster_and_the_ot
 
     restore(a, tmp_path / "monday")
     restore(b, tmp_path / "tuesday")
-    shutil.rmtree(c.data)
+    c.wipe()
     c.start()
     for node in cluster:
         node.wait_for_output("hypha data restore --new-cluster")
