@@ -514,7 +514,9 @@ package struct NodeCore: ~Copyable, Sendable {
             engine.opened(session, .webSocket, agent: claim.agent, &reaction)
         } catch {
             engine.counters.refused += 1
-            reaction.effects.append(.close(session, code: 1_008, reason: String(error.message.prefix(120))))
+            // 1008 tells a client that its token is invalid, and 1013 that it should try again.
+            let code: UInt16 = error.status == 503 ? 1_013 : 1_008
+            reaction.effects.append(.close(session, code: code, reason: String(error.message.prefix(120))))
         }
     }
 

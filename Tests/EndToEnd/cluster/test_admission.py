@@ -1,11 +1,11 @@
 """A new or wiped node serves only once it has the cluster's state, and is healthy only once it has all data."""
 
 import pytest
-from websockets.exceptions import InvalidStatus
+from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from support import nats_wire
-from support.access import fetch
+from support.access import bearer, fetch
 from support.callers import paused
 from support.cluster import poll
 from support.durable import replica
@@ -48,15 +48,15 @@ def test_a_node_that_has_not_reached_its_cluster_serves_nothing_also_after_a_res
 def test_a_joining_node_does_not_call_a_valid_token_invalid(secured):
     """Clients fail over after a 503, but give up after a 401."""
     cluster = secured()
-    token = cluster.client("ada").headers
+    token = bearer(cluster.client("ada").token)
     [new] = nats_wire.with_nats([cluster.add()])
     with paused(cluster[0]):
         assert poll(new.start().status, 20, "it responds") == "joining"
         refused = new.get("/api/events", headers=token)
         assert (refused.status_code, refused.json()["code"]) == (503, "catching_up")
-        with pytest.raises(InvalidStatus) as upgrade:
-            connect(new.ws_url, additional_headers=token, proxy=None)
-        assert upgrade.value.response.status_code == 503
+        with connect(new.ws_url, additional_headers=token, proxy=None) as socket, pytest.raises(ConnectionClosed) as closed:
+            socket.recv(10)
+        assert closed.value.rcvd.code == 1013
         # An EventSource would not reconnect after a 503.
         with EventStream(new, headers=[f"Authorization: {token['Authorization']}"]) as stream:
             assert stream.head.status == 200 and "event: unavailable" in stream.block()
