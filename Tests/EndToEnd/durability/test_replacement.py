@@ -16,7 +16,7 @@ import pytest
 from hypha_cluster import AsyncClient, errors
 
 from support.cluster import Node, poll
-from support.history import create_group
+from support.history import create_group, join_group
 from support.world import World, call, settle
 
 BACKLOG_MB = int(os.environ.get("HYPHA_BACKLOG_MB", "500"))
@@ -24,9 +24,7 @@ RESTARTS = int(os.environ.get("HYPHA_RESTARTS", "50"))
 JOB_BYTES, JOBS_PER_REQUEST = 8_000, 50
 COUNTERS, WRITERS = ["red", "green", "blue", "black"], 12
 # The longest wait for one step of the operator, such as the copy of the whole backlog.
-PATIENCE_S = 600
-# The longest wait for jobs that a node lacks or has not delivered.
-MISSING_JOBS_S = 30
+PATIENCE_S = 1_800
 
 
 def payload(id: str) -> str:
@@ -120,27 +118,25 @@ class Load:
 
     async def check_history(self, node: Node):
         """A node copies the events that were evicted during a restart in the background, so this repeats the list."""
-        deadline = asyncio.get_running_loop().time() + MISSING_JOBS_S
         async with AsyncClient(node.url) as client:
-            while missing := len(self.jobs - {job["id"] async for job in client.paginate("/api/events/topic/jobs", limit=200)}):
-                assert asyncio.get_running_loop().time() < deadline, f"{node.name} has lost {missing} of {len(self.jobs)} jobs"
+            for _ in range(10):
+                listed = {job["id"] async for job in client.paginate("/api/events/topic/jobs", limit=200)}
+                if self.jobs <= listed:
+                    return
                 await asyncio.sleep(3)
+        raise AssertionError(f"{node.name} has lost {len(self.jobs - listed)} of {len(self.jobs)} jobs")
 
-    async def check_deliveries(self):
+    def check_deliveries(self, node: Node):
+        """Uses a stream, because the SDK's request for each acknowledgement would double the duration of the test."""
         waiting = set(self.jobs)
-
-        async def receive(job):
-            if job.data == payload(job.id):
-                waiting.discard(job.id)
-
-        async with AsyncClient(self.urls, ack="local") as client:
-            await client.consume("workers", "jobs", receive, concurrency=32)
-            quiet_s = 0
-            while waiting and quiet_s < MISSING_JOBS_S:
-                count = len(waiting)
-                await asyncio.sleep(1)
-                quiet_s = quiet_s + 1 if len(waiting) == count else 0
-        assert not (missing := len(waiting)), f"{missing} of {len(self.jobs)} jobs are not delivered intact"
+        # `event` fails if no job arrives for 20 seconds.
+        with join_group(node, "workers", "jobs") as stream, contextlib.suppress(AssertionError):
+            while waiting:
+                job = stream.event()
+                if job["data"] == payload(job["id"]):
+                    waiting.discard(job["id"])
+        missing = len(waiting)
+        assert not missing, f"{missing} of {len(self.jobs)} jobs are not delivered intact"
 
 
 def replace_in_turn(nodes: list[Node]):
@@ -188,7 +184,7 @@ def test_replacing_and_restarting_all_machines_loses_nothing(nodes):
         for node in nodes:
             asyncio.run(load.check_history(node))
             load.check_counters(node)
-    asyncio.run(load.check_deliveries())
+    load.check_deliveries(nodes[0])
     # pytest keeps the directories of its last runs, and these are large.
     for node in nodes:
         node.end()

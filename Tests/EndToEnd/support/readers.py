@@ -120,6 +120,8 @@ class EventStream(Wire, Reader):
                     kind = value
                 case "data":
                     data.append(value)
+                case "retry":
+                    pass
                 case _:
                     raise AssertionError(f"an unknown field in {line!r}")
         if not data:
