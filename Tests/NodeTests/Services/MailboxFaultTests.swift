@@ -52,7 +52,8 @@ struct MailboxFaultTests {
         let policy = Request.put("/api/retention/hypha.direct_messages.broadcast")
         try #require(world.send(0, policy, #"{"max_age_ms":1000}"#).status < 300)
         _ = world.send(0, message(1, to: "broadcast"))
-        world.run(milliseconds: 3_000)
+        // Idle peers rule out earlier writes only after four times the permitted skew.
+        world.run(milliseconds: 12_000)
         #expect(world.history(0).isEmpty, "no mailbox is open")
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
