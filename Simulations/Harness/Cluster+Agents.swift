@@ -228,7 +228,8 @@ extension Cluster {
             )
         }
         let durable = nodes.indices.count(where: options.hasDisk)
-        let counted = if case .memory = call.level { nodes.count } else { durable }
+        // A replaced machine stays on the roster for a while, and may have confirmed its copy before its successor did.
+        let counted = if case .memory = call.level { nodes.count } else { durable + statistics[.replacements] }
         if response.status < 300, reached > counted {
             return Violation("the reported copies do not exceed the number of nodes", "\(reached) of \(counted)")
         }
