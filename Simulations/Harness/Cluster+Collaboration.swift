@@ -79,7 +79,10 @@ extension Cluster {
             let unread = response.clock?.missing(from: read).entries.first,
             let coordinator = nodes.first(where: { $0.logs.contains { unread.matches(ReplicaID($0)) } })
         else { return call.acknowledgement(nodes.count) }
-        return Acknowledgement(node: coordinator.index, history: coordinator.history, at: call.requestedAt)
+        // The coordinator may have lost its state while the responding node waited for the decision.
+        let hasLost = losses.contains { $0.node == coordinator.index && $0.at >= call.requestedAt }
+        let history = hasLost && !unread.isRead(in: coordinator.read) ? coordinator.history - 1 : coordinator.history
+        return Acknowledgement(node: coordinator.index, history: history, at: call.requestedAt)
     }
 
     /// Checks and records the response to an agent's action at the moment when the node sends it.
