@@ -123,7 +123,10 @@ extension Engine {
                 return .copying(percent: 0)
             }
             if !cluster.isLinkedToMember, let link = cluster.linkToNewMember {
+                // Dial again at once. After the usual delay, this node would serve for a while without that link.
+                let address = cluster.mesh.peer(on: link).flatMap { cluster.membership.member($0)?.gossip }
                 close(link, &reaction)
+                cluster.call(address.map { [$0] } ?? [], now: now, into: &clusterEffects, &reaction.bytes)
                 flushCluster(RawSpan(), &reaction)
             }
             if now >= settledAt, !cluster.isLinkedToMember, !exchange(&joining.hasWarned, with: true) {
