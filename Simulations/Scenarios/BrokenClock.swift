@@ -17,7 +17,7 @@ struct BrokenClock: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
         try cluster.eventually("the wrong clock is corrected", withinMs: 10_000) { (cluster) throws(Violation) in
-            let corrections = try cluster.finalState(of: cluster.nodes[4]).metrics["hypha_clock_corrections_total"] ?? 0
+            let corrections = try cluster.metrics(of: cluster.nodes[4])["hypha_clock_corrections_total"] ?? 0
             return corrections > 0 ? nil : "it was corrected \(corrections) times"
         }
         cluster.startClientPool()

@@ -73,14 +73,17 @@ struct StaleReports: Scenario {
     static let name = "stale-reports"
     static let invariant = "A log is reported as lost only after the peers have confirmed that they lack it."
 
-    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
+        // Only a node with a disk can restart and write while it is cut off.
+        options.disks = 1 << 1
+        return options
+    }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func cursorOfNewLog(isolating side: [Int]) throws(Violation) -> String {
-            // The node needs a member to join. Its new log begins with its first write.
-            try cluster.restartNow(1)
-            try cluster.awaitJoin(of: 1)
             cluster.inject(.partition(side))
+            try cluster.restartNow(1)
             try cluster.writeKey("key", 1, at: 1)
             return try cluster.latestCursor(at: 1)
         }
@@ -91,13 +94,13 @@ struct StaleReports: Scenario {
         try check(cluster, "a log that a peer has is not lost") { _ in early.gaps.isEmpty }
 
         let cursor = try cursorOfNewLog(isolating: [1])
-        cluster.crash(1)
+        cluster.destroy([1])
         cluster.heal()
         let waiting = cluster.openSubscriber(at: 0, cursor: cursor)
         cluster.start(1)
         try cluster.run(milliseconds: 20_000)
         let late = cluster.openSubscriber(at: 0, cursor: cursor)
-        try cluster.run(milliseconds: 100)
+        try cluster.run(milliseconds: 1_000)
         try check(cluster, "a lost log is reported once") { _ in waiting.gaps.count == 1 && late.gaps.count == 1 }
     }
 }
