@@ -92,7 +92,10 @@ extension Cluster {
 extension Cluster {
     /// Checks that an unhealthy node refuses reads, unless its status implies that its state is complete.
     func checkRefusesReads(_ node: Node, health: [UInt8]) throws(Violation) {
-        let status = (try? JSONReader.parse(health))?["status"]?.text
+        let report = try? JSONReader.parse(health)
+        let status = report?["status"]?.text
+        // A node that has all data also reports this status until its admission is on the disk.
+        if status == HealthProblem.catchingUp.rawValue, report?["mode"]?.text != NodeMode.catchingUp.rawValue { return }
         let complete: [HealthProblem] = [
             .copying, .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
         ]
@@ -105,6 +108,8 @@ extension Cluster {
         for read in reads {
             let (status, _) = try ask(node, read)
             if status == 503 { continue }
+            // The response may have waited for the disk, or until the node had joined.
+            if try response(.get("/health"), at: node.index).1["status"] != report?["status"] { return }
             throw Violation("a node that is catching up serves no reads", "\(status) to \(read) at node \(node.index)")
         }
     }
