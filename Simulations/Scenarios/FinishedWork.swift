@@ -78,6 +78,8 @@ struct FinishedAtTheLimit: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         cluster.crash(2)
+        // Wait until the node is declared dead, so that no request is forwarded to it.
+        try cluster.run(milliseconds: 30_000)
         let input = String(repeating: "x", count: 50_000)
         for number in 0..<20 {
             let body = #"{"id":"t\#(number)","created_by":"ada","description":"d","input":"\#(input)"}"#
