@@ -11,6 +11,19 @@ extension Cluster {
     /// Whether this node may write entries of the kinds `survey` and `retirement`.
     var keepsBooks: Bool { phase == .running && membership.me.admission.hasState }
 
+    /// Handles a peer's hello. A restored node waits for the members that it was told to join, because any other one with
+    /// its id may be a survivor of a generation that has been replaced.
+    mutating func greet(_ hello: Hello, on link: LinkID, now: Instant) {
+        let isRestored = !membership.me.admission.hasState && !log.everKnown.entries.isEmpty
+        let dialled = mesh.links.first { $0.id == link }?.dialled
+        if isRestored, hello.clusterID == id, hello.member.admission.hasState,
+            !isExpected(hello.member, dialled: dialled)
+        {
+            return mesh.close(link, now: now, into: &meshEffects)
+        }
+        mesh.greeted(link, hello, now: now, into: &meshEffects)
+    }
+
     /// Handles the hello of a peer with another id, whose link the mesh has closed.
     mutating func meetForeign(_ hello: Hello, dialled: Address?, now: Instant, into effects: inout [Effect]) {
         // A peer without an id takes this node's from its hello, and calls again.
@@ -31,17 +44,17 @@ extension Cluster {
                     + "\(id?.description ?? "none yet"); \(remedy)"))
     }
 
-    /// A node without an id may take any. A joining node may follow a cluster that was founded from a backup of its own.
+    /// A node without an id may take any. A joining node may follow its cluster into a later generation.
     private func mayChange(to theirs: ClusterID, of peer: Member) -> Bool {
         guard let id else { return true }
-        return id.origin == theirs.origin && !membership.me.admission.hasState && peer.admission.hasState
+        return id.origin == theirs.origin && id.generation < theirs.generation && !membership.me.admission.hasState
+            && peer.admission.hasState
     }
 
     /// Whether the operator means this node to join that peer. Another cluster may call because it has once used this
     /// node's address, and it has the same key if it was founded from a backup.
     private func isExpected(_ peer: Member, dialled: Address?) -> Bool {
-        if !joins || membership.isSeed(peer, dialled: dialled) { return true }
-        return membership.member(peer.replica) != nil || id == nil && hasKeys
+        !joins || membership.isSeed(peer, dialled: dialled) || membership.member(peer.replica) != nil
     }
 
     /// Connects to the nodes at these addresses, without waiting for gossip.

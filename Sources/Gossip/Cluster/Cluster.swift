@@ -391,8 +391,7 @@ package struct Cluster: Sendable {
             guard let peer = mesh.peer(on: link) else {
                 guard type == .hello else { throw .badValue(field: "first frame") }
                 let hello = try Hello(&cursor, bytes, speaking: membership.me.protocols)
-                mesh.greeted(link, hello, now: now, into: &meshEffects)
-                return
+                return greet(hello, on: link, now: now)
             }
             forwardToMembership(.frame(from: peer), bytes, now: now, into: &effects, &out)
             switch type {

@@ -4,11 +4,17 @@ import CRDT
 package struct ClusterID: Hashable, Sendable, CustomStringConvertible {
     /// Chosen when the cluster is founded; never zero.
     package let origin: UInt64
-    /// Zero at first. A cluster that is founded from a backup gets a random one, because the original may still run.
+    /// Zero at first. A cluster that is founded from a backup gets a higher one, because the original may still run.
     package let generation: UInt64
 
     /// The lowest bit of `origin` is ignored, so any random number or hash will do.
     package init(origin: UInt64, generation: UInt64 = 0) { (self.origin, self.generation) = (origin | 1, generation) }
+
+    /// The id of a cluster that is founded from a backup of this one. Its generation is the time in milliseconds since the
+    /// Unix epoch, followed by 20 random bits.
+    package func successor(nowMs: UInt64, random: UInt64) -> ClusterID {
+        ClusterID(origin: origin, generation: max(nowMs, generation >> 20 + 1) << 20 | random >> 44)
+    }
 
     /// The origin as 16 hexadecimal digits. A generation follows in the same form, after a hyphen.
     package var description: String { "\(ReplicaID(origin))" + (generation == 0 ? "" : "-\(ReplicaID(generation))") }

@@ -5,7 +5,7 @@ import Testing
 @testable import Gossip
 
 private let old = ClusterID(origin: 0x11)
-private let successor = ClusterID(origin: 0x11, generation: 7)
+private let successor = ClusterID(origin: 0x11, generation: 5 << 20)
 
 private func settings(_ founding: Founding = .onRequest, joins: Bool = false, size: Int = 1, name: String = "a")
     -> NodeSettings
@@ -19,7 +19,7 @@ private func settings(_ founding: Founding = .onRequest, joins: Bool = false, si
 private func start(_ settings: NodeSettings = settings(), _ change: (inout Affiliation.Stored) -> Void) -> Affiliation {
     var stored = Affiliation.Stored(id: old, admission: .voter)
     change(&stored)
-    return Affiliation(settings, stored, random: 7)
+    return Affiliation(settings, stored, nowMs: 5, random: 7)
 }
 
 @Suite("The cluster of a starting node")
@@ -48,6 +48,7 @@ struct AffiliationTests {
     @Test("A restored node joins, and a damaged one only loses its vote")
     func renewed() {
         #expect(start { $0.source = .restored } == Affiliation(old, .joining, keepsRoster: true))
+        #expect(start(settings(joins: true)) { $0.source = .restored } == Affiliation(old, .joining))
         #expect(start { $0.isDamaged = true } == Affiliation(old, .pending, keepsRoster: true))
         #expect(start { ($0.isDamaged, $0.admission) = (true, .joining) }.admission == .joining)
     }
@@ -64,6 +65,7 @@ struct AffiliationTests {
     @Test("With --new-cluster, a restored node is the only voter of a new generation")
     func newCluster() {
         #expect(start(settings(joins: true, size: 3)) { $0.source = .newCluster } == Affiliation(successor, .voter))
+        #expect(successor.successor(nowMs: 1, random: 0).generation > successor.generation, "the clock may be behind")
     }
 
     @Test("A tenant's core follows its node into a new generation")

@@ -26,6 +26,8 @@ package struct DataReport: Sendable {
     package var cluster = ""
     /// Nil if the node belongs to no cluster yet.
     package var clusterID: ClusterID?
+    /// Whether the node had not finished copying its cluster's data.
+    package var isPartial = false
     /// The last sequence number of each log.
     package var logs: [(replica: ReplicaID, head: UInt64)] = []
     /// The number of stored SEMP events.
@@ -59,7 +61,7 @@ package struct DataReport: Sendable {
         report.events = recovery.engine.index.eventCount
         report.documents = recovery.engine.documents.count
         report.signals = recovery.engine.signals.count
-        report.damage = recovery.damage
+        (report.damage, report.isPartial) = (recovery.damage, recovery.isPartial)
         report.missingHistory = EntrySet(log.gaps(behind: VersionVector()))
         for (file, note) in recovery.notes {
             guard let at = report.files.firstIndex(where: { $0.name == file.name }) else { continue }

@@ -457,6 +457,9 @@ struct Recovery: ~Copyable {
 
     private static let leastSegmentBytes = 128 << 10
 
+    /// Whether the node was still joining or copying when it wrote the directory.
+    var isPartial: Bool { remembered.contains { [node] in $0.replica == node && !$0.admission.isComplete } }
+
     /// The recovered node. Call `finish` first.
     consuming func takeEngine() -> Engine { engine }
 
@@ -493,7 +496,8 @@ struct Recovery: ~Copyable {
             id: clusterID, admission: own?.admission, hasEntries: !engine.cluster.log.everKnown.entries.isEmpty,
             source: source, isDamaged: isDamaged, hasPeers: remembered.contains { $0.replica != own?.replica },
             hasMoved: own.map { !isEarlierSelf($0) } ?? false)
-        let affiliation = Affiliation(engine.settings, stored, random: opening.freshReplica.rawValue)
+        let affiliation = Affiliation(
+            engine.settings, stored, nowMs: fresh.wallMs, random: opening.freshReplica.rawValue)
         if !affiliation.keepsRoster { remembered = [] }
         // After damage or a restore, take a new id. The node may have lost its own writes, and could otherwise spend
         // its share of a distributed counter twice. If its name or address has changed, the old id stays in the member

@@ -53,11 +53,11 @@ struct Affiliation: Equatable, Sendable {
         }
     }
 
-    /// The affiliation of a node with a data directory. `random` is used if the node founds a cluster.
-    init(_ settings: NodeSettings, _ stored: Stored, random: UInt64) {
+    /// The affiliation of a node with a data directory. `nowMs` and `random` are used if it founds a cluster.
+    init(_ settings: NodeSettings, _ stored: Stored, nowMs: UInt64, random: UInt64) {
         var (sharedID, isFounder): (ClusterID?, Bool) = (nil, false)
         if case .shared(let id, let founds) = settings.founding { (sharedID, isFounder) = (id, founds) }
-        let successor = sharedID ?? ClusterID(origin: stored.id?.origin ?? random, generation: random)
+        let successor = sharedID ?? stored.id?.successor(nowMs: nowMs, random: random) ?? ClusterID(origin: random)
         // Damage can destroy the member record of a node that had the state.
         let admission = stored.admission ?? (stored.isDamaged ? .pending : .joining)
         let isRenewed = stored.source != .own || stored.isDamaged
@@ -76,7 +76,8 @@ struct Affiliation: Equatable, Sendable {
         } else if let sharedID, sharedID != stored.id {
             self.init(sharedID, .joining)
         } else if stored.id == nil || stored.source == .restored || !admission.hasState {
-            self.init(stored.id, .joining, keepsRoster: true)
+            // The members in a backup may have been replaced by another generation, so --join goes before them.
+            self.init(stored.id, .joining, keepsRoster: stored.source != .restored || !settings.joins)
         } else {
             self.init(stored.id, isRenewed && admission == .voter ? .pending : admission, keepsRoster: true)
         }

@@ -136,6 +136,12 @@ extension Engine {
         case .copying(let percent):
             if let until = joining.linksUntil, now >= until || cluster.hasMetAlive { joining.linksUntil = nil }
             guard hasAllData else { return .copying(percent: max(percent, copiedPercent)) }
+            if !missingHistory.isEmpty, history.archive != nil, !joining.sources.allSatisfy(cluster.roster.contains) {
+                reaction.log(
+                    .error,
+                    "a member was replaced or removed while this node copied its history; \(missingHistory.count) old "
+                        + "entries, which may include pending events, are lost unless its disk or a backup returns")
+            }
             joining = JoinProgress()
             return .pending
         case .pending: return cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending

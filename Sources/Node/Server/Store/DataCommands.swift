@@ -60,6 +60,7 @@ struct DataBackupCommand: Command {
 
     func run() throws {
         let report = try DirectoryCopy.make(of: directory, at: target, as: .backup, acceptsLoss: false)
+        report.warnIfPartial(directory)
         printOutput(
             """
             backed up \(directory) to \(target): \(report.size)
@@ -102,6 +103,7 @@ struct DataRestoreCommand: Command {
     func run() throws {
         let report = try DirectoryCopy.make(
             of: source, at: directory, as: foundsCluster ? .found : .renew, acceptsLoss: acceptsLoss)
+        report.warnIfPartial(source)
         for damage in report.allDamage { printError("damaged: \(damage)") }
         printOutput(
             """
@@ -109,5 +111,12 @@ struct DataRestoreCommand: Command {
             a node started on it \(foundsCluster ? "founds a new cluster" : "takes a new id"): \(programName) serve --data \(shellQuoted(directory))
 
             """)
+    }
+}
+
+extension DataReport {
+    fileprivate func warnIfPartial(_ path: String) {
+        guard isPartial || tenants.contains(where: \.report.isPartial) else { return }
+        printError("warning: \(path) lacks data, because its node was still joining; prefer a node that is healthy")
     }
 }
