@@ -69,6 +69,33 @@ struct MailboxFaultTests {
         for i in 0..<3 { #expect(world.history(i).isEmpty) }
     }
 
+    @Test("A copy that arrives after its message was taken gets a receipt of its own", arguments: ["bob", "broadcast"])
+    func lateCopy(receiver: String) throws {
+        var world = trio()
+        #expect(world.taken(0).isEmpty)
+        world.run(milliseconds: 500)
+        world.cutOff = [2]
+        world.run(milliseconds: 5_000)
+        for i in [0, 2] { _ = world.send(i, message(1, to: receiver)) }
+        _ = world.send(0, message(2, to: receiver))
+        #expect(world.taken(2) == [id(1)])
+        world.cutOff = []
+        world.run(milliseconds: 10_000)
+        let key = try #require(JSON.UUID(id(1)))
+        for i in 0..<3 {
+            // As retention does, hide the taken copy and forget its id.
+            let taken = world.nodes[2].engine.cluster.log.me
+            world.act(i) { core, _ in
+                let log = core.engine.cluster.log
+                let positions = core.engine.index.positions(of: key).filter { log.stamp(at: $0).replica == taken }
+                #expect(positions.count == 1)
+                core.engine.delete(positions, freesIDs: true)
+            }
+            world.rebuild(i)
+            #expect(world.peek(i) == [id(2)])
+        }
+    }
+
     @Test("The same id posted at two partitioned nodes is one message, and is taken once")
     func copies() {
         for takesFirst in [false, true] {
