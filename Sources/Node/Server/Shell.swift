@@ -149,7 +149,9 @@ final class Shell {
         traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint) { log(.warning, $0) }
         settings.exportsTraces = traces != nil
         (settings.joins, settings.founding) = (!options.join.isEmpty, options.founding)
-        settings.machine = (try? ProcessEnvironment.current.readFile("/proc/sys/kernel/random/boot_id")) ?? ""
+        // Clones of a virtual machine may share the first, and a sandbox may hide the second.
+        let identifiers = ["/etc/machine-id", "/proc/sys/kernel/random/boot_id"]
+        settings.machine = identifiers.compactMap { try? ProcessEnvironment.current.readFile($0) }.joined()
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
         settings.isInsecure =
