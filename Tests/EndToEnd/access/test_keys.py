@@ -198,9 +198,9 @@ def test_an_evicted_node_cannot_rejoin(machines):
     poll(lambda: set(cluster[0].members()) == {"m0", "m1"} == set(cluster[1].members()), 20, "m2 is out")
     emit(cluster[0], 1)
     poll(lambda: events(cluster[1]) == 2, 10, "the other nodes still replicate")
-    late = machines(3, "--lan", "--join", cluster[0].address, key=old)
+    late = machines(3, "--lan", "--join", f"{cluster[0].address},{cluster[2].address}", key=old)
     late.wait_for_output("none of this node's keys", 20)
-    # It may find the evicted node, which needs a moment to notice that the others are gone.
+    # It joins the evicted node, which needs a moment to notice that the others are gone.
     poll(lambda: late.members().keys() == {"m2", "m3"}, 20, "only the evicted node is found")
     assert events(cluster[2]) == 1
     assert set(cluster[0].members()) == {"m0", "m1"}
