@@ -70,6 +70,8 @@ extension Cluster {
                 guard node.unmounted == nil else { return false }
                 guard node.isRunning else { return node.disk == nil || node.life == 0 || node.isRetired }
                 guard node.takesClients, !node.isMember, node.core!.engine.isSynced else { return false }
+                // The backup of a lone node serves by itself, once it has listened for peers.
+                if nodes.count == 1, node.clusterID != nil, node.core!.engine.admission == .founding { return false }
                 return !node.core!.engine.admission.hasState
             }
     }

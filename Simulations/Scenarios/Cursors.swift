@@ -185,7 +185,9 @@ struct CursorAfterRestore: Scenario {
         try cluster.writeKey("key", 2, at: 0)
         let cursor = try cluster.latestCursor(at: 0)
         cluster.setBack(cluster.nodes[0], to: cluster.images.count - 1, downMs: 100, isReported: true)
-        try cluster.run(milliseconds: 500)
+        try cluster.eventually("the backup of a lone node needs no flag", withinMs: 20_000) { cluster in
+            cluster.nodes[0].isMember && cluster.isHealthy(cluster.nodes[0]) ? nil : "node 0 is not healthy"
+        }
         let client = cluster.openSubscriber(at: 0, cursor: cursor)
         try cluster.expectJobs([cluster.publishJob(at: 0)], at: [client], Self.invariant)
     }

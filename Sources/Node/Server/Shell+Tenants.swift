@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import CLISupport
 import Engine
@@ -62,11 +63,15 @@ extension Shell {
     /// A problem of a tenant's core that makes the whole node unfit. Joining a tenant that was created while this node
     /// was running is none, or each new tenant would take all other nodes out of service for a moment.
     var tenantProblem: HealthProblem? {
-        let problems = tenants.current.values.compactMap { identity -> HealthProblem? in
-            let problem = tenants.instances[identity.id]?.core.engine.problem
-            return (problem == .joining || problem == .copying) && identity.createdMs > startedMs ? nil : problem
+        let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
+        if let fault = [.diskFull, .diskStuck].first(where: problems.contains) { return fault }
+        // The list is the core's, because a durable node starts the tenants only after its next commit.
+        let isIncomplete = own.core.service(Access.self).tenants.contains { identity in
+            guard identity.createdMs <= startedMs else { return false }
+            guard let tenant = tenants.instances[identity.id] else { return tenants.current[identity.name] == nil }
+            return !tenant.core.engine.hasFullCopy
         }
-        return [.diskFull, .diskStuck, .joining, .copying].first(where: problems.contains)
+        return isIncomplete && certificates.secrets != nil ? .copyingTenant : nil
     }
 
     /// The cluster size for tenants' majorities. A tenant's core knows only the nodes that it has met, so the size

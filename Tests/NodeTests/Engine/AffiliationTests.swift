@@ -56,7 +56,10 @@ struct AffiliationTests {
     @Test("The backup of a lone node serves, unless the settings name peers")
     func lone() {
         func restore(_ stored: inout Affiliation.Stored) { (stored.source, stored.hasPeers) = (.restored, false) }
-        #expect(start(settings(), restore) == Affiliation(old, .voter, isProvisional: true))
+        #expect(start(settings(.local), restore) == Affiliation(old, .voter, isProvisional: true))
+        let listening = Affiliation(old, .founding, isProvisional: true)
+        #expect(start(settings(), restore) == listening, "on a network, the cluster may have grown")
+        #expect(start { ($0.admission, $0.hasPeers) = (.founding, false) } == listening)
         #expect(start(settings(joins: true), restore).admission == .joining)
         #expect(start(settings(size: 3), restore).admission == .joining)
         #expect(start { ($0.source, $0.hasPeers, $0.hasMoved) = (.restored, false, true) }.id == successor)

@@ -9,6 +9,7 @@ package enum HealthProblem: String, Sendable {
     case lockedOut = "locked out"
     case recovering = "recovering lost entries from peers"
     case withoutCluster, joining, copying
+    case copyingTenant = "copying a tenant"
     case catchingUp = "catching up"
     case returning
     case diskFull = "read-only"
@@ -40,7 +41,10 @@ package enum HealthProblem: String, Sendable {
                 + "members are lost, restore one with `hypha data restore --new-cluster`"
         case .copying:
             "this node is copying the cluster's history, so stop no other node yet; `hypha members` shows the progress. "
-                + "If a member has gone down meanwhile, start it or remove it"
+                + "It needs a link to each running member. If one has gone down meanwhile, start it or remove it"
+        case .copyingTenant:
+            "this node lacks data of a tenant, so stop no other node yet; `hypha members` with the tenant's token shows "
+                + "the progress. If a member has gone down meanwhile, start it or remove it"
         case .catchingUp: "this node is reading a peer's state, and will serve requests when it has finished"
         case .returning:
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"

@@ -66,6 +66,10 @@ extension Engine {
             rng: SeededRandom(seed: rng.next()))
         self.journal = journal
         joining.isProvisional = affiliation.isProvisional
+        if admission == .founding {
+            let listeningMs = JoinProgress.listeningIntervals * settings.profile.announceIntervalMs
+            joining.aloneAt = now.advanced(milliseconds: listeningMs)
+        }
         store.isComplete = (admission.isComplete, admission.isComplete)
         // The node has forgotten which members it had reached before it stopped.
         if case .copying = admission {

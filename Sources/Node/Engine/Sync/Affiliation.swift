@@ -28,13 +28,19 @@ struct Affiliation: Equatable, Sendable {
         var hasPeers = true
         /// Whether the node that wrote the directory had another name or address.
         var hasMoved = false
+
+        /// Whether this is the backup of a node without peers in its old place, even if a start on it was interrupted.
+        var isLoneBackup: Bool {
+            guard id != nil, !hasPeers, !hasMoved else { return false }
+            return admission == .founding || source == .restored && admission?.hasState == true
+        }
     }
 
     var id: ClusterID?
     var admission: Admission
     /// Whether the members that the node has stored belong to this cluster.
     var keepsRoster = false
-    /// Set if the node is a voter only because it knows of nobody else. It joins if a member of its cluster calls.
+    /// Set if the node is a voter, or will be one, only because it knows of nobody else. It joins if a member of its cluster calls.
     var isProvisional = false
 
     init(_ id: ClusterID?, _ admission: Admission, keepsRoster: Bool = false, isProvisional: Bool = false) {
@@ -66,6 +72,9 @@ struct Affiliation: Equatable, Sendable {
         } else if !stored.hasEntries, !admission.hasState {
             // Nothing binds the node yet, so it can recover from a wrong --join.
             self.init(settings)
+        } else if settings.founding == .onRequest, settings.standsAlone, stored.isLoneBackup {
+            // The cluster may have grown since the backup. Its members then call this address soon.
+            self.init(stored.id, .founding, isProvisional: true)
         } else if isRenewed, admission.hasState, !stored.hasPeers,
             settings.standsAlone
         {

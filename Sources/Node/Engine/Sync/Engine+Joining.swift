@@ -7,6 +7,11 @@ struct JoinProgress: Sendable {
     /// How long a node that has the state waits for links to the other alive members, in dial intervals.
     static let linkIntervals: UInt64 = 3
 
+    /// How long a node that was restored without peers listens for some, in announce intervals.
+    static let listeningIntervals: UInt64 = 3
+
+    /// When such a node becomes the only voter, unless a member has called; nil for any other node.
+    var aloneAt: Instant?
     /// See `Affiliation.isProvisional`. The first link ends it.
     var isProvisional = false
     /// The end of the wait for links; nil if the node does not wait.
@@ -19,6 +24,9 @@ struct JoinProgress: Sendable {
 /// Founds a cluster, or joins one and copies its data.
 extension Engine {
     package var admission: Admission { cluster.membership.me.admission }
+
+    /// Whether this node has all of its cluster's data, and would still know that after a restart.
+    package var hasFullCopy: Bool { admission.isComplete && store.isComplete.synced }
 
     /// Founds a cluster at an operator's request, with this node as its only voter. Throws 409 if the node has one.
     package mutating func found(_ reaction: inout Reaction) throws(NodeError) -> ClusterID {
@@ -81,6 +89,7 @@ extension Engine {
     /// Notes a new link. A provisional voter has admitted nobody, so a peer with the state shows that the cluster is older.
     mutating func noteLinkWhileJoining(to peer: ReplicaID, _ reaction: inout Reaction) {
         if exchange(&joining.isProvisional, with: false), cluster.isLinkedToMember {
+            joining.aloneAt = nil
             reaction.log(.warning, "the cluster has existed before this node started; this node joins it")
             cluster.handle(
                 .declare(.joining, isImpaired: true), RawSpan(), now: reaction.now, into: &clusterEffects,
@@ -90,15 +99,17 @@ extension Engine {
         if member.isDurable, member.admission.hasState { joining.sources.insert(peer) }
     }
 
-    /// Whether a member that is not among `exhausted` may still have history for this node. A large cluster copies
-    /// from neighbours only, so there a running member counts only while it has a link.
+    /// Whether a member that is not among `exhausted` may still have history for this node. In a full mesh, that includes
+    /// one that is alive and has no link yet. A large cluster copies from neighbours only.
     func awaitsHistory(besides exhausted: Set<ReplicaID>) -> Bool {
-        let sources = joining.sources.subtracting(exhausted)
-        return !sources.isEmpty
-            && cluster.roster.members.contains { member in
-                guard sources.contains(member.replica) else { return false }
-                return cluster.mesh.isFull || !member.isPresent || cluster.mesh.link(to: member.replica) != nil
-            }
+        guard !admission.isComplete else { return false }
+        return cluster.roster.members.contains { member in
+            guard member.replica != replica, !exhausted.contains(member.replica) else { return false }
+            let isSource = joining.sources.contains(member.replica)
+            guard member.isPresent else { return isSource }
+            guard cluster.mesh.isFull else { return isSource && cluster.mesh.link(to: member.replica) != nil }
+            return member.isDurable && member.admission.hasState
+        }
     }
 
     /// Moves this node through as many stages as it has completed.
@@ -116,6 +127,8 @@ extension Engine {
         switch admission {
         case .founding, .joining:
             guard transfers.merge == nil, recovering == nil else { return admission }
+            if cluster.isLinkedToMember { joining.aloneAt = nil }
+            if let aloneAt = joining.aloneAt { return now < aloneAt ? .founding : .voter }
             if cluster.hasMergedWithMember {
                 joining.linksUntil = now.advanced(
                     milliseconds: JoinProgress.linkIntervals * settings.profile.dialIntervalMs)

@@ -22,7 +22,7 @@ package struct Access: Service {
     package var rates = RateLimiter()
     package var refusals = RefusalAudit()
     /// The tenants last reported to the server.
-    var tenants: [TenantIdentity] = []
+    package internal(set) var tenants: [TenantIdentity] = []
     /// The number of voting cluster members when the tenants were last reported to the server.
     var tenantClusterSize = 0
     /// Tokens, roles or keys have changed since the connections were last checked.
