@@ -87,7 +87,7 @@ struct CursorOfAbsentMember: Scenario {
         cluster.crash(1)
         try cluster.run(milliseconds: 5_000)
         var cursor: [UInt8] = []
-        CompactVector(ReplicaID(cluster.faults.next() | 1), sequence: 1).encode(into: &cursor)
+        CompactVector(ReplicaID(0xfedc_ba98_7654_3211), sequence: 1).encode(into: &cursor)
         let client = cluster.openSubscriber(at: 0, cursor: String(decoding: cursor, as: UTF8.self))
         let session = client.session
         try cluster.run(milliseconds: 20_000)

@@ -55,7 +55,7 @@ struct PendingHandshake: Scenario {
         try cluster.run(milliseconds: 1_000)
         // Datagrams pass, but the handshake waits behind a write that the disk does not store.
         cluster.inject(DiskFault.stuck(ms: 8_000), cluster.nodes[1])
-        cluster.send(.put("/api/context/global/key"), #"{"value":1}"#, to: cluster.nodes[1])
+        cluster.send(.put("/api/context/\(AgentAction.namespace)/key"), #"{"value":1}"#, to: cluster.nodes[1])
         try cluster.restartNow(0)
         for _ in 0..<30 {
             try expect(isStale: true, "a node does not coordinate while a handshake is pending")
