@@ -69,6 +69,35 @@ struct MailboxFaultTests {
         for i in 0..<3 { #expect(world.history(i).isEmpty) }
     }
 
+    @Test("A copy that arrives after its message was taken gets a receipt of its own", arguments: ["bob", "broadcast"])
+    func lateCopy(receiver: String) {
+        var world = trio()
+        #expect(world.taken(0).isEmpty)
+        world.run(milliseconds: 500)
+        world.cutOff = [2]
+        world.run(milliseconds: 5_000)
+        for number in [1, 2] { _ = world.send(0, message(number, to: receiver)) }
+        world.run(milliseconds: 10)
+        _ = world.send(2, message(1, to: receiver))
+        #expect(world.taken(2) == [id(1)])
+        world.cutOff = []
+        world.run(milliseconds: 10_000)
+        for i in 0..<3 {
+            // As retention does, hide the taken copy and forget its id.
+            let taken = world.nodes[2].engine.cluster.log.me
+            world.act(i) { core, _ in
+                let log = core.engine.cluster.log
+                let positions = core.engine.index.positions(of: EventKind.message).filter {
+                    log.stamp(at: $0).replica == taken
+                }
+                #expect(positions.count == 1)
+                core.engine.delete(positions, freesIDs: true)
+            }
+            world.rebuild(i)
+            #expect(world.peek(i) == [id(2)])
+        }
+    }
+
     @Test("The same id posted at two partitioned nodes is one message, and is taken once")
     func copies() {
         for takesFirst in [false, true] {

@@ -96,13 +96,15 @@ struct Mailbox: Sendable {
 
     /// Whether a message was taken or dropped, as far as this node knows.
     func isSettled(_ entry: Entry, _ tx: borrowing Transaction) -> Bool {
-        func isSettled(_ position: Int) -> Bool {
-            let name = tx.events.name(ofEntryAt: position)
-            return settled[name.log]?.isSettled(name.sequence) == true
-                || Receipts.isExpired(name.log, name.sequence, tx)
-        }
+        func isSettled(_ position: Int) -> Bool { hasReceipt(at: position, tx) }
         return isSettled(entry.position)
             || entry.hasCopies && tx.events.copies(of: entry.position).contains(where: isSettled)
+    }
+
+    /// Whether this very copy of a message is recorded as taken or dropped.
+    func hasReceipt(at position: Int, _ tx: borrowing Transaction) -> Bool {
+        let name = tx.events.name(ofEntryAt: position)
+        return settled[name.log]?.isSettled(name.sequence) == true || Receipts.isExpired(name.log, name.sequence, tx)
     }
 }
 

@@ -31,6 +31,8 @@ struct MailboxIndex: Sendable {
     private var stale = StaleDocuments()
     /// Agents with more waiting messages than `mailboxSize`.
     private var overfull: Set<Name> = []
+    /// The receivers of the messages with copies that were indexed since the last `takeLateCopies`, by position.
+    private var copied: [Int: Name] = [:]
     private var directCount = 0
 
     /// The number of open mailboxes, among those whose documents have been loaded.
@@ -105,6 +107,7 @@ struct MailboxIndex: Sendable {
                 let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
             else { return }
             let (from, to) = (json.extracting(sender.inner), json.extracting(receiver.inner))
+            if !copies.isEmpty { copied[position] = Name(bytes: to.array) }
             guard position >= end else { return replace(entry, to) }
             end = position + 1
             past.insert(entry, tx)
@@ -277,6 +280,24 @@ struct MailboxIndex: Sendable {
     mutating func takeOverfull() -> [Name] {
         defer { overfull.removeAll() }
         return overfull.sorted()
+    }
+
+    /// Returns the new copies of messages that were taken or dropped under another copy, and have no receipt themselves.
+    mutating func takeLateCopies(_ tx: borrowing Transaction) -> [(agent: Name, position: Int)] {
+        guard !copied.isEmpty else { return [] }
+        refresh(tx)
+        var late: [(agent: Name, position: Int)] = []
+        for (position, receiver) in exchange(&copied, with: [:]).sorted(by: { $0.key < $1.key })
+        where tx.events.holds(position) {
+            let (all, key) = ([position] + tx.events.copies(of: position), receiver.bytes)
+            let own = boxes.index(of: key.span.bytes).map { $0..<$0 + 1 } ?? 0..<0
+            for place in receiver == Self.broadcastName ? 0..<boxes.count : own {
+                let open = all.filter { !boxes.values[place].hasReceipt(at: $0, tx) }
+                guard open.count < all.count else { continue }
+                late += open.filter { tx.events.holds($0) }.map { (Name(bytes: boxes.keys[place]), $0) }
+            }
+        }
+        return late
     }
 
     /// Counts the waiting messages in open mailboxes, including copies, and each broadcast once. Call `refresh` first.

@@ -320,6 +320,19 @@ extension Mailboxes {
         if !changes.isEmpty { put(agent, changes, &tx) }
     }
 
+    /// Gives a receipt to each copy that has arrived after its message was taken. Without one, the copy would wait again as
+    /// soon as retention has removed the taken copy, and with it the knowledge that the two are one message.
+    mutating func settleLateCopies(_ tx: inout Transaction) {
+        for (agent, position) in index.takeLateCopies(tx) {
+            let entry = tx.events.name(ofEntryAt: position)
+            let receipts = Receipts(in: DocumentKind.mailbox.name(agent), prefix: Mailbox.settledPrefix)
+            var (settled, copy) = (receipts.own(for: entry.log, tx), Settled())
+            copy.pass(entry.sequence, from: entry.sequence)
+            guard settled.merge(copy) else { continue }
+            put(agent, receipts.changes(storing: settled, for: entry.log, tx), &tx)
+        }
+    }
+
     /// Drops the oldest messages of the overfull mailboxes that this node coordinates.
     mutating func dropExcess(_ tx: inout Transaction) {
         for agent in index.takeOverfull() where coordinator(of: agent, tx) == tx.cluster.me {

@@ -165,6 +165,7 @@ package struct Mailboxes: Service {
     package static let background: [BackgroundWork<Self>] = [
         .index { $0.index.rebuild($1) },
         .index(wake: { $0.reservations.wake }) { $0.reservations.sweep($1.now) },
+        .record { $0.settleLateCopies(&$1) },
         .decide(wake: { $0.dropDue }) { $0.trim(&$1) },
     ]
 
