@@ -1,17 +1,15 @@
 """A new or wiped node serves only once it has the cluster's state, and is healthy only once it has all data."""
 
-import shutil
-
 import pytest
-from websockets.exceptions import InvalidStatus
+from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from support import nats_wire
-from support.access import fetch
+from support.access import bearer, fetch
 from support.callers import paused
 from support.cluster import poll
 from support.durable import replica
-from support.history import PATIENCE_S, SMALL_LOG, create_group, publish
+from support.history import PATIENCE_S, SMALL_LOG, create_group, publish, segments_with
 from support.readers import EventStream
 from support.retention import consume
 from support.tenants import in_acme, store
@@ -23,7 +21,7 @@ SETTINGS = "/api/context/global/settings"
 def replace(node):
     """Restarts a node with an empty data directory, and returns at the first moment that it is healthy."""
     node.end()
-    shutil.rmtree(node.data)
+    node.wipe()
     poll(node.start().alive, PATIENCE_S, f"{node.name} is healthy", every=0.002)
 
 
@@ -50,15 +48,15 @@ def test_a_node_that_has_not_reached_its_cluster_serves_nothing_also_after_a_res
 def test_a_joining_node_does_not_call_a_valid_token_invalid(secured):
     """Clients fail over after a 503, but give up after a 401."""
     cluster = secured()
-    token = cluster.client("ada").headers
+    token = bearer(cluster.client("ada").token)
     [new] = nats_wire.with_nats([cluster.add()])
     with paused(cluster[0]):
         assert poll(new.start().status, 20, "it responds") == "joining"
         refused = new.get("/api/events", headers=token)
         assert (refused.status_code, refused.json()["code"]) == (503, "catching_up")
-        with pytest.raises(InvalidStatus) as upgrade:
-            connect(new.ws_url, additional_headers=token, proxy=None)
-        assert upgrade.value.response.status_code == 503
+        with connect(new.ws_url, additional_headers=token, proxy=None) as socket, pytest.raises(ConnectionClosed) as closed:
+            socket.recv(10)
+        assert closed.value.rcvd.code == 1013
         # An EventSource would not reconnect after a 503.
         with EventStream(new, headers=[f"Authorization: {token['Authorization']}"]) as stream:
             assert stream.head.status == 200 and "event: unavailable" in stream.block()
@@ -78,7 +76,8 @@ def test_a_backlog_on_disk_survives_replacing_each_node_as_soon_as_the_last_is_h
 
     for node in cluster:
         replace(node)
-        assert node.metric("hypha_archive_missing_pending_entries") == 0 == node.metric("hypha_copying")
+        assert segments_with(node.data, jobs[0]), f"{node.name} lacks the oldest job"
+        assert node.metric("hypha_copying") == 0
     settle(cluster.nodes)
     assert sorted(consume(cluster[0], "builders", "jobs", len(jobs))) == sorted(jobs)
 

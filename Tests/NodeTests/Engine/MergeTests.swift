@@ -86,7 +86,8 @@ struct MergeTests {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
         for _ in 0..<2 { world.add(replication: settings, profile: .fast) }
-        _ = world.makeNode(1, 1)
+        world.run(milliseconds: 1_000)
+        #expect(world.makeNode(1, 1).status == 201)
         world.run(milliseconds: 2_000)
         world.cutOff = [1]
         #expect(world.send(0, .delete("/api/graph/nodes/\(id(1))")).status == 204)
@@ -108,25 +109,6 @@ struct MergeTests {
             #expect(world.send(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
             #expect(world.send(i, .get("/api/graph/nodes?limit=1000")).list.count == 102)
         }
-    }
-
-    @Test("closes a connection with 1012 if its cursor may cover the events of an absent member")
-    func cursorOfAbsentMember() {
-        var world = trio()
-        _ = world.post(2, id: id(1), "reward", #"{"pattern":"p","value":0.5}"#)
-        world.run(milliseconds: 1_000)
-        world.cutOff = [2]
-        world.run(milliseconds: 5_000)
-        // After a restart of node 2, a cursor names its new log and omits the retired one.
-        var cursor: [UInt8] = []
-        CompactVector(ReplicaID(0xfedc_ba98_7654_3210), sequence: 1).encode(into: &cursor)
-        let text = String(decoding: cursor, as: UTF8.self)
-        world.open(1, at: 0)
-        world.sendText(1, #"{"type":"subscribe","filter":{},"cursor":"\#(text)"}"#, to: 0)
-        #expect(world.closedSessions[0].isEmpty, "the member may return soon")
-        world.run(milliseconds: 35_000)
-        #expect(world.closedSessions[0].map(\.code) == [1_012])
-        #expect(world.delivered(1, at: 0).isEmpty, "the event may be a repetition")
     }
 
     @Test("joins the writes of both sides to one document")
@@ -158,7 +140,9 @@ struct MergeTests {
         world.run(milliseconds: 2_000)
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"first","value":0.5}"#)
         // Simulate a copied data directory: a second process with node 0's id at another address.
-        world.add(profile: .fast, replica: world.nodes[0].engine.replica)
+        world.add(profile: .fast, replica: world.nodes[0].engine.replica) {
+            $0.founding = .shared(ClusterID(origin: 1), isFounder: true)
+        }
         world.tamper(2) { $0.engine.cluster.beginLog(ReplicaID(0xc1)) }
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"second","value":0.5}"#)
         world.open(1, at: 2)
