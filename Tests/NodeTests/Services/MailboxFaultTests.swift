@@ -70,24 +70,26 @@ struct MailboxFaultTests {
     }
 
     @Test("A copy that arrives after its message was taken gets a receipt of its own", arguments: ["bob", "broadcast"])
-    func lateCopy(receiver: String) throws {
+    func lateCopy(receiver: String) {
         var world = trio()
         #expect(world.taken(0).isEmpty)
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
-        for i in [0, 2] { _ = world.send(i, message(1, to: receiver)) }
-        _ = world.send(0, message(2, to: receiver))
+        for number in [1, 2] { _ = world.send(0, message(number, to: receiver)) }
+        world.run(milliseconds: 10)
+        _ = world.send(2, message(1, to: receiver))
         #expect(world.taken(2) == [id(1)])
         world.cutOff = []
         world.run(milliseconds: 10_000)
-        let key = try #require(JSON.UUID(id(1)))
         for i in 0..<3 {
             // As retention does, hide the taken copy and forget its id.
             let taken = world.nodes[2].engine.cluster.log.me
             world.act(i) { core, _ in
                 let log = core.engine.cluster.log
-                let positions = core.engine.index.positions(of: key).filter { log.stamp(at: $0).replica == taken }
+                let positions = core.engine.index.positions(of: EventKind.message).filter {
+                    log.stamp(at: $0).replica == taken
+                }
                 #expect(positions.count == 1)
                 core.engine.delete(positions, freesIDs: true)
             }
