@@ -220,6 +220,8 @@ extension NodeCore {
             guard let material = request.attachment as? KeyMaterial else {
                 throw NodeError.unavailable("this node has no source of random bytes")
             }
+            // A node whose disk has an entry, such as the audit event below, does not found a cluster by itself.
+            try core.engine.checkJoined()
             let key = try core.engine.rotateKey(
                 random: material.bytes, evicting: rotation.evicted, force: rotation.isForced, &reaction)
             try core.audit(
@@ -232,6 +234,7 @@ extension NodeCore {
             needs: needs,
             statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys]
         ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
+            try core.engine.checkJoined()
             try core.engine.dropKey(key.id, &reaction)
             try core.audit("key.dropped", key.id, &reaction)
             return .noContent()
