@@ -228,8 +228,9 @@ extension Cluster {
             )
         }
         let durable = nodes.indices.count(where: options.hasDisk)
+        let machines = if case .memory = call.level { nodes.count } else { durable }
         // A replaced machine stays on the roster for a while, and may have confirmed its copy before its successor did.
-        let counted = if case .memory = call.level { nodes.count } else { durable + statistics[.replacements] }
+        let counted = machines + statistics[.replacements]
         if response.status < 300, reached > counted {
             return Violation("the reported copies do not exceed the number of nodes", "\(reached) of \(counted)")
         }
