@@ -94,6 +94,14 @@ def websocket_commands(operator: Operator) -> set[str]:
     return set(re.search(r"expected one of (.*), found", reply["message"])[1].split(", "))
 
 
+def is_finished(run: Run) -> bool:
+    """A run continues beyond `STEPS`, up to three times as far, until chance has exercised every protocol."""
+    findings = run.findings
+    is_covered = (PROTOCOLS - {"batch"} <= findings.allowed_reads.keys()
+                  and PROTOCOLS - {"SSE"} <= findings.allowed_writes.keys())
+    return run.steps >= (STEPS if is_covered else 3 * STEPS)
+
+
 def play(run: Run, operator: Operator) -> set[str]:
     """Plays rounds on one cluster. Returns the names of all operations."""
     assert websocket_commands(operator) <= WS_COMMANDS.keys(), "add the new /ws command to WS_COMMANDS"
@@ -101,7 +109,7 @@ def play(run: Run, operator: Operator) -> set[str]:
     tools = operator.call(listing.method, listing.path, listing.body, headers=listing.headers)["result"]["tools"]
     operations = all_operations(openapi, tools)
     for _ in range(ROUNDS_PER_CLUSTER):
-        if run.steps < STEPS:
+        if not is_finished(run):
             Round(run, operator, openapi, operations).play()
     return {operation.name for operation in operations}
 
@@ -114,7 +122,7 @@ def test_callers_read_and_write_only_within_their_grants(name, tmp_path, request
     if configuration.tls:
         request.getfixturevalue("hosts")
     try:
-        while run.steps < STEPS:
+        while not is_finished(run):
             with started(configuration, tmp_path / f"from-round-{run.rounds}") as operator:
                 operations = play(run, operator)
     finally:
