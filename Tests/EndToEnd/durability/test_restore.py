@@ -42,7 +42,7 @@ def test_after_the_loss_of_all_nodes_one_is_restored_as_a_new_cluster_and_the_ot
     c.start()
     for node in cluster:
         # The empty node gives this advice only once it has learned the cluster's id.
-        poll(lambda: "hypha data restore --new-cluster" in node.health()["reason"], 20, f"{node.name} names the remedy")
+        poll(lambda: "hypha data restore --new-cluster" in node.get("/health").json()["reason"], 20, f"{node.name} names the remedy")
         assert node.status() == "joining" and node.get("/api/context/global").status_code == 503
     refused = hypha("init", "--node", a.url)
     assert refused.returncode == 1 and "--new-cluster" in refused.stderr
