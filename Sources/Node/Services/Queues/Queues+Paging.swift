@@ -86,7 +86,9 @@ extension Queues {
         guard let entries = groups[name]?.decider.entriesToRead(), !entries.isEmpty else {
             return groups[name]!.paging = nil
         }
-        if paging.source == nil {
+        // A timeout that is noticed this late shows that this node was suspended, and says nothing about the source.
+        let wasSuspended = paging.due.map { tx.now.milliseconds(since: $0) > BacklogPaging.timeoutMs } ?? false
+        if paging.source == nil || wasSuspended {
             (paging.otherSources, paging.lacking, paging.hasFailure) = (sources(of: entries, tx), [], false)
         } else if paging.due != nil {
             // The request has timed out, which takes longer than all pauses.
