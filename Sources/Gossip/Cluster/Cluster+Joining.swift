@@ -74,8 +74,8 @@ extension Cluster {
     /// Whether a linked peer already had the cluster's state when its link opened.
     package var isLinkedToMember: Bool { replication.links.contains { $0.hello.member.admission.hasState } }
 
-    /// A link to a peer that was joining when the link opened, and has the state now. The peer's next hello will say
-    /// what that state includes.
+    /// A link to a peer that was joining when the link opened, and has the state now. Only a new handshake gives
+    /// the version vector of that state.
     package var linkToNewMember: LinkID? {
         replication.links.first {
             !$0.hello.member.admission.hasState && membership.member($0.peer)?.admission.hasState == true

@@ -54,7 +54,7 @@ extension Shell {
         }
     }
 
-    /// Whether this node's core of a tenant has nobody to join: the node has created the tenant, or is the whole cluster.
+    /// Whether this node founds the tenant's cluster, because it has created the tenant or is the only member.
     private func isFounder(of identity: TenantIdentity) -> Bool {
         let (cluster, me) = (own.core.engine.cluster, own.core.engine.replica)
         return identity.creators.contains { cluster.log.node(of: $0) == me } || cluster.roster.members.count == 1

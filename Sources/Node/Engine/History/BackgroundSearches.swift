@@ -5,8 +5,8 @@ import JSON
 /// The searches of the archive that services have started outside a request (`RetentionView.search`).
 ///
 /// A node without an archive sends each search to its linked durable peers, and merges their pages. It needs all of them,
-/// because after a partition only one may have an event. A peer adds the events that it has only in memory. A result that
-/// may lack a peer's events is passed on all the same, and `Occurrence.peerArchivesChanged` follows later.
+/// because after a partition only one may have an event. A peer adds the events that it has only in memory. If a peer does not
+/// respond, the partial result is delivered, and `Occurrence.peerArchivesChanged` follows later.
 ///
 /// A frame is a `Kind` and the ticket as a varint. An `ArchiveQuery` or an `ArchivePage` follows, except after `busy`.
 struct BackgroundSearches: Sendable {

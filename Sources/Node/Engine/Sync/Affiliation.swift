@@ -16,7 +16,7 @@ package enum Founding: Equatable, Sendable {
 
 /// The cluster that a starting node belongs to, and its standing there. docs/internals/replication.md has the reasons.
 struct Affiliation: Equatable, Sendable {
-    /// What recovery has found in a data directory.
+    /// The facts about a data directory that decide the affiliation.
     struct Stored {
         var id: ClusterID?
         /// Nil if the node's own member record is missing.
@@ -40,7 +40,7 @@ struct Affiliation: Equatable, Sendable {
     var admission: Admission
     /// Whether the members that the node has stored belong to this cluster.
     var keepsRoster = false
-    /// Set if the node is a voter, or will be one, only because it knows of nobody else. It joins if a member of its cluster calls.
+    /// Set if the node only assumes that it is the sole member. It becomes `joining` if another member connects.
     var isProvisional = false
 
     init(_ id: ClusterID?, _ admission: Admission, keepsRoster: Bool = false, isProvisional: Bool = false) {

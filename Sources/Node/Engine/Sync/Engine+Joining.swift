@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import JSON
 
-/// What a node needs to remember on its way through the stages of `Admission`.
+/// The timers and copy sources of a node that is not a voter yet (`Admission`).
 struct JoinProgress: Sendable {
     /// How long a node that has the state waits for links to the other alive members, in dial intervals.
     static let linkIntervals: UInt64 = 3
@@ -86,7 +86,7 @@ extension Engine {
         joining.isProvisional = false
     }
 
-    /// Notes a new link. A provisional voter has admitted nobody, so a peer with the state shows that the cluster is older.
+    /// Handles a new link. If a provisional voter's first peer already has the state, the cluster exists, so the node joins it.
     mutating func noteLinkWhileJoining(to peer: ReplicaID, _ reaction: inout Reaction) {
         if exchange(&joining.isProvisional, with: false), cluster.isLinkedToMember {
             joining.aloneAt = nil
@@ -162,7 +162,7 @@ extension Engine {
         }
     }
 
-    /// Whether this node has what the members that it reaches had when it joined.
+    /// Whether this node has copied the log entries and the history of the reachable members.
     private var hasAllData: Bool {
         joining.linksUntil == nil && transfers.merge == nil && cluster.replication.hasReadHandshakes != false
             && history.archive?.copying.isComplete != false

@@ -249,7 +249,7 @@ extension Chats {
         return counts
     }
 
-    /// The most archived messages that one request counts, newest first.
+    /// The maximum number of archived messages that one request counts, starting with the newest.
     private static let maximumArchivedUnread = 10_000
 
     /// Reads the receipts of chats, and counts the unread messages after `time` that only the archive has. `readers` has a
