@@ -150,6 +150,7 @@ def test_retiring_an_agent_cleans_up_its_state(three, scenario):
         lifecycle.expect_event("AgentRetired", agent_id=bob)
         chats.expect_event("ChatUpdated", chat_id=chat["id"], agent_id=bob, change="member_left")
         tasks.expect_event("TaskReopened", task_id=task["id"])
+        here.next("retired")
         for reader in (here, there):
             with pytest.raises(Ended) as ended:
                 while True:

@@ -97,6 +97,27 @@ def test_a_python_worker_returns_when_its_last_agent_is_retired(node):
     assert is_absent(node, "ada") and is_absent(node, "bob")
 
 
+def test_a_python_worker_that_is_retired_during_its_handshake_does_not_register_again(node):
+    program = PAIR + """
+import httpx
+from hypha_cluster import run, _transport
+
+shake_hands = _transport.Session._shake_hands
+
+async def retire_first(session, socket, commands):
+    _transport.Session._shake_hands = shake_hands
+    httpx.delete(os.environ["HYPHA_NODES"] + "/api/agents/ada", trust_env=False).raise_for_status()
+    await socket.wait_closed()
+    return await shake_hands(session, socket, commands)
+
+_transport.Session._shake_hands = retire_first
+run(ada)
+"""
+    worker = subprocess.run([sys.executable, "-c", program], env=clean_environment(HYPHA_NODES=node.url), capture_output=True, text=True, timeout=30)
+    assert worker.returncode == 0 and "ada was retired" in worker.stderr, worker.stderr
+    assert is_absent(node, "ada")
+
+
 @pytest.mark.parametrize("file, text", [
     ("slow", "#!/bin/sh\ntouch began; until test -e go; do sleep 0.1; done; echo 7"),
     ("slow.py", "import os, time\nfrom hypha_cluster import agent\n\n@agent\ndef slow(_):\n    open('began', 'w').close()\n"

@@ -305,8 +305,10 @@ class Session:
             raise
 
     async def _shake_hands(self, socket: ClientConnection, commands: list[dict[str, Any]]) -> dict[str, Any]:
-        for command in [*commands[:-1], commands[-1] | {"ref": "handshake"}]:
-            await socket.send(encode(command).decode())
+        # If the node has already closed the connection, its last message may say why.
+        with contextlib.suppress(WebSocketException):
+            for command in [*commands[:-1], commands[-1] | {"ref": "handshake"}]:
+                await socket.send(encode(command).decode())
         while True:
             message: dict[str, Any] = json.loads(await socket.recv())
             if message["type"] == "error":
@@ -314,7 +316,8 @@ class Session:
             # Until its first subscription, a connection receives the events that change signals.
             if message["type"] != "event" or "group" in message or "cursor" in message:
                 self._received.append(message)
-            if message.get("ref") == "handshake":
+            # A worker's next connection would register its retired agent again.
+            if message.get("ref") == "handshake" or (message["type"], commands[-1]["type"]) == ("retired", "work"):
                 return message
 
     async def receive(self) -> dict[str, Any]:

@@ -66,7 +66,8 @@ package struct Agents: Service {
             for session in tx.clients.sessions.ids(of: agent) {
                 guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
                 // A worker registers its agent whenever it connects, so it must learn that this is no lost connection.
-                if tx.clients.presence.mine[session]?.groups[Workers.group] != nil {
+                // Any WebSocket may be a worker whose `work` has not arrived yet.
+                if form == .webSocket {
                     tx.clients.send(
                         tx.clients.frame { out, _ in out.append(constant: #"{"type":"retired"}"#) }, to: session)
                 }
