@@ -104,3 +104,30 @@ struct StrictThroughCrashes: Scenario {
         try rivals.settle()
     }
 }
+
+/// A node stops while two requests wait for an execution: the one that has started it, and a read.
+struct StoppedWhileWaiting: Scenario {
+    static let name = "stopped-while-waiting"
+    static let invariant = "A request that has taken effect is never declined as if it had not."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 2, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        let body = #"{"id":"x","name":"\#(ClientPool.idleWorkflow)","steps":[{"id":"s","wait":{"for_ms":900000}}]}"#
+        var codes: [String: String] = [:]
+        cluster.send(.post("/api/executions?wait_ms=20000"), body, to: cluster.nodes[1]) {
+            codes["start"] = $0.json["code"]?.text
+        }
+        try cluster.run(milliseconds: 200)
+        cluster.send(.get("/api/executions/x?wait_ms=20000"), to: cluster.nodes[1]) {
+            codes["read"] = $0.json["code"]?.text
+        }
+        try cluster.run(milliseconds: 200)
+        cluster.leave(1)
+        try cluster.run(milliseconds: 6_000)
+        guard codes == ["start": "outcome_unknown", "read": "unavailable"] else {
+            throw Violation(Self.invariant, "\(codes.sorted { $0.key < $1.key })")
+        }
+    }
+}

@@ -73,7 +73,7 @@ enum Scenarios {
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
                 ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, SafeMode.self, StoppedProcess.self,
-                SuspendedMachine.self,
+                SuspendedMachine.self, StoppedWhileWaiting.self,
             ]),
         Group(
             "Clocks",

@@ -89,7 +89,9 @@ struct Dispatcher: Sendable {
                 return nil
             }
         }
+        let before = engine.lastOwnEntry
         let outcome = try invoke(job, body, &engine, &reaction)
+        if engine.lastOwnEntry != before { job.hasWritten = true }
         guard let coordinator, case .proposed = outcome else { return outcome }
         try forward(job, body, to: coordinator, decided: Decision(outcome), &engine, &reaction)
         return nil
@@ -238,8 +240,7 @@ struct Dispatcher: Sendable {
         case .frame(ForwardFrame.type, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)
         case .stopping(let reason):
             for job in parked.removeAll() {
-                let error = NodeError.unavailable(
-                    "\(reason) while the request was waiting; send it again to another node")
+                let error = job.interruption(because: reason)
                 let own = job.stopped.map { Decision(Reply(status: 503), body: $0(reason)) }
                 finish(job, own ?? Decision(error, job.dialect), head: nil, &engine, &reaction)
             }

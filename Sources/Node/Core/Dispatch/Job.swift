@@ -16,6 +16,8 @@ struct Job: Sendable {
     var call: Call
     /// Builds the body of the 503 if the node stops while the request waits (`Outcome.Wait.stopped`).
     var stopped: (@Sendable (_ reason: String) -> [UInt8])?
+    /// Whether a run of the handler has written to the log. A client must then not repeat the request blindly.
+    var hasWritten = false
 
     init(_ source: Source, _ call: Call, body: RawSpan) throws(NodeError) {
         var (handler, parameters) = (Handler?.none, RequestParameters())
@@ -45,6 +47,14 @@ struct Job: Sendable {
         func coordinator(_ tx: inout Transaction) -> Coordinator? { nil }
         func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Outcome { try next(&tx) }
         func confirm(_ proposal: JSONValue, _ tx: inout Transaction) -> Outcome? { nil }
+    }
+
+    /// The error for a request that still waits when its node stops.
+    func interruption(because reason: String) -> NodeError {
+        let cause = "\(reason) while the request was waiting"
+        guard hasWritten else { return .unavailable("\(cause); send it again to another node") }
+        return NodeError(
+            .outcomeUnknown, "\(cause), after it had taken effect; send it again to another node with the same id")
     }
 
     var traits: RequestTraits {
