@@ -94,10 +94,8 @@ extension Cluster {
     func checkRefusesReads(_ node: Node, health: [UInt8]) throws(Violation) {
         let report = try? JSONReader.parse(health)
         let status = report?["status"]?.text
-        // A node that has all data also reports this status until its admission is on the disk.
-        if status == HealthProblem.catchingUp.rawValue, report?["mode"]?.text != NodeMode.catchingUp.rawValue { return }
         let complete: [HealthProblem] = [
-            .copying, .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
+            .copying, .syncing, .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
         ]
         if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [Request] = [

@@ -8,7 +8,7 @@ package enum HealthProblem: String, Sendable {
     case removed
     case lockedOut = "locked out"
     case recovering = "recovering lost entries from peers"
-    case withoutCluster, joining, copying
+    case withoutCluster, joining, copying, syncing
     case copyingTenant = "copying a tenant"
     case catchingUp = "catching up"
     case returning
@@ -45,6 +45,7 @@ package enum HealthProblem: String, Sendable {
         case .copyingTenant:
             "this node lacks data of a tenant, so stop no other node yet; `hypha members` with the tenant's token shows "
                 + "the progress. If a member has gone down meanwhile, start it or remove it"
+        case .syncing: "this node has copied all data, and is writing the last of them to its disk; stop no other node yet"
         case .catchingUp: "this node is reading a peer's state, and will serve requests when it has finished"
         case .returning:
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"
@@ -59,7 +60,7 @@ package enum HealthProblem: String, Sendable {
 
     /// Whether this problem should make other nodes take over as coordinators from this node. Brief conditions, such as
     /// leaving or catching up, do not.
-    fileprivate var impairs: Bool { ![.leaving, .catchingUp, .returning].contains(self) }
+    fileprivate var impairs: Bool { ![.leaving, .catchingUp, .syncing, .returning].contains(self) }
 }
 
 /// Detects a disk write that never completes. Failure detection would not notice, because the node still responds to
@@ -97,7 +98,7 @@ extension Engine {
         if isIn(.copying) { return .copying }
         if isIn(.catchingUp), !postponesClients { return .catchingUp }
         // An operator may stop the other nodes as soon as this one is healthy, so a restart must not make it join again.
-        if !store.isComplete.synced { return .catchingUp }
+        if !store.syncedAdmission.isComplete { return .syncing }
         // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster
         // has a key, because clients of other clusters rarely use tokens.
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)

@@ -70,7 +70,7 @@ extension Engine {
             let listeningMs = JoinProgress.listeningIntervals * settings.profile.announceIntervalMs
             joining.aloneAt = now.advanced(milliseconds: listeningMs)
         }
-        store.isComplete = (admission.isComplete, admission.isComplete)
+        store.syncedAdmission = admission
         // The node has forgotten which members it had reached before it stopped.
         if case .copying = admission {
             joining.sources = Set(remembered.filter { $0.isDurable && $0.replica != node }.map(\.replica))

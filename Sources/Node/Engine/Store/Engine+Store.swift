@@ -101,7 +101,7 @@ extension Engine {
         store.barrier.launch()
         store.launchedDigest = cluster.log.digest
         if journal?.notedMembers == cluster.memberChanges {
-            (store.launchedRoster, store.isComplete.launched) = (cluster.rosterHash(), admission.isComplete)
+            store.launchedMembership = (cluster.rosterHash(), admission)
         }
     }
 
@@ -115,8 +115,8 @@ extension Engine {
         switch result {
         case .committed(let hasCapacity):
             journal?.committed(hasCapacity: hasCapacity, now: reaction.now)
-            (cluster.syncedDigest, store.isComplete.synced) = (store.launchedDigest, store.isComplete.launched)
-            if let launchedRoster = store.launchedRoster { cluster.syncedRoster = launchedRoster }
+            cluster.syncedDigest = store.launchedDigest
+            if let launched = store.launchedMembership { (cluster.syncedRoster, store.syncedAdmission) = launched }
             if journal?.isUnsynced ?? false {
                 store.barrier.release(&reaction)
             } else {

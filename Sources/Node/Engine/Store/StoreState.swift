@@ -1,3 +1,5 @@
+import Gossip
+
 /// A durable node's work in progress on its data directory, apart from the `Journal`.
 struct StoreState: Sendable {
     /// Encrypts confidential records; nil for a cluster without a key.
@@ -6,10 +8,10 @@ struct StoreState: Sendable {
     var barrier = CommitBarrier()
     /// The digest of the logs at the time when the commit in flight was submitted.
     var launchedDigest: UInt64?
-    /// The hash of the roster at the time when the commit in flight was submitted.
-    var launchedRoster: UInt64?
-    /// Whether the disk says that the node has all data (`Admission.isComplete`), and whether the commit in flight does.
-    var isComplete = (synced: true, launched: true)
+    /// The hash of the roster and this node's admission, as the commit in flight records them.
+    var launchedMembership: (roster: UInt64, admission: Admission)?
+    /// The admission with which the node would restart. A node without a disk has nothing to wait for.
+    var syncedAdmission = Admission.voter
     /// The snapshot that is being written.
     var saving: Engine.SavingState?
     /// Log lines about opening the data directory, written with the first effects.

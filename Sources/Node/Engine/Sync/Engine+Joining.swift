@@ -26,7 +26,7 @@ extension Engine {
     package var admission: Admission { cluster.membership.me.admission }
 
     /// Whether this node has all of its cluster's data, and would still know that after a restart.
-    package var hasFullCopy: Bool { admission.isComplete && store.isComplete.synced }
+    package var hasFullCopy: Bool { admission.isComplete && store.syncedAdmission.isComplete }
 
     /// Founds a cluster at an operator's request, with this node as its only voter. Throws 409 if the node has one.
     package mutating func found(_ reaction: inout Reaction) throws(NodeError) -> ClusterID {
