@@ -12,6 +12,8 @@ package enum Founding: Equatable, Sendable {
     case local
     /// Like `local`, for a core that knows its cluster's id beforehand, as a tenant's does.
     case shared(ClusterID, isFounder: Bool)
+
+    fileprivate var sharedID: ClusterID? { if case .shared(let id, _) = self { id } else { nil } }
 }
 
 /// The cluster that a starting node belongs to, and its standing there. docs/internals/replication.md has the reasons.
@@ -28,6 +30,9 @@ struct Affiliation: Equatable, Sendable {
         var hasPeers = true
         /// Whether the node that wrote the directory had another name or address.
         var hasMoved = false
+
+        /// The stage that the node had reached. Damage can destroy the member record of a node that had the state.
+        var stage: Admission { admission ?? (isDamaged ? .pending : .joining) }
 
         /// Whether this is the backup of a node without peers in its old place, even if a start on it was interrupted.
         var isLoneBackup: Bool {
@@ -61,34 +66,69 @@ struct Affiliation: Equatable, Sendable {
 
     /// The affiliation of a node with a data directory. `nowMs` and `random` are used if it founds a cluster.
     init(_ settings: NodeSettings, _ stored: Stored, nowMs: UInt64, random: UInt64) {
-        var (sharedID, isFounder): (ClusterID?, Bool) = (nil, false)
-        if case .shared(let id, let founds) = settings.founding { (sharedID, isFounder) = (id, founds) }
+        let sharedID = settings.founding.sharedID
         let successor = sharedID ?? stored.id?.successor(nowMs: nowMs, random: random) ?? ClusterID(origin: random)
-        // Damage can destroy the member record of a node that had the state.
-        let admission = stored.admission ?? (stored.isDamaged ? .pending : .joining)
-        let isRenewed = stored.source != .own || stored.isDamaged
-        if stored.source == .newCluster {
-            self.init(successor, .voter)
-        } else if !stored.hasEntries, !admission.hasState {
-            // Nothing binds the node yet, so it can recover from a wrong --join.
-            self.init(settings)
-        } else if settings.founding == .onRequest, settings.standsAlone, stored.isLoneBackup {
-            // The cluster may have grown since the backup. Its members then call this address soon.
-            self.init(stored.id, .founding, isProvisional: true)
-        } else if isRenewed, admission.hasState, !stored.hasPeers,
-            settings.standsAlone
-        {
+        switch Start(settings, stored) {
+        case .newGeneration: self.init(successor, .voter)
+        case .unbound: self.init(settings)
+        case .loneBackup: self.init(stored.id, .founding, isProvisional: true)
+        case .loneRecovery:
             // The original of a copy that runs elsewhere may still be running.
             self.init(sharedID ?? (stored.hasMoved ? nil : stored.id) ?? successor, .voter, isProvisional: true)
-        } else if isFounder, stored.source == .restored || !admission.hasState {
-            self.init(successor, .voter)
-        } else if let sharedID, sharedID != stored.id {
-            self.init(sharedID, .joining)
-        } else if stored.id == nil || stored.source == .restored || !admission.hasState {
-            // The members in a backup may have been replaced by another generation, so --join goes before them.
-            self.init(stored.id, .joining, keepsRoster: stored.source != .restored || !settings.joins)
-        } else {
-            self.init(stored.id, isRenewed && admission == .voter ? .pending : admission, keepsRoster: true)
+        case .outdatedTenant: self.init(sharedID, .joining)
+        // The members in a backup may have been replaced by another generation, so --join goes before them.
+        case .backup: self.init(stored.id, .joining, keepsRoster: !settings.joins)
+        case .interruptedJoin: self.init(stored.id, .joining, keepsRoster: true)
+        case .damaged: self.init(stored.id, stored.stage == .voter ? .pending : stored.stage, keepsRoster: true)
+        case .restart: self.init(stored.id, stored.stage, keepsRoster: true)
+        }
+    }
+
+    /// The situation of a node that starts with a data directory.
+    private enum Start {
+        /// An operator has restored it with `--new-cluster`, or it is a tenant's core at the node that founds the tenant.
+        case newGeneration
+        /// It has received no data, so nothing binds it yet, and it can recover from a wrong `--join`.
+        case unbound
+        /// The backup of a node without peers, on a network. If the cluster has grown since, its members call soon.
+        case loneBackup
+        /// Any other restored or damaged directory of a node that has no peers to join.
+        case loneRecovery
+        /// A tenant's core whose node has moved to another generation of the cluster.
+        case outdatedTenant
+        case backup
+        case interruptedJoin
+        /// The node takes a new id, which a majority has yet to admit.
+        case damaged
+        case restart
+
+        init(_ settings: NodeSettings, _ stored: Stored) {
+            if stored.source == .newCluster {
+                self = .newGeneration
+            } else if !stored.hasEntries, !stored.stage.hasState {
+                self = .unbound
+            } else {
+                self = Self.alone(settings, stored) ?? Self.ofTenant(settings.founding, stored) ?? Self.amongPeers(stored)
+            }
+        }
+
+        private static func alone(_ settings: NodeSettings, _ stored: Stored) -> Start? {
+            guard settings.standsAlone, !stored.hasPeers else { return nil }
+            if settings.founding == .onRequest, stored.isLoneBackup { return .loneBackup }
+            guard stored.stage.hasState else { return nil }
+            return stored.source == .restored || stored.isDamaged ? .loneRecovery : nil
+        }
+
+        private static func ofTenant(_ founding: Founding, _ stored: Stored) -> Start? {
+            guard case .shared(let id, let isFounder) = founding else { return nil }
+            if isFounder, stored.source == .restored || !stored.stage.hasState { return .newGeneration }
+            return id == stored.id ? nil : .outdatedTenant
+        }
+
+        private static func amongPeers(_ stored: Stored) -> Start {
+            if stored.source == .restored { return .backup }
+            guard stored.id != nil, stored.stage.hasState else { return .interruptedJoin }
+            return stored.isDamaged ? .damaged : .restart
         }
     }
 }
