@@ -135,6 +135,33 @@ struct StaleReports: Scenario {
     }
 }
 
+/// A new member writes its first entry while it is cut off, and is then replaced. Its log has the id of the member, which
+/// the others still list as dead.
+struct FirstLogLost: Scenario {
+    static let name = "first-log-lost"
+    static let invariant = "The loss of a replaced member's log is reported without waiting until it is forgotten."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.restartNow(1)
+        try cluster.awaitJoin(of: 1)
+        cluster.inject(.partition([1]))
+        try cluster.writeKey("key", 1, at: 1)
+        let cursor = try cluster.latestCursor(at: 1)
+        cluster.crash(1)
+        cluster.heal()
+        try cluster.run(milliseconds: 5_000)
+        let waiting = cluster.openSubscriber(at: 0, cursor: cursor)
+        cluster.start(1)
+        try cluster.run(milliseconds: 20_000)
+        let late = cluster.openSubscriber(at: 0, cursor: cursor)
+        try cluster.run(milliseconds: 100)
+        try check(cluster, Self.invariant) { _ in waiting.gaps.count == 1 && late.gaps.count == 1 }
+    }
+}
+
 /// In a cluster without a full mesh, one node polls all members for their replication progress (`Survey`). Here that
 /// node is new, so it does not wait for a member that is cut off, while an older node still does. A client then moves
 /// from the older node to that member.

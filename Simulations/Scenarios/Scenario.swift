@@ -96,7 +96,7 @@ enum Scenarios {
             "Subscriptions and cursors",
             [
                 HoppingClients.self, ResumeAtNewcomer.self, ForgottenHolder.self, StaleReports.self, PartialSurvey.self,
-                CursorAfterRestore.self, CursorThroughAbsence.self, CursorOfAbsentMember.self,
+                CursorAfterRestore.self, CursorThroughAbsence.self, CursorOfAbsentMember.self, FirstLogLost.self,
             ]),
         Group(
             "Queue groups and mailboxes",

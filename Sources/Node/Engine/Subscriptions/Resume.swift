@@ -133,11 +133,11 @@ extension Engine {
         return resume
     }
 
-    /// The logs in a cursor from which this node has no entry, and that belong to no known member.
+    /// The logs in a cursor from which this node has no entry, and that belong to no member of the roster.
     private func unknownLogs(_ seen: CompactVector) -> [CompactVector.Entry] {
         let known = cluster.log.everKnown
         let unnamed = seen.missing(from: known).entries.filter { !$0.isNamed(in: known) }
-        let logs = unnamed.isEmpty ? [] : cluster.replication.logs(of: cluster.membership.members)
+        let logs = unnamed.isEmpty ? [] : cluster.replication.logs(of: cluster.roster.members)
         return unnamed.filter { !logs.contains(where: $0.matches) }
     }
 
@@ -148,7 +148,7 @@ extension Engine {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
         // A silent seed may be a member that this node has not met yet. It may also be the address of a former member, so
         // wait for it only until the replay's timeout.
-        guard !unknown.isEmpty, cluster.membership.isComplete || hasWaited(resume, now: now) else { return [] }
+        guard !unknown.isEmpty, cluster.membership.hasMetSeeds || hasWaited(resume, now: now) else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.isUnknownEverywhere(of: $0) }
     }
