@@ -125,8 +125,7 @@ extension Cluster {
         for (name, at) in client.seen where gaps.contains(where: { $0.covers(name) }) {
             // A cursor falls back to the last surviving entry of a log whose end was destroyed. If the rest of that log is
             // destroyed later, its gap begins there.
-            let isDestroyed = !nodes.contains { $0.read[ReplicaID(name.replica)] >= name.sequence }
-            if isDestroyed, !client.resumedFrom.names(name) { continue }
+            if wasDestroyed(name), !client.resumedFrom.names(name) { continue }
             if mayBeForgotten(name, since: at, client) { continue }
             return Violation("a gap contains no delivered event", here())
         }

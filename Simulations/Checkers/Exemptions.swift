@@ -139,6 +139,14 @@ extension Cluster {
         }
     }
 
+    /// Whether the faults have destroyed every copy of an entry. A machine that has lost no state must still have the entries
+    /// that it has written or delivered, whatever its node says.
+    func wasDestroyed(_ name: EntryName) -> Bool {
+        let holders = sessions.filter { $0.lastSequence[name.replica] ?? 0 >= name.sequence }.map(\.node)
+        return holders.allSatisfy { holder in losses.contains { $0.node == holder } }
+            && !nodes.contains { $0.read[ReplicaID(name.replica)] >= name.sequence }
+    }
+
     /// Whether a node may have died with entries that no other node had.
     var hasLostMemory: Bool {
         statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
