@@ -11,6 +11,8 @@ struct EndingInvariants {
     private var handedOut: [String: [Acknowledgement]] = [:]
     /// The final statuses that clients have read, each with the responses that showed it.
     private var seen: [String: Set<Acknowledgement>] = [:]
+    /// The outputs of the completions among them.
+    private var outputs: [(value: JSON?, source: Acknowledgement)] = []
 
     init(id: String) { self.id = id }
 
@@ -21,6 +23,7 @@ struct EndingInvariants {
     mutating func noteRead(_ execution: JSON, from source: Acknowledgement) {
         guard execution["completed_at"]?.text != nil, let status = execution["status"]?.text else { return }
         seen[status, default: []].insert(source)
+        if status == "completed" { outputs.append((execution["output"], source)) }
     }
 
     /// The parts whose undo the cluster must know to have handed out, because the node that did so has kept its state.
@@ -39,6 +42,15 @@ struct EndingInvariants {
                 "an ending that a merge has changed is reported once",
                 "\(id) was \(status) and is \(ending ?? "unknown"), with \(count) reports")
         }
+    }
+
+    /// Checks the same for the outputs of an execution that is completed in the end.
+    func checkOutput(of execution: JSON, _ cluster: Cluster) throws(Violation) {
+        guard execution["status"]?.text == "completed", !cluster.mayHaveLostReports,
+            let lost = outputs.first(where: { $0.value != execution["output"] && cluster.survives($0.source) }),
+            try cluster.countReports("overruled_ending", of: id, lost: "another output") == 0
+        else { return }
+        throw Violation("an output that a merge has changed is reported", "\(lost.value ?? .null) became \(execution)")
     }
 }
 

@@ -264,6 +264,7 @@ final class SagaWorkload: Workload {
                 "an execution ends as the interpreter says",
                 ending == workflow.status || ending == "cancelled" && run.cancelRound != nil)
             try run.history.checkReports(ending: ending, cluster)
+            try run.history.checkOutput(of: found, cluster)
             for part in run.history.undoneParts(cluster) {
                 // `book` is undone by the child, whose failure the parent may survive.
                 let step = workflow.step(of: part).flatMap { found["steps"]?.array?[$0] }

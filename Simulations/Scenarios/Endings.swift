@@ -283,3 +283,33 @@ struct EndingAfterShortFaults: Scenario {
         try history.checkReports(ending: "cancelled", cluster)
     }
 }
+
+/// A question is answered differently on both sides of a partition that is too short for any member to be declared dead.
+struct OutputAfterShortPartition: Scenario {
+    static let name = "output-after-short-partition"
+    static let invariant = "A merge that changes the output of a completed execution is reported once."
+
+    func options(_ rng: inout SeededRandom) -> Options { EndingAfterShortFaults().options(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        let body = #"{"id":"x","name":"\#(ClientPool.idleWorkflow)","steps":[{"id":"ask","approve":{}}]}"#
+        try cluster.expect(
+            200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), Array(body.utf8), at: 0)
+        try cluster.run(milliseconds: 500)
+        cluster.cut(Cut.between([2], [0, 1]))
+        for node in [2, 0] {
+            let answer = #"{"approved":true,"data":"at node \#(node)"}"#
+            cluster.send(.post("/api/executions/x/steps/ask/answer"), answer, to: cluster.nodes[node])
+            try cluster.run(milliseconds: 300)
+        }
+        let seen = try cluster.response(.get("/api/executions/x"), at: 0).1
+        try check(cluster, "the later answer completes the execution") { _ in seen["status"]?.text == "completed" }
+        try cluster.healAndConverge()
+        try cluster.run(milliseconds: 3_000)
+        try cluster.everywhere("the earlier answer counts", .get("/api/executions/x")) {
+            $1["status"]?.text == "completed" && $1["output"] != seen["output"]
+        }
+        try cluster.expectReports(1, "overruled_ending", of: "x")
+    }
+}

@@ -125,7 +125,7 @@ enum Scenarios {
         Group(
             "Workflows, schedules and votes",
             [
-                UndoOnOneSide.self, EndingAfterShortFaults.self,
+                UndoOnOneSide.self, EndingAfterShortFaults.self, OutputAfterShortPartition.self,
                 ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,

@@ -11,7 +11,7 @@ import Testing
 @Suite("Merging executions")
 struct ExecutionMergeTests {
     enum Write: Sendable {
-        case claim(String), complete(String)
+        case claim(String), complete(String), completeDifferently(String)
         /// A timer ends the last attempt, or the agent reports a final failure.
         case timeOut(String), fail(String)
         /// The node fails a task that no agent has received, because its input cannot be computed.
@@ -47,6 +47,13 @@ struct ExecutionMergeTests {
     private static let approval = #"{"id":"ask","approve":{}}"#
 
     private static let rows = [
+        Row(
+            testDescription: "an earlier result changes the output of a completion",
+            during: [(.a, .completeDifferently("charge")), (.b, .complete("charge")), (.b, .end)],
+            status: .completed, lost: "output"),
+        Row(
+            testDescription: "two completions with equal outputs are no conflict",
+            during: [(.a, .complete("charge")), (.a, .end), (.b, .complete("charge")), (.b, .end)], status: .completed),
         Row(
             testDescription: "a cancellation whose undo was handed out outranks an earlier completion",
             during: [
@@ -165,6 +172,7 @@ struct ExecutionMergeTests {
                     return try task(part, "done", #""agent":"ada","result":"\#(part)""#)
                 }
                 return ("result/\(node)/\(part)", PartResult(basis: execution.basis(ofPart: part)).stored)
+            case .completeDifferently(let part): return try task(part, "done", #""agent":"ada","result":"other""#)
             case .answer(let part, let isApproved):
                 let result = PartResult(value: ["approved": .bool(isApproved)], basis: execution.basis(ofPart: part))
                 return ("result/\(node)/\(part)", result.stored)
@@ -177,7 +185,7 @@ struct ExecutionMergeTests {
             case .orphan(let isSet): return ("orphan/\(node)", JSONValue.bool(isSet).encoded())
             case .end:
                 let end = try #require(execution.outcome)
-                return ("end/\(node)/\(end.status.rawValue)", end.encoded())
+                return ("end/\(node)/\(end.key)", end.encoded())
             case .abort: return ("end/\(node)/failed", ExecutionEnd(status: .failed).encoded())
             }
         }
@@ -233,7 +241,7 @@ struct ExecutionMergeTests {
         let execution = replica.execution
         #expect(undos == row.undos)
         #expect(execution.status == row.status)
-        #expect(execution.overruled.map(\.rawValue).sorted().joined(separator: ", ") == row.lost ?? "")
+        #expect(execution.overruled.map(\.key).sorted().joined(separator: ", ") == row.lost ?? "")
     }
 
     @Test(

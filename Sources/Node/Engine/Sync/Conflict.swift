@@ -18,7 +18,7 @@ package struct Conflict: Equatable, Sendable {
         case doubleExecution = "double_execution"
         /// One side timed out a step that the other had completed or reassigned. The timeout is void.
         case overruledTimeout = "overruled_timeout"
-        /// One side ended or cancelled an execution that has a different status after the merge.
+        /// One side ended or cancelled an execution that has a different status or output after the merge.
         case overruledEnding = "overruled_ending"
         /// One side ran a step because of an outcome that was overruled. Its result is void.
         case voidResult = "void_result"

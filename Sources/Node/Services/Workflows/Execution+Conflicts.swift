@@ -5,25 +5,42 @@ import Kit
 import Tasks
 
 extension Execution {
-    /// The statuses of the endings and of the cancellation that a merge has overruled, sorted. A client may have seen any
-    /// of them.
-    var overruled: [Status] {
-        var all = overruledEnds.map(\.status)
-        if end?.status == .completed, cancellation?.state == .cancelled { all.append(.cancelled) }
-        return all.count < 2 ? all : Status.allCases.filter(all.contains)
+    /// A part of an ending that a client may have seen, and that a merge has changed.
+    enum Overruled: Equatable {
+        /// The status of an ending, or of an accepted cancellation.
+        case status(Status)
+        /// The output of an execution that is still completed.
+        case output
+
+        var key: String {
+            switch self {
+            case .status(let status): status.rawValue
+            case .output: "output"
+            }
+        }
     }
 
-    /// The statuses in `overruled` that no node is known to have reported.
-    func unreportedEndings(_ tx: borrowing Transaction) -> [Status] {
-        overruled.filter { !tx.isReported($0.rawValue, in: DocumentKind.execution.name(id)) }
+    var overruled: [Overruled] {
+        var lost = overruledEnds.map(\.status)
+        if end?.status == .completed, cancellation?.state == .cancelled { lost.append(.cancelled) }
+        if lost.count > 1 { lost = Status.allCases.filter(lost.contains) }
+        return lost.map(Overruled.status) + (hasOverruledOutput ? [.output] : [])
+    }
+
+    /// The elements of `overruled` that no node is known to have reported.
+    func unreportedEndings(_ tx: borrowing Transaction) -> [Overruled] {
+        overruled.filter { !tx.isReported($0.key, in: DocumentKind.execution.name(id)) }
     }
 
     func reportEndings(_ tx: inout Transaction) throws(NodeError) {
-        for status in unreportedEndings(tx) {
-            let conflict = Conflict(
-                kind: .overruledEnding, subject: id.text, detail: "status", kept: expectedStatus.rawValue,
-                lost: status.rawValue)
-            try tx.report(conflict, in: DocumentKind.execution.name(id), as: status.rawValue)
+        for ending in unreportedEndings(tx) {
+            let (detail, kept, lost) =
+                switch ending {
+                case .status(let status): ("status", expectedStatus.rawValue, status.rawValue)
+                case .output: ("output", "its current output", "another output")
+                }
+            let conflict = Conflict(kind: .overruledEnding, subject: id.text, detail: detail, kept: kept, lost: lost)
+            try tx.report(conflict, in: DocumentKind.execution.name(id), as: ending.key)
         }
     }
 

@@ -89,6 +89,7 @@ extension Execution {
         var completion: ExecutionEnd?
         if evidence.failures.isEmpty, !evidence.hasBegunUndo, steps.allSatisfy(\.isOver) {
             completion = ExecutionEnd(status: .completed, basis: steps.reduce(Basis.start) { $0.adding($1.course) })
+            completion?.output = outputDigest
             finalOutput = lastOutputs
         }
         let holding = ends.values.filter { holds($0, evidence, completion: completion) }
@@ -142,12 +143,26 @@ extension Execution {
         }
     }
 
-    private var lastOutputs: JSONValue {
+    /// The steps whose outputs form the output of the execution.
+    private var lastSteps: [Int] {
         let followed = workflow.steps.reduce(into: Set<Int>()) { $0.formUnion($1.dependsOn) }
         let last = steps.indices.filter { !followed.contains($0) && steps[$0].status != .skipped }
-        if last.count == 1 { return steps[last[0]].output }
-        if last.isEmpty, let only = steps.last(where: { $0.status == .completed }) { return only.output }
-        return .object(last.map { (workflow.steps[$0].id, steps[$0].output) })
+        guard last.isEmpty, let only = steps.lastIndex(where: { $0.status == .completed }) else { return last }
+        return [only]
+    }
+
+    private var lastOutputs: JSONValue {
+        let last = lastSteps
+        return last.count == 1 ? steps[last[0]].output : .object(last.map { (workflow.steps[$0].id, steps[$0].output) })
+    }
+
+    private var outputDigest: Basis { lastSteps.reduce(.start) { $0.adding($1).adding(steps[$1].digest) } }
+
+    /// Whether it is completed, but with another output than some node has completed it with.
+    var hasOverruledOutput: Bool {
+        guard end?.status == .completed else { return false }
+        let digest = outputDigest
+        return ends.values.contains { $0.status == .completed && $0.output != digest }
     }
 }
 

@@ -32,8 +32,8 @@ extension HybridTimestamp {
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
 /// | `wish/<log>` | the node that took the request | `ExecutionWish` |
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
-/// | `end/<log>/<status>` | a coordinator | `ExecutionEnd` |
-/// | `reported/<status>` | a coordinator | true: the loss of that ending was reported |
+/// | `end/<log>/<key>` | a coordinator | `ExecutionEnd` |
+/// | `reported/<key>` | a coordinator | true: that `Execution.Overruled` was reported |
 ///
 /// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions,
 /// results and endings count only while their `Basis` holds.
@@ -265,6 +265,8 @@ struct ExecutionEnd: JSONRecord {
     /// The basis of a completion, or of a step's failure. `start` for a cancellation or a deadline. Nil for an abort,
     /// which always holds.
     var basis: Basis?
+    /// The digest of a completion's output. A merge can change the output of a completion that still holds.
+    var output: Basis?
     /// It rests on a timeout or a pause, so it yields to an earlier cancellation.
     var isProvisional = false
     var atMs: UInt64 = 0
@@ -273,9 +275,12 @@ struct ExecutionEnd: JSONRecord {
     /// The execution could not continue, for example because its author has lost access. It undoes nothing.
     var isAbort: Bool { basis == nil }
 
+    /// The last part of its field's name. Endings that a client can tell apart do not overwrite each other.
+    var key: String { status.rawValue + (output.map { ".\($0.text)" } ?? "") }
+
     static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
-        .field("at", \.atMs, .count),
+        .field("at", \.atMs, .count), .ifSet("output", \.output, .record),
         .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
     ]
 }

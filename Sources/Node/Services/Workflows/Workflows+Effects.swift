@@ -94,7 +94,7 @@ extension Workflows {
         case .end(var end):
             end.atMs = decider.nowMs
             // An overruled ending stays in the document, from which any node can report it.
-            decided.set(ExecutionField.end.own(end.status.rawValue, tx), end.encoded())
+            decided.set(ExecutionField.end.own(end.key, tx), end.encoded())
             decided.events.append(
                 ("ended", [("status", .string(end.status.rawValue)), ("error", .optional(end.error))]))
         }
