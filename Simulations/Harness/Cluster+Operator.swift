@@ -130,10 +130,11 @@ extension Cluster {
 
     // MARK: Removing
 
-    /// A member of a machine that is gone, and a node that still has it on its roster.
+    /// A member of a machine that is gone, and a node that still has it on its roster. A node that accepts writes goes first.
     var formerMember: (member: Member, at: Node)? {
         guard !operatorState.formerNames.isEmpty else { return nil }
-        for node in nodes where node.takesClients && node.isMember {
+        let candidates = nodes.filter { $0.takesClients && $0.isMember }
+        for node in candidates.filter({ $0.core!.engine.allows(.write) }) + candidates {
             let members = node.core!.engine.cluster.roster.members
             if let member = members.first(where: { operatorState.formerNames.contains($0.name) }) {
                 return (member, node)
@@ -147,6 +148,7 @@ extension Cluster {
     private func removeFormerMember() {
         guard now >= operatorState.lastRemoval.at + 1_000_000, let (member, node) = formerMember, !member.isPresent
         else { return }
+        if isCalm, inService.allSatisfy(isRecoveringOrJoining) { return acceptLoss(at: node) }
         let force = isCalm && operatorState.lastRemoval.wasRefused
         operatorState.lastRemoval = (now, false)
         trace.line(at: now, "the operator removes \(member.name) at n\(node.index)\(force ? " by force" : "")")
@@ -156,6 +158,20 @@ extension Cluster {
             operatorState.lastRemoval.wasRefused = response.status == 409
             if response.isSuccess { statistics.add(.removals) }
         }
+    }
+
+    /// Whether a node has run for a while without getting a complete state.
+    private func isRecoveringOrJoining(_ node: Node) -> Bool {
+        node.takesClients && now > node.startedAt + 40_000_000 && [.recovering, .joining].contains(node.core!.engine.mode)
+    }
+
+    /// Restarts a node with `--accept-loss`, because it waits for a machine that is gone, and no node can remove that.
+    private func acceptLoss(at node: Node) {
+        trace.line(at: now, "the operator accepts the loss at n\(node.index)")
+        statistics.add(.refusedStarts)
+        crash(node.index)
+        node.diskDamage.isAccepted = true
+        start(node.index)
     }
 
     // MARK: Replacing

@@ -160,6 +160,7 @@ extension Engine {
             )
         case .throttled: throttling
         case .joining: NodeError(.catchingUp, joiningProblem.reason)
+        case .recovering where recovering?.needsPeer == true: NodeError(.catchingUp, HealthProblem.recovering.reason)
         case .recovering, .catchingUp, .safe, .stale, .copying, .clockInDoubt, .active: .catchingUp
         }
     }

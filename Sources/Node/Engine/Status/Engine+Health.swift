@@ -31,8 +31,8 @@ package enum HealthProblem: String, Sendable {
             "the cluster has dropped all of this node's keys, for example by evicting it, so it accepts no writes; to "
                 + "join again, start it with the cluster's current key (HYPHA_KEY or --key-file)"
         case .recovering:
-            "the data directory is damaged, and an absent member may have the lost entries; start all members, or start "
-                + "this node with --accept-loss"
+            "the data directory is damaged, and an absent member may have the lost entries; start all members, remove "
+                + "a lost one at another node, or start this node with --accept-loss"
         case .withoutCluster:
             "this node is empty and has not found its cluster; check --join and the cluster key, and that the other "
                 + "nodes run. Only for a new cluster: run `hypha init` on one node, or start as many as --cluster-size"
