@@ -140,6 +140,17 @@ extension Cluster {
         }
         reach(peer, into: &effects)
         sendPurpose(link, into: &effects, &out)
+        requestNotices(on: link, into: &effects, &out)
+    }
+
+    /// Requests the notices of a member that was forgotten between the opening of a link and the news of its return.
+    mutating func recoverNotices(of member: ReplicaID, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard !mesh.isFull, notices.expired.contains(member) else { return }
+        for link in mesh.linkIDs where mesh.peer(on: link) != nil { requestNotices(on: link, into: &effects, &out) }
+    }
+
+    private mutating func requestNotices(on link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
+        notices.expired = []
         let start = Frame.begin(.noticeCounts, into: &out)
         notices.encodeCounts(into: &out)
         effects.append(.write(link, Frame.end(start, into: &out)))
@@ -161,6 +172,7 @@ extension Cluster {
 
     /// Handles the closing of the last link to a peer.
     mutating func unlinked(_ peer: ReplicaID, into effects: inout [Effect]) {
+        if membership.member(peer) == nil { notices.expire(peer) }
         if mesh.isFull { return effects.append(.unlinked(peer)) }
         // Frames in flight may be lost. Report the peer as unlinked and linked again, so that the engine resends them.
         guard let member = membership.member(peer), member.isPresent else { return }

@@ -464,6 +464,7 @@ package struct Cluster: Sendable {
                 hasNewMembers = true
                 if member.replica == membership.me.replica { renewNotices(into: &effects, &out) }
                 followMember(member, was: was, into: &effects)
+                if member.isPresent { recoverNotices(of: member.replica, into: &effects, &out) }
                 mesh.changed(member, isVerified: membership.isVerified(member.replica), now: now, into: &meshEffects)
                 if !member.isPresent { clock.forget(member.replica) }
             case .roll(let peer, let roster, let isResponse): roll = (peer, roster, isResponse)
@@ -474,7 +475,8 @@ package struct Cluster: Sendable {
             case .rosterChanged: memberChanges += 1
             case .forgotten(let member):
                 memberChanges += 1
-                notices.forget(member.replica)
+                // A linked peer is about to return, and sends only changes from now on.
+                if mesh.link(to: member.replica) == nil { notices.expire(member.replica) }
                 effects.append(.log(.debug, "member \(member.name) (\(member.replica)) is forgotten"))
             case .summary(let peer, let summary, let ageMs):
                 receiveSummary(summary, of: peer, ageMs: ageMs, now: now, into: &effects, &out)

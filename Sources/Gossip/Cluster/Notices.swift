@@ -126,8 +126,11 @@ struct Notices: Sendable {
     /// The maximum length of `Series.replaced`. Once it is reached, only the process in the member table can replace
     /// the series.
     private static let maximumReplaced = 8
+    private static let maximumExpired = 4_096
 
     private(set) var series: [Key: Series] = [:]
+    /// The forgotten members whose series were dropped since this node last requested notices from a neighbour.
+    var expired: Set<ReplicaID> = []
     /// The number of notices that were discarded because of a size limit.
     private(set) var refused = 0
 
@@ -198,6 +201,15 @@ struct Notices: Sendable {
     /// Removes all stored notices of a node.
     mutating func forget(_ origin: ReplicaID) {
         for key in series.keys where key.origin == origin { bytes -= series.removeValue(forKey: key)?.bytes ?? 0 }
+    }
+
+    /// Removes the notices of a member that is forgotten. If it returns, its next changes have no series to follow.
+    mutating func expire(_ origin: ReplicaID) {
+        let count = series.count
+        forget(origin)
+        guard series.count < count else { return }
+        if expired.count >= Self.maximumExpired { expired = [] }
+        expired.insert(origin)
     }
 
     /// Moves this node's own notices to its new id, and drops those of all other nodes.
