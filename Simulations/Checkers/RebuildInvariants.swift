@@ -127,14 +127,12 @@ extension Cluster {
         return nil
     }
 
-    /// Removes the values that name the end of the log: the last `cursor`, and `read` in the node's view of the cluster.
+    /// Removes the values that name the end of the log: each `cursor`, and `read` in the node's view of the cluster.
     private static func withoutLogEnd(_ response: [UInt8]) -> [UInt8] {
         [#""cursor":""#, #""state":"alive","read":"#].reduce(response) { response, field in
-            guard let at = response.indices.last(where: { response[$0...].starts(with: field.utf8) }) else {
-                return response
+            response.ranges(of: field.utf8).reversed().reduce(response) { rest, name in
+                Array(rest[..<name.upperBound]) + rest[name.upperBound...].drop { $0 != UInt8(ascii: "\"") }
             }
-            let value = at + field.utf8.count
-            return Array(response[..<value]) + response[value...].drop { $0 != UInt8(ascii: "\"") }
         }
     }
 
