@@ -143,6 +143,9 @@ extension Cluster {
         requestNotices(on: link, into: &effects, &out)
     }
 
+    /// Drops the notices of a forgotten member. One with a link is about to return, and sends only changes from now on.
+    mutating func expireNotices(of member: ReplicaID) { if mesh.link(to: member) == nil { notices.expire(member) } }
+
     /// Requests the notices of a member that was forgotten between the opening of a link and the news of its return.
     mutating func recoverNotices(of member: ReplicaID, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !mesh.isFull, notices.expired.contains(member) else { return }

@@ -475,8 +475,7 @@ package struct Cluster: Sendable {
             case .rosterChanged: memberChanges += 1
             case .forgotten(let member):
                 memberChanges += 1
-                // A linked peer is about to return, and sends only changes from now on.
-                if mesh.link(to: member.replica) == nil { notices.expire(member.replica) }
+                expireNotices(of: member.replica)
                 effects.append(.log(.debug, "member \(member.name) (\(member.replica)) is forgotten"))
             case .summary(let peer, let summary, let ageMs):
                 receiveSummary(summary, of: peer, ageMs: ageMs, now: now, into: &effects, &out)

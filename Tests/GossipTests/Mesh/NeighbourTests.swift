@@ -141,6 +141,21 @@ struct NeighbourTests {
         #expect(isFresh == [true, false])
     }
 
+    @Test("A member that is forgotten just before the news of its return keeps its notices", arguments: [true, false])
+    func forgottenOnReturn(isLinked: Bool) throws {
+        var world = Self.world()
+        let other = try #require((1..<Self.size).first { world.isLinked(0, $0) == isLinked })
+        let member = world.clusters[other].membership.me
+        world.announce(other, 1)
+        world.run(milliseconds: 1_000)
+        world.clusters[0].expireNotices(of: member.replica)
+        // A new incarnation, as in a refutation.
+        if !isLinked { world.give(.declare(member.admission, isImpaired: true), to: other) }
+        world.announce(other, 2)
+        world.run(milliseconds: 5_000)
+        #expect(world.clusters[0].notices.notices(of: member.replica).map(\.bodies) == [[[1]], [[2]]])
+    }
+
     @Test("The notices of two starts in one epoch do not replace each other forever")
     func rivalStarts() {
         let original = Notices.Notice(key: Self.key, epoch: 1, nonce: 1, number: 1, isComplete: true, bodies: [])

@@ -257,6 +257,13 @@ struct LinkWorld {
         endRequest(i)
     }
 
+    /// Broadcasts a change of a node's ephemeral state.
+    mutating func announce(_ i: Int, _ byte: UInt8) {
+        var (effects, out) = ([Cluster.Effect](), [UInt8]())
+        clusters[i].announce(Frame.FrameType(rawValue: 16), [[byte]], isComplete: false, into: &effects, &out)
+        perform(effects, out, from: i)
+    }
+
     mutating func beginRequest(_ i: Int) { clusters[i].beginRequest() }
 
     mutating func endRequest(_ i: Int) {
