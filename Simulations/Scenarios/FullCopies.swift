@@ -87,6 +87,37 @@ struct LateGroupTakeover: Scenario {
     }
 }
 
+/// `LateGroup`, but the log of the jobs has ended, and leaves every memory while its node is in safe mode and reads no pages.
+struct LateGroupOfEndedLog: Scenario {
+    static let name = "late-group-of-ended-log"
+    static let invariant = "A queue group gets the archived jobs of a log that no node has in memory any more."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.isolate([2])
+        try cluster.createGroup()
+        let jobs = try cluster.publishEvictedJobs(10, at: 2)
+        cluster.setSafeMode(true, at: cluster.nodes[2])
+        try cluster.run(milliseconds: 5_000)
+        try cluster.publishEvictedJobs(0, at: 2)
+        try cluster.healAndConverge()
+        cluster.jump(milliseconds: 3_600_000)
+        try cluster.run(milliseconds: 20_000)
+        try cluster.publishEvictedJobs(0, at: 2)
+        try check(cluster, "the log has left the memory") { cluster in
+            cluster.nodes[0].core!.engine.cluster.log.isFreed(cluster.nodes[2].replica)
+        }
+        for node in cluster.nodes {
+            cluster.replace(node, downMs: 100, by: .same)
+            cluster.setSafeMode(false, at: node)
+            try cluster.run(milliseconds: 20_000)
+        }
+        try cluster.drainJobs(jobs, by: cluster.openConsumer(at: 0), Self.invariant)
+    }
+}
+
 /// Two cut-off nodes without archives get jobs before their group. One evicts them, and the other still has them when the group
 /// arrives. The consumer is at the first.
 struct LateGroupConsumer: Scenario {

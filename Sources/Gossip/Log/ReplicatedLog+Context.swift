@@ -55,6 +55,11 @@ extension ReplicatedLog {
     package func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
     package var hasFreedLogs: Bool { !ended.isEmpty }
 
+    /// The ends of the freed logs, in no particular order. `time` is zero for a forked log.
+    package var freedLogs: [(log: ReplicaID, sequence: UInt64, time: UInt64)] {
+        ended.map { ($0.key, $0.value.sequence, $0.value.time) }
+    }
+
     /// Decodes an `EntryKind.writer` entry, and records the log's node and clock offset.
     mutating func noteWriter(_ body: RawSpan, of log: ReplicaID, from time: UInt64) throws(DecodeError) {
         var cursor = ByteCursor(body)

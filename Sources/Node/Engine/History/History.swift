@@ -20,7 +20,9 @@ struct History: Sendable {
     var refused = 0
     /// By queue group. Without an archive, only those with spilled events.
     var holds: [String: BacklogHold] = [:]
-    /// False from a change of the whole state until the queue groups have renewed `holds`.
+    /// By queue group: the logs that may have unfinished events outside the memory.
+    var pagedLogs: [String: Set<ReplicaID>] = [:]
+    /// False from a change of the whole state until the queue groups have renewed `holds` and `pagedLogs`.
     var hasHolds = false
     /// The holds when the latest purge or erasure arrived. Groups may pass its events before the archive has counted them.
     var holdsAtErasure: [String: BacklogHold]?

@@ -165,10 +165,14 @@ package struct LogReader: ~Copyable, EngineView {
     /// Whether a log has ended for good.
     package func isRetired(_ log: ReplicaID) -> Bool { engine.isRetired(log) }
 
-    /// Whether a log has ended, retention has dropped all its entries, and no queue group has spilled any.
+    /// The last entry of each log that has ended and left the memory, with its stamp in milliseconds.
+    package var lastOfFreedLogs: [(name: EntryName, stampMs: UInt64)] {
+        logs.freedLogs.map { (EntryName(log: $0.log, sequence: $0.sequence), $0.time >> 16) }
+    }
+
+    /// Whether a log has ended, retention has dropped all its entries, and no queue group may still need one of them.
     package func isFreed(_ log: ReplicaID) -> Bool {
-        logs.isFreed(log) && engine.history.hasHolds
-            && engine.history.holds.values.allSatisfy { $0.spilled[log] == 0 }
+        logs.isFreed(log) && engine.history.hasHolds && !engine.history.pagedLogs.values.contains { $0.contains(log) }
     }
 
     package var hasFreedLogs: Bool { logs.hasFreedLogs }

@@ -84,6 +84,11 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Sets or removes a queue group's hold.
     package mutating func setHold(_ hold: BacklogHold?, of group: String) { engine.history.holds[group] = hold }
 
+    /// Names the logs in which a queue group may have unfinished events that this node has not pinned. None of them expires.
+    package mutating func setPagedLogs(_ logs: Set<ReplicaID>, of group: String) {
+        engine.history.pagedLogs[group] = logs.isEmpty ? nil : logs
+    }
+
     /// The entries that a queue group's hold protects as spilled; nil if it has no hold.
     package func spilled(inHoldOf group: String) -> VersionVector? { engine.history.holds[group]?.spilled }
 

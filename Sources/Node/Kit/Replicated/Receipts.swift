@@ -29,7 +29,8 @@ package struct Receipts {
     /// Marks logs as expired if they have receipts here but no retained entries. Returns the changes that remove some
     /// of these receipts.
     package func expire(_ tx: inout Transaction) -> (logs: [ReplicaID], changes: [DocumentMap.Change]) {
-        guard tx.events.hasFreedLogs else { return ([], []) }
+        // The other side of a partition may have a new queue group that needs these logs.
+        guard tx.events.hasFreedLogs, !tx.cluster.isMemberMissing else { return ([], []) }
         let receipts = NodeFields(in: document, prefix: prefix).named(tx) { tx.events.isFreed($0) }
         let logs = Set(receipts.map(\.id)).sorted()
         let declarations = logs.filter { !Self.isExpired($0, tx.events.head(of: $0), tx) }.map { log in

@@ -21,10 +21,16 @@ extension GroupDecider {
     var pagedBytes: Int { items.values.reduce(0) { $0 + ($1.paged?.event.json.count ?? 0) } }
 
     /// Whether the group has finished all spilled entries of a log.
-    func hasSettledSpilled(of log: ReplicaID) -> Bool {
+    func hasSettledSpilled(of log: ReplicaID) -> Bool { hasSettled(log, through: spilled[log]) }
+
+    private func hasSettled(_ log: ReplicaID, through last: UInt64) -> Bool {
         let progress = joined(log)
-        return progress.next(from: first(of: log)) > spilled[log]
-            && progress.open.allSatisfy { $0.sequence > spilled[log] }
+        return progress.next(from: first(of: log)) > last && progress.open.allSatisfy { $0.sequence > last }
+    }
+
+    /// The logs that have a mark, or paged entries that the group has not finished.
+    var unfinishedPagedLogs: Set<ReplicaID> {
+        Set((spilled.entries + paged.entries.filter { !hasSettled($0.replica, through: $0.sequence) }).map(\.replica))
     }
 
     /// Whether the progress in a log has so many gaps that a page cannot add any.

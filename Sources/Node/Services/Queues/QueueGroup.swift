@@ -18,6 +18,16 @@ struct QueueGroup: Sendable {
         let stamp: HybridTimestamp
     }
 
+    /// The entries that precede a group which is created now. Unlike the ordinary version vector, it lists the logs that have
+    /// ended, except for freed ones whose stamps already exclude them.
+    static func startingPoint(_ tx: borrowing Transaction) -> VersionVector {
+        var read = tx.events.vectorWithEndedLogs
+        for (last, stampMs) in tx.events.lastOfFreedLogs where stampMs + clockDifferenceMs >= tx.cluster.stampMs {
+            read.advance(last.log, to: last.sequence)
+        }
+        return read
+    }
+
     var options: GroupOptions
     var filter: Filter
     /// The group's starting points, keyed by the log that created it. There are several if both sides of a partition,

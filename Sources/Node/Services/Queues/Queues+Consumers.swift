@@ -119,10 +119,8 @@ extension Queues {
             throw .conflict(
                 "the limit of \(groups.count) groups is reached; delete an unused one")
         }
-        // Store the current version vector as the group's starting point. Include the logs that are no longer written,
-        // which the ordinary vector omits, because their entries also predate the group.
         var since: [UInt8] = []
-        tx.events.vectorWithEndedLogs.encode(into: &since)
+        QueueGroup.startingPoint(tx).encode(into: &since)
         try tx.put(
             Self.document(name),
             [.create, Self.storedOptions.set(options), .set(field: "since/\(tx.cluster.myLog)", value: since)])

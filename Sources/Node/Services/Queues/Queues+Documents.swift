@@ -67,17 +67,18 @@ extension Queues {
         }
         let hasNewStart = groups[name]?.since != since
         let hasNewFilter = groups[name]?.filter != filter
+        groups[name]?.since = since
         groups[name]?.decider.spilled = spilled
         let pagesMore = updatePaged(name, hasUncheckedEntries: mayHaveSkipped || hasNewStart || hasNewFilter, tx)
         let isNewer = hasNewStart || pagesMore || hasNewFilter && groups[name]?.decider.paged.entries.isEmpty == false
         if pagesMore { seenLogs = -1 }
-        groups[name]?.since = since
         groups[name]?.filter = filter
         groups[name]?.options = options
         groups[name]?.decider.options = options
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
         renewHold(of: name, &tx)
+        tx.retention.setPagedLogs(groups[name]?.decider.unfinishedPagedLogs ?? [], of: name)
         guard isNewer else { return }
         // Earlier entries may now belong to the group, or the buffered ones have left the memory. Discard them, and scan the log again.
         groups[name]?.decider.startOver()
@@ -126,6 +127,7 @@ extension Queues {
         dropCount += 1
         received[name] = nil
         tx.retention.setHold(nil, of: name)
+        tx.retention.setPagedLogs([], of: name)
         for (session, consumer) in group.consumers.consumers.sorted(by: { $0.key < $1.key }) {
             tx.clients.presence.leave(session, name)
             // Tell the client that the group was deleted, unless it consumes through a protocol adapter, which rejoins

@@ -52,12 +52,16 @@ extension Queues {
         let hasArchive = tx.retention.archivedThrough != nil
         if hasUncheckedEntries, hasArchive || !spilled.entries.isEmpty || !tx.cluster.durablePeers.isEmpty {
             for last in tx.events.lastDropped { unchecked.advance(last.log, to: last.sequence) }
+            for (last, stampMs) in tx.events.lastOfFreedLogs
+            where groups[name]?.includes(EntryKey(last), timeMs: stampMs) == true {
+                unchecked.advance(last.log, to: last.sequence)
+            }
         }
         // A node without an archive releases no pending event, so it lacks spilled ones only if it has never had them.
         var paged = hasArchive ? spilled : VersionVector()
-        // The receipts of a log that has left the memory expire, so only a mark shows that it has unfinished events.
         for last in spilled.entries + unchecked.entries where tx.events.firstHeldSequence(of: last.replica) == nil {
-            unchecked.remove(last.replica)
+            // An expired log has no receipts, and none of its events is delivered.
+            if Receipts.isExpired(last.replica, last.sequence, tx) { unchecked.remove(last.replica) }
             if spilled[last.replica] > 0 { paged.advance(last.replica, to: spilled[last.replica]) }
         }
         paged.merge(unchecked)
