@@ -162,7 +162,8 @@ extension Cluster {
 
     /// Whether a node has run for a while without getting a complete state.
     private func isRecoveringOrJoining(_ node: Node) -> Bool {
-        node.takesClients && now > node.startedAt + 40_000_000 && [.recovering, .joining].contains(node.core!.engine.mode)
+        node.takesClients && now > node.startedAt + 40_000_000
+            && [.recovering, .joining].contains(node.core!.engine.mode)
     }
 
     /// Restarts a node with `--accept-loss`, because it waits for a machine that is gone, and no node can remove that.

@@ -45,7 +45,8 @@ package enum HealthProblem: String, Sendable {
         case .copyingTenant:
             "this node lacks data of a tenant, so stop no other node yet; `hypha members` with the tenant's token shows "
                 + "the progress. If a member has gone down meanwhile, start it or remove it"
-        case .syncing: "this node has copied all data, and is writing the last of them to its disk; stop no other node yet"
+        case .syncing:
+            "this node has copied all data, and is writing the last of them to its disk; stop no other node yet"
         case .catchingUp: "this node is reading a peer's state, and will serve requests when it has finished"
         case .returning:
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"

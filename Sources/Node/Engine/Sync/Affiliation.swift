@@ -108,7 +108,8 @@ struct Affiliation: Equatable, Sendable {
             } else if !stored.hasEntries, !stored.stage.hasState {
                 self = .unbound
             } else {
-                self = Self.alone(settings, stored) ?? Self.ofTenant(settings.founding, stored) ?? Self.amongPeers(stored)
+                self =
+                    Self.alone(settings, stored) ?? Self.ofTenant(settings.founding, stored) ?? Self.amongPeers(stored)
             }
         }
 

@@ -76,7 +76,9 @@ extension Queues {
             tx.retention.archivedThrough != nil || !group.decider.spilled.entries.isEmpty
         else { return tx.retention.setHold(nil, of: name) }
         var settled = EntrySet()
-        for log in Set(tx.events.nonEmptyLogs + (group.decider.spilled.entries + group.unchecked.entries).map(\.replica)) {
+        for log in Set(
+            tx.events.nonEmptyLogs + (group.decider.spilled.entries + group.unchecked.entries).map(\.replica))
+        {
             let (progress, first) = (group.decider.joined(log), group.decider.first(of: log))
             if progress.through > 0 { settled.insert(log, 1...progress.through) }
             for range in progress.unreached.dropLast() { settled.remove(log, range) }
