@@ -26,6 +26,7 @@ extension NodeCore.Input {
         case .settings: 19
         case .keys: 22
         case .removed: 46
+        case .hosts: 48
         case .signers: 44
         case .authenticationFailed: 45
         case .leave: 12
@@ -62,6 +63,7 @@ extension NodeCore.Input {
         case .seeds(let addresses): "seeds at \(addresses)"
         case .settings: "new settings"
         case .removed(let node): "the node at \(node.address) is removed"
+        case .hosts: "the cluster's roster"
         case .keys(let ring): "\(ring.live.count) keys"
         case .signers(_, let signers): "\(signers.count) signers"
         case .authenticationFailed: "failed authentication"

@@ -64,6 +64,8 @@ extension NodeCore {
         case keys(KeyRing)
         /// For a tenant's core: an operator has removed this node from the cluster.
         indirect case removed(RemovedNode)
+        /// For a tenant's core: the roster of the cluster has changed.
+        indirect case hosts(HostRoster)
         /// The fingerprints of the trusted keys from one source have changed. Open connections are authenticated again.
         case signers(SignerSource, Set<String>)
         /// The server has refused an invalid credential from this host.

@@ -175,6 +175,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .linkClosed(let link): engine.receive(.linkClosed(link), bytes, &reaction)
         case .leave: engine.requestLeave(&reaction)
         case .removed(let node): engine.removeMembers(of: node, &reaction)
+        case .hosts(let roster): engine.follow(roster)
         case .keys(let ring): engine.follow(ring, &reaction)
         case .seeds(let addresses):
             engine.settings.seeds = addresses

@@ -19,6 +19,8 @@ package struct NodeSettings: Sendable {
     package var cluster: String
     /// The tenant that this core serves; nil for the node's own core.
     package var tenant: String?
+    /// For a tenant's core: the roster of the cluster.
+    package var hosts: HostRoster?
     /// The node's id. It lasts as long as the data directory; a node without one generates a new id at each start.
     package var replica: ReplicaID
     /// The number of times this node has started. It is part of the node's incarnation number in the membership

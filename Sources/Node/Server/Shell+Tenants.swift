@@ -23,18 +23,17 @@ extension Shell {
             log(.info, "no longer serving the tenant \(identity.name)")
             feed(.leave, to: tenant)
         }
-        for tenant in tenants.instances.values where tenant.core.engine.settings.clusterSize != tenantClusterSize {
-            useSettings(in: tenant)
-        }
-        for identity in identities where tenants.instances[identity.id] == nil {
+        // The core of a removed node would join the tenant's roster, from which nothing could remove it.
+        let hosts = own.core.engine.hostRoster
+        for identity in identities where tenants.instances[identity.id] == nil && !hosts.isRemoved {
             var settings = settings
             (settings.tenant, settings.replica) = (identity.name, Self.freshReplica())
             settings.cluster += "/\(identity.name)"
             settings.secrets = Instance.secrets(of: identity.id, from: secrets, library)
             settings.searchesNetwork = false
             (settings.anonymous, settings.networkAnonymous) = (.none, .none)
-            (settings.seeds, settings.clusterSize) = (peers, tenantClusterSize)
-            settings.joins = settings.joins || !peers.isEmpty
+            (settings.seeds, settings.hosts) = (peers, hosts)
+            settings.joins = settings.joins || !peers.isEmpty || own.core.engine.cluster.roster.members.count > 1
             settings.founding = .shared(clusterID, isFounder: isFounder(of: identity))
             do {
                 guard let number = tenants.freeNumber else {
@@ -74,15 +73,21 @@ extension Shell {
         return isIncomplete && certificates.secrets != nil ? .copyingTenant : nil
     }
 
-    /// The cluster size for tenants' majorities. A tenant's core knows only the nodes that it has met, so the size
-    /// comes from the node's own roster.
-    private var tenantClusterSize: Int { max(settings.clusterSize, own.core.engine.cluster.roster.electorate.count) }
+    /// Passes the cluster's roster to the tenants' cores, if it has changed.
+    func announceRoster() {
+        guard !tenants.current.isEmpty, tenants.hosts?.version != own.core.engine.cluster.memberChanges else { return }
+        let hosts = own.core.engine.hostRoster
+        let wasRemoved = exchange(&tenants.hosts, with: hosts)?.isRemoved == true
+        for tenant in tenants.instances.values { feed(.hosts(hosts), to: tenant) }
+        // A forced removal can be cancelled.
+        if wasRemoved, !hosts.isRemoved { use(tenants: Array(tenants.current.values)) }
+    }
 
     /// Gives a core the settings that take effect without a restart.
     func useSettings(in instance: Instance, isKeyOptional: Bool = false) {
         feed(
             .settings(
-                clusterSize: instance === own ? settings.clusterSize : tenantClusterSize,
+                clusterSize: settings.clusterSize,
                 clockWaitMs: settings.clockWaitMs, ackTimeoutMs: settings.ackTimeoutMs, isKeyOptional: isKeyOptional),
             to: instance)
     }

@@ -547,6 +547,7 @@ final class Shell {
             natsAddresses = addresses
             clients.nats.addresses = addresses
         }
+        announceRoster()
         guard !tenants.isEmpty else { return }
         let peers = peers
         guard peers != announcedPeers else { return }

@@ -9,6 +9,8 @@ struct Tenants {
     private(set) var instances: [String: Instance] = [:]
     /// The tenants that exist, by name. New requests reach only these.
     var current: [String: TenantIdentity] = [:]
+    /// The roster that the cores have last received.
+    var hosts: HostRoster?
     private var marks: [UInt64: Instance] = [:]
     private var links: [TransportLinkID: Instance] = [:]
     /// The core of each tenant client that has a pending request or an open stream.

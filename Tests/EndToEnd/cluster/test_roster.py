@@ -320,6 +320,76 @@ def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(
              f"{node.name} has the writes of both sides")
 
 
+def create_tenant(node, key: str) -> dict[str, str]:
+    """Creates a tenant, and returns the headers of its requests once the node serves it."""
+    operator = {"Authorization": "Bearer " + hypha("key", "show", "--token", "--key-file", key).split()[0]}
+    assert node.request("PUT", "/api/access/tenants/acme", headers=operator).status_code == 201
+    headers = operator | {"Hypha-Tenant": "acme"}
+    poll(lambda: node.request("PUT", "/api/agents/bob", json={}, headers=headers).ok, 20, "the tenant is served")
+    return headers
+
+
+def tenant_roles(node, headers) -> list[str]:
+    return [member["roster"] for member in node.get("/api/cluster", headers=headers).json()["members"]]
+
+
+def test_new_nodes_give_a_minority_no_majority_in_its_new_tenant(world, key):
+    flags = "--key-file", key, "--ack-timeout", "1s"
+    a, b, c = world.launch("a b c", *flags)
+    poll(lambda: set(roles(a).values()) == {"voter"}, 20, "all vote")
+    for node in b, c:
+        node.kill()
+    acme = create_tenant(a, key)
+    for name in "de":
+        world.machine(name, *flags).start()
+    poll(lambda: tenant_roles(a, acme) == ["voter"] * 3, 30, "the tenant has admitted the new nodes")
+    assert respond(a, "POST", "/api/tasks", {"id": "t", "created_by": "eve", "description": "d", "strict": True}, acme).ok
+    assert a.post("/api/events?ack=majority", bus("jobs"), headers=acme).status_code == 504
+    assert a.post("/api/tasks/t/claim", {"agent_id": "bob"}, headers=acme).status_code == 503
+
+    b.start()
+    assert respond(a, "POST", "/api/tasks/t/claim", {"agent_id": "bob"}, acme).ok
+    poll(lambda: a.post("/api/events?ack=majority", bus("jobs"), headers=acme).ok, 20, "the tenant has a majority")
+
+
+def test_a_tenant_waits_for_the_write_of_a_member_that_it_has_never_met(world, key):
+    a, b = world.launch("a b", "--key-file", key)
+    world.cut([a], [b])
+    acme = create_tenant(a, key)
+    create_tenant(b, key)
+    after = acme | {"Hypha-Clock": respond(b, "PUT", "/api/context/global/note", {"value": 1}, acme).headers["Hypha-Clock"]}
+    assert a.get("/api/context/global/note", headers=after).json()["code"] == "clock_not_reached"
+    world.heal()
+    assert respond(a, "GET", "/api/context/global/note", None, after).json()["value"] == 1
+
+
+def test_a_removed_node_accepts_no_write_in_a_tenant_that_it_has_missed(world, key):
+    a, b, c = world.launch("a b c", "--key-file", key)
+    c.kill()
+    acme = create_tenant(a, key)
+    poll(lambda: a.request("DELETE", "/api/cluster/members/c", headers={"Authorization": acme["Authorization"]}).ok, 30, "it is removed")
+    c.start()
+    poll(lambda: c.status() == "removed", 20, "it knows of its removal")
+    world.elapse(0, 0)
+    assert c.post("/api/events", bus("jobs"), headers=acme).status_code == 503
+
+
+def test_a_tenant_that_is_newer_than_the_founders_backup_is_restored_from_another(world, key, tmp_path):
+    a, b = nodes = world.launch("a b", "--key-file", key)
+    hypha("data", "backup", a.data, tmp_path / "a")
+    acme = create_tenant(b, key)
+    hypha("data", "backup", b.data, tmp_path / "b")
+    for node, flags in (a, ["--new-cluster"]), (b, []):
+        node.kill()
+        node.wipe()
+        hypha("data", "restore", *flags, tmp_path / node.name, node.data)
+    for node in nodes:
+        node.start()
+    settle(nodes, 30)
+    for node in nodes:
+        poll(lambda: node.get("/api/agents/bob", headers=acme).ok, 20, f"{node.name} has the tenant's data")
+
+
 def test_nodes_with_one_name_do_not_replace_each_other(world):
     nodes = [world.machine(name, durable=False) for name in "abc"]
     for node in nodes:

@@ -35,7 +35,7 @@ extension Engine {
     /// Like `beginBurst`, for posts that all have the same level above `.local`. Call `keepInOrder` after each post.
     package mutating func beginAckBurst() {
         beginBurst()
-        ackBurst = AckBurst(tally: Tally(cluster))
+        ackBurst = AckBurst(tally: Tally(cluster, settings.hosts))
     }
 
     /// Holds back a post's immediate reply, such as a refusal, if earlier posts of its connection are still waiting.
@@ -152,7 +152,7 @@ extension Engine {
     }
 
     private mutating func countCopies(of entries: VersionVector, _ goal: AckWaits.Goal) -> Int {
-        var tally = ackBurst?.tally ?? Tally(cluster)
+        var tally = ackBurst?.tally ?? Tally(cluster, settings.hosts)
         let nodes = tally.count(entries, goal, in: cluster)
         ackBurst?.tally = tally
         return nodes
@@ -190,9 +190,10 @@ extension Engine {
     mutating func advanceAcks(_ reaction: inout Reaction) {
         // Count the copies again after a peer's report, and also after a membership change: the copy on a new member
         // may start to count once that member becomes a voter.
-        if acks.hasChanged(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
+        let memberChanges = cluster.memberChanges + (settings.hosts?.version ?? 0)
+        if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges)) {
             let cluster = cluster
-            var tally = Tally(cluster)
+            var tally = Tally(cluster, settings.hosts)
             for (waiter, nodes) in acks.takeReached({ tally.count($0.entries, $0.goal, in: cluster) }) {
                 counters.ackWait.observe(from: waiter.since, to: reaction.now)
                 confirm(waiter, waiter.goal.reached(nodes), &reaction)
@@ -223,12 +224,17 @@ extension Engine {
         private let expected: Set<ReplicaID>
         /// The roster, if a durable member is still waiting to be admitted; otherwise nil.
         private let growing: Roster?
+        /// In a tenant, both rosters if the host of some core is no voter; otherwise nil.
+        private let unequal: (cores: Roster, hosts: HostRoster)?
         private var heads: [ReplicaID: (disks: [UInt64], all: [UInt64])] = [:]
 
-        init(_ cluster: Cluster) {
+        init(_ cluster: Cluster, _ hosts: HostRoster?) {
             let roster = cluster.roster
             expected = Set(roster.members.map(\.replica))
             growing = roster.members.contains { $0.isPending && $0.isDurable } ? roster : nil
+            unequal = hosts.flatMap { hosts in
+                roster.electorate.allSatisfy { hosts.host(of: $0)?.isPending == false } ? nil : (roster, hosts)
+            }
         }
 
         /// The nodes that have the entries: this node first if it counts, then the peers by ascending id.
@@ -240,13 +246,15 @@ extension Engine {
                 + cluster.replication.readers(of: entries).filter {
                     (!goal.countsDisks || $0.isDurable) && expected.contains($0.peer)
                 }.map(\.peer)
-            guard goal.level == .majority, let growing else { return holders }
-            return growing.countedCopies(at: holders)
+            guard goal.level == .majority else { return holders }
+            let counted = growing?.countedCopies(at: holders) ?? holders
+            guard let (cores, hosts) = unequal else { return counted }
+            return counted.filter(hosts.countedCopies(at: cores.members.filter { counted.contains($0.replica) }).contains)
         }
 
         mutating func count(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> Int {
             guard let entry = entries.entries.first, entries.entries.count == 1,
-                goal.level != .majority || growing == nil
+                goal.level != .majority || growing == nil && unequal == nil
             else {
                 return nodes(entries, goal, in: cluster).count
             }
@@ -295,7 +303,7 @@ extension Engine {
     /// Responds to a write that has not reached its level. The status is 504, because the write is not rolled back.
     private mutating func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
         let goal = waiter.goal
-        let have = Tally(cluster).nodes(waiter.entries, goal, in: cluster)
+        let have = Tally(cluster, settings.hosts).nodes(waiter.entries, goal, in: cluster)
         let message = explanation(goal, have, why)
         switch waiter.client {
         case .request(let id, var reply):

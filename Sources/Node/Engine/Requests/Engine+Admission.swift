@@ -178,7 +178,7 @@ extension Engine {
 
     /// Names the members that are away, and the way to stop waiting for them. Nil if there is none.
     private var awayAdvice: String? {
-        let away = cluster.awayMembers.map(\.name).sorted()
+        let away = awayMembers.map(\.name).sorted()
         guard !away.isEmpty else { return nil }
         let more = away.count > 3 ? " and \(away.count - 3) more" : ""
         return "\(away.prefix(3).joined(separator: ", "))\(more), which this node cannot reach; if a member will not "
@@ -221,7 +221,7 @@ extension Engine {
         return PeerKnowledge(
             present: cluster.replication.logs(of: present), read: read,
             haveAllReported: others == linked || !cluster.mesh.isFull && linked > 0 && knowsAllMembers,
-            isRosterPresent: !isAwaitingJoin && cluster.awayMembers.isEmpty,
+            isRosterPresent: !isAwaitingJoin && awayMembers.isEmpty,
             isBehind: !cluster.log.hasRead(read))
     }
 

@@ -306,7 +306,7 @@ extension Engine {
         guard !peers.isBehind else { return true }
         return writers.contains { writer in
             guard let member = cluster.membership.member(writer), member.isPresent else {
-                return !cluster.membership.isComplete || cluster.awayMembers.contains { $0.replica == writer }
+                return !cluster.membership.isComplete || awayMembers.contains { $0.replica == writer }
             }
             return member.incarnation.epoch > 1 && cluster.replication.vector(of: writer) == nil
                 && !peers.haveAllReported
@@ -318,7 +318,7 @@ extension Engine {
     private mutating func awaitRetirement(
         _ resume: Resume, of session: SessionID, _ reaction: inout Reaction
     ) -> ResumeStep {
-        guard hasWaited(resume, now: reaction.now), !cluster.awayMembers.isEmpty else {
+        guard hasWaited(resume, now: reaction.now), !awayMembers.isEmpty else {
             return suspend(resume, of: session)
         }
         let reason =

@@ -179,6 +179,7 @@ extension Engine {
     /// A node that has an id may have lost all members from which it could join. It then founds again only if the whole
     /// roster is joining, and its own disk has nothing that only an operator may declare the latest state.
     private func isReadyToFound(at now: Instant) -> Bool {
+        if let hosts = settings.hosts { return isTenantLost(among: hosts, at: now) }
         let membership = cluster.membership
         let hasMetSeeds = membership.hasMetSeeds && !(settings.joins && settings.seeds.isEmpty)
         let isEnough =
@@ -190,6 +191,16 @@ extension Engine {
         // A node that has just taken an id knows no member yet.
         let members = cluster.roster.members
         return members.count > 1 && members.allSatisfy { $0.isPresent && !$0.admission.hasState }
+    }
+
+    /// Whether no member of the cluster has this tenant's state, for example because the tenant is newer than the backup from
+    /// which the cluster was founded again. The cluster's roster is the evidence, so restored cores need no operator.
+    private func isTenantLost(among hosts: HostRoster, at now: Instant) -> Bool {
+        let cores = cluster.roster.members
+        guard cores.allSatisfy({ $0.isPresent && !$0.admission.hasState }) else { return false }
+        // A nonvoter that is down has no disk, and so no state.
+        let electorate = Set(hosts.roster.electorate.map(\.replica))
+        return now >= settledAt && !hosts.members(without: cores).contains { $0.isPresent || electorate.contains($0.replica) }
     }
 
     var joiningProblem: HealthProblem { cluster.id == nil ? .withoutCluster : .joining }

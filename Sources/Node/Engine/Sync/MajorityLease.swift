@@ -60,9 +60,10 @@ extension Engine {
     var majority: Majority { majority { $0.state == .alive || $0.replica == settings.replica } }
 
     /// Checks whether the members that satisfy `isReachable` form a majority, both of the roster's voters and of
-    /// `--cluster-size`. If they do not, the result has the counts of a check that failed.
+    /// `--cluster-size`, and in a tenant also of the cluster. If they do not, the result has the counts of a check that failed.
     func majority(of isReachable: (Member) -> Bool) -> Majority {
         let roster = cluster.roster
+        if let ofHosts = settings.hosts?.majority(of: roster.members.filter(isReachable)), !ofHosts.isHere { return ofHosts }
         let (reachable, needed) = roster.votes(where: isReachable)
         let nodes = Majority(reachable: roster.members.count(where: isReachable), needed: leastClusterSize / 2 + 1)
         return nodes.isHere || reachable < needed && needed >= nodes.needed

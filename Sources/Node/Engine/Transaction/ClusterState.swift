@@ -72,9 +72,6 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Throws 503 if this node is joining, and so lacks the cluster's state.
     package func checkJoined() throws(NodeError) { try engine.checkJoined() }
 
-    /// The number of members that count towards a majority.
-    package var voterCount: Int { engine.cluster.roster.electorate.count }
-
     /// The nodes that can coordinate work.
     package struct Availability {
         /// Reachable nodes that are neither impaired nor leaving.

@@ -36,13 +36,12 @@ extension Access {
         }
     }
 
-    /// Notifies the server if the tenants or the number of voters have changed.
+    /// Notifies the server if the tenants have changed.
     mutating func announceTenants(_ tx: inout Transaction) {
         guard tx.settings.tenant == nil, tx.cluster.allows(.read) else { return }
         let current = Self.identities(tx.documents)
-        let size = current.isEmpty ? 0 : tx.cluster.voterCount
-        guard current != tenants || size != tenantClusterSize else { return }
-        (tenants, tenantClusterSize) = (current, size)
+        guard current != tenants else { return }
+        tenants = current
         tx.cluster.serve(current)
     }
 

@@ -23,8 +23,6 @@ package struct Access: Service {
     package var refusals = RefusalAudit()
     /// The tenants last reported to the server.
     package internal(set) var tenants: [TenantIdentity] = []
-    /// The number of voting cluster members when the tenants were last reported to the server.
-    var tenantClusterSize = 0
     /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
     /// When the connections have to be checked, for example because a credential expires.
