@@ -135,10 +135,10 @@ struct GroupDeciderTests {
     }
 
     @Test(
-        "takes over a dead node's log at exactly one node, if the group allows it",
+        "takes over a replaced node's log at exactly one node, if the group allows it",
         arguments: [
             (Takeover.afterDead, true, 1), (.afterDead, false, 1), (.majorityOnly, true, 1),
-            (.majorityOnly, false, 0), (.never, true, 0),
+            (.majorityOnly, false, 0), (.never, true, 1), (.never, false, 0),
         ])
     func takeover(policy: Takeover, majority: Bool, deciders: Int) {
         var sum = 0
@@ -150,6 +150,18 @@ struct GroupDeciderTests {
             if !out.isEmpty { #expect(it.decider.attempt(of: entry(1)) == 1_001) }
         }
         #expect(sum == deciders)
+    }
+
+    @Test("waits for a dead member of the roster if the group never takes over")
+    func noTakeover() {
+        for me in [bob, cyd] {
+            var it = Deciding(me, present: [bob, cyd], takeover: .never)
+            var view = it.decider.view
+            (view.orphans, view.roster) = ([ada], [ada, bob, cyd])
+            it.feed(.clusterChanged(view), .joined(seat(me, 1), limit: 9))
+            let out = it.find(1...1)
+            #expect(it.assigned(out).isEmpty)
+        }
     }
 
     @Test("resumes after a takeover from the join of all nodes' progress, and keeps that until it is done")

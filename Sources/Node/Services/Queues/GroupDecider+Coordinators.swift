@@ -41,9 +41,10 @@ extension GroupDecider {
         if view.present.contains(view.writer(of: log)) { return view.writer(of: log) }
         guard view.orphans.contains(log) else { return nil }
         switch options.takeover {
-        case .never: return nil
+        // A node that has left the roster will not return.
+        case .never where view.roster.contains(view.writer(of: log)) || !view.hasMajority: return nil
         case .majorityOnly where !view.hasMajority: return nil
-        case .majorityOnly, .afterDead: break
+        case .never, .majorityOnly, .afterDead: break
         }
         let weight = weights(for: log)
         return view.present.max { (weight($0), $0) < (weight($1), $1) }
