@@ -158,10 +158,10 @@ package struct ReconcileQueue: Sendable {
 
     /// Schedules a document's next check after it was reconciled.
     mutating func schedule(_ key: Name, _ next: NextCheck, _ tx: borrowing Transaction) {
-        let dueMs = next.dueMs
-        if next.isLive { live.insert(key) } else { live.remove(key) }
+        let (dueMs, nowMs) = (next.dueMs, tx.nowMs)
+        // An overdue document waits for its coordinator, which may change.
+        if next.isLive || dueMs ?? .max <= nowMs { live.insert(key) } else { live.remove(key) }
         if dueMs != Self.heldMs { held.remove(key) }
-        let nowMs = tx.nowMs
         var pauseMs: UInt64 = 0
         if let due, due.key == key, due.dueMs == dueMs {
             // The timer fired, but the deadline is unchanged, so pause instead of firing again at once. Use the short
