@@ -249,7 +249,8 @@ extension Engine {
             guard goal.level == .majority else { return holders }
             let counted = growing?.countedCopies(at: holders) ?? holders
             guard let (cores, hosts) = unequal else { return counted }
-            return counted.filter(hosts.countedCopies(at: cores.members.filter { counted.contains($0.replica) }).contains)
+            return counted.filter(
+                hosts.countedCopies(at: cores.members.filter { counted.contains($0.replica) }).contains)
         }
 
         mutating func count(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> Int {

@@ -29,7 +29,9 @@ extension Engine {
     private static let removalsDocument = DocumentKind.roster.name("removed")
 
     /// Whether an operator has removed this node from the roster.
-    var isRemoved: Bool { !cluster.removed.isEmpty && cluster.removed.contains(replica) || settings.hosts?.isRemoved == true }
+    var isRemoved: Bool {
+        !cluster.removed.isEmpty && cluster.removed.contains(replica) || settings.hosts?.isRemoved == true
+    }
 
     /// Removes a dead member from the roster, by its name or id.
     package mutating func remove(member name: String, force: Bool, _ reaction: inout Reaction) throws(NodeError) {

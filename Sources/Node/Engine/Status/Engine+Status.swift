@@ -10,7 +10,9 @@ extension Engine {
     var isAwaitingJoin: Bool { cluster.membership.me.isPending && !hasJoined }
 
     /// The minimum cluster size for majorities. A node that has never met its cluster is not a majority by itself.
-    var leastClusterSize: Int { max(settings.clusterSize, isAwaitingJoin ? 2 : 1, settings.hosts?.roster.electorate.count ?? 0) }
+    var leastClusterSize: Int {
+        max(settings.clusterSize, isAwaitingJoin ? 2 : 1, settings.hosts?.roster.electorate.count ?? 0)
+    }
 
     /// The other members with this name or id; several may have one name.
     func others(named name: String) -> [Member] {

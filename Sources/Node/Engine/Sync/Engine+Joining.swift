@@ -200,7 +200,8 @@ extension Engine {
         guard cores.allSatisfy({ $0.isPresent && !$0.admission.hasState }) else { return false }
         // A nonvoter that is down has no disk, and so no state.
         let electorate = Set(hosts.roster.electorate.map(\.replica))
-        return now >= settledAt && !hosts.members(without: cores).contains { $0.isPresent || electorate.contains($0.replica) }
+        return now >= settledAt
+            && !hosts.members(without: cores).contains { $0.isPresent || electorate.contains($0.replica) }
     }
 
     var joiningProblem: HealthProblem { cluster.id == nil ? .withoutCluster : .joining }

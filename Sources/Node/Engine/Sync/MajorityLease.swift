@@ -63,7 +63,9 @@ extension Engine {
     /// `--cluster-size`, and in a tenant also of the cluster. If they do not, the result has the counts of a check that failed.
     func majority(of isReachable: (Member) -> Bool) -> Majority {
         let roster = cluster.roster
-        if let ofHosts = settings.hosts?.majority(of: roster.members.filter(isReachable)), !ofHosts.isHere { return ofHosts }
+        if let ofHosts = settings.hosts?.majority(of: roster.members.filter(isReachable)), !ofHosts.isHere {
+            return ofHosts
+        }
         let (reachable, needed) = roster.votes(where: isReachable)
         let nodes = Majority(reachable: roster.members.count(where: isReachable), needed: leastClusterSize / 2 + 1)
         return nodes.isHere || reachable < needed && needed >= nodes.needed

@@ -22,7 +22,7 @@ enum Takeover: String, CaseIterable, Sendable {
     case afterDead
     /// The same, but only on a side of a partition that sees more than half of the cluster.
     case majorityOnly
-    /// No takeover: the events wait until the node returns.
+    /// The events wait until the node returns, or leaves the roster.
     case never
 }
 
