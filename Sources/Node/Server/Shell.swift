@@ -174,6 +174,7 @@ final class Shell {
         settings.ackTimeoutMs = options.ackTimeoutMs
         own = try start(settings, store)
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
+            announceRoster()
             clients.passPosts()
             guard isDurable else { return }
             feed(.turnEnded)
@@ -547,7 +548,6 @@ final class Shell {
             natsAddresses = addresses
             clients.nats.addresses = addresses
         }
-        announceRoster()
         guard !tenants.isEmpty else { return }
         let peers = peers
         guard peers != announcedPeers else { return }
