@@ -148,7 +148,7 @@ struct NeighbourTests {
         let member = world.clusters[other].membership.me
         world.announce(other, 1)
         world.run(milliseconds: 1_000)
-        world.clusters[0].expireNotices(of: member.replica)
+        world.expireNotices(of: member.replica, at: 0)
         // A new incarnation, as in a refutation.
         if !isLinked { world.give(.declare(member.admission, isImpaired: true), to: other) }
         world.announce(other, 2)

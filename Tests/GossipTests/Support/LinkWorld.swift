@@ -264,6 +264,8 @@ struct LinkWorld {
         perform(effects, out, from: i)
     }
 
+    mutating func expireNotices(of member: ReplicaID, at i: Int) { clusters[i].expireNotices(of: member) }
+
     mutating func beginRequest(_ i: Int) { clusters[i].beginRequest() }
 
     mutating func endRequest(_ i: Int) {
