@@ -147,7 +147,8 @@ struct FirstLogLost: Scenario {
         try cluster.startTogether()
         try cluster.restartNow(1)
         try cluster.awaitJoin(of: 1)
-        cluster.inject(.partition([1]))
+        // The links must have closed, or the kernel would still deliver the write after the heal.
+        try cluster.isolate([1])
         try cluster.writeKey("key", 1, at: 1)
         let cursor = try cluster.latestCursor(at: 1)
         cluster.crash(1)
