@@ -549,6 +549,9 @@ final class Shell {
             clients.nats.addresses = addresses
         }
         guard !tenants.isEmpty else { return }
+        for tenant in tenants.instances.values {
+            for node in tenant.core.engine.missedRemovals(at: own.core.engine) { feed(.removed(node), to: tenant) }
+        }
         let peers = peers
         guard peers != announcedPeers else { return }
         announcedPeers = peers

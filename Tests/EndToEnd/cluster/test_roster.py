@@ -9,6 +9,7 @@ import pytest
 
 from support.cluster import clean_environment, hypha_binary, poll
 from support.events import bus
+from support.readers import Socket
 from support.tenants import in_acme, store
 from support.world import HOUR, MINUTE, call, respond, settle
 
@@ -320,6 +321,19 @@ def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(
              f"{node.name} has the writes of both sides")
 
 
+def test_a_cursor_learns_of_a_lost_log_after_a_forced_removal(world):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    call(b, "PUT", "/api/context/global/note", {"value": 1})
+    with Socket(b, {"topic": "jobs"}) as client:
+        call(b, "POST", "/api/events", bus("jobs"))
+        cursor = client.next()["cursor"]
+    b.kill()
+    call(a, "DELETE", "/api/cluster/members/b?force=true")
+    with Socket(a, {"topic": "jobs"}, cursor) as client:
+        assert client.next("resumed")["gaps"]
+
+
 def create_tenant(node, key: str) -> dict[str, str]:
     """Creates a tenant, and returns the headers of its requests once the node serves it."""
     operator = {"Authorization": "Bearer " + hypha("key", "show", "--token", "--key-file", key).split()[0]}
@@ -372,6 +386,18 @@ def test_a_removed_node_accepts_no_write_in_a_tenant_that_it_has_missed(world, k
     poll(lambda: c.status() == "removed", 20, "it knows of its removal")
     world.elapse(0, 0)
     assert c.post("/api/events", bus("jobs"), headers=acme).status_code == 503
+
+
+def test_a_removal_reaches_a_tenant_that_only_the_removed_node_knew(world, key):
+    a, b, c = world.launch("a b c", "--key-file", key)
+    poll(lambda: set(roles(b).values()) == {"voter"}, 20, "all vote")
+    world.cut([a], [b, c])
+    acme = create_tenant(a, key)
+    assert b.request("DELETE", "/api/cluster/members/a", headers={"Authorization": acme["Authorization"]}).ok
+    world.heal()
+    poll(lambda: b.get("/api/agents/bob", headers=acme).ok and tenant_roles(b, acme) == ["voter"] * 3, 30, "the tenant has arrived")
+    a.kill()
+    poll(lambda: tenant_roles(b, acme).count("voter") == 2, 20, "the removed node has no vote")
 
 
 def test_a_tenant_that_is_newer_than_the_founders_backup_is_restored_from_another(world, key, tmp_path):

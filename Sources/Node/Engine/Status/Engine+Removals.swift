@@ -75,7 +75,7 @@ extension Engine {
                     + "or, if the unreachable members have stopped for good, add --force (force=true)")
         }
         let wasOnRoster = cluster.roster.contains(member.replica)
-        let removal = try write(removalOf: member.replica, isForced: !majority.isHere, &reaction)
+        let removal = try write(removalOf: member, isForced: !majority.isHere, &reaction)
         reaction.effects.append(
             .removed(
                 RemovedNode(
@@ -90,9 +90,26 @@ extension Engine {
             if !node.wasOnRoster, roster.contains(member.replica) { continue }
             do throws(NodeError) {
                 try checkWritable()
-                _ = try write(removalOf: member.replica, isForced: node.isForced, &reaction)
+                _ = try write(removalOf: member, isForced: node.isForced, &reaction)
             } catch {
                 reaction.log(.error, "\(member.name) stays on the roster of this tenant: \(error.message)")
+            }
+        }
+    }
+
+    /// The nodes that were removed at `host` and are still on this tenant's roster, because the node that removed them did not
+    /// serve the tenant then. Only one core of the tenant returns them.
+    package func missedRemovals(at host: borrowing Engine) -> [RemovedNode] {
+        guard !host.cluster.removed.isEmpty, let hosts = settings.hosts, allows(.decide) else { return [] }
+        return cluster.awayMembers.compactMap { core in
+            guard hosts.host(of: core) == nil, !removalState.removals.mentions(core.replica),
+                coordinator(of: Array(Self.removalsDocument.utf8), preferred: nil) == replica
+            else { return nil }
+            let removal = host.removalState.removals.counting.first {
+                host.cluster.removed.contains($0.member) && $0.place == core.place
+            }
+            return removal.map {
+                RemovedNode(name: core.name, address: core.gossip, wasOnRoster: true, isForced: $0.isForced)
             }
         }
     }
@@ -100,16 +117,17 @@ extension Engine {
     /// A majority that exists only because of earlier forced removals gives no mandate either. Otherwise a minority
     /// could force out some members, and then remove the others for good.
     private mutating func write(
-        removalOf member: ReplicaID, isForced: Bool, _ reaction: inout Reaction
+        removalOf member: Member, isForced: Bool, _ reaction: inout Reaction
     ) throws(NodeError) -> Removal {
         let (roster, me) = (cluster.roster(without: removalState.removals.agreed), replica)
         func isReached(_ other: Member) -> Bool { other.state == .alive || other.replica == me }
         let (reachable, needed) = roster.votes(where: isReached)
         let forced = Removal.Mandate.forced(
-            side: Set(roster.members.filter(isReached).map(\.replica)).subtracting([member]),
+            side: Set(roster.members.filter(isReached).map(\.replica)).subtracting([member.replica]),
             absent: Set(roster.electorate.filter { !isReached($0) }.map(\.replica)), needed: needed)
-        let removal = removalState.removals.next(
-            of: member, by: me, isForced || reachable < needed ? forced : .majority)
+        var removal = removalState.removals.next(
+            of: member.replica, by: me, isForced || reachable < needed ? forced : .majority)
+        removal.place = member.place
         try putOrCreate(Self.removalsDocument, [.set(field: removal.field, value: removal.json.encoded())], &reaction)
         return removal
     }
@@ -147,6 +165,11 @@ extension Engine {
         reaction.log(
             .warning, "the forced removal of \(name) is cancelled, because a majority was not asked and is running")
     }
+}
+
+extension Member {
+    /// Identifies a machine in the cluster and in all tenants.
+    fileprivate var place: String { "\(name) \(gossip)" }
 }
 
 extension DocumentKind {

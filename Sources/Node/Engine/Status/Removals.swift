@@ -20,6 +20,8 @@ struct Removal: Equatable, Sendable {
     let mandate: Mandate
     /// Whether the absent voters have turned out to be a running majority (`mayVeto`).
     var isVetoed = false
+    /// The member's name and address (`Member.place`), by which tenants find its core after the cluster has forgotten it.
+    var place = ""
 
     var isForced: Bool { mandate != .majority }
     private var number: Int { known[author] ?? 0 }
@@ -68,6 +70,9 @@ struct Removals: Sendable {
     /// The members whose removal had a majority.
     var agreed: Set<ReplicaID> { Set(counting.filter { !$0.isForced }.map(\.member)) }
 
+    /// Whether a member has a removal, even one that was cancelled.
+    func mentions(_ member: ReplicaID) -> Bool { all.contains { $0.member == member } }
+
     /// The next removal of an author that knows these.
     func next(of member: ReplicaID, by author: ReplicaID, _ mandate: Removal.Mandate) -> Removal {
         var known: [ReplicaID: Int] = [:]
@@ -88,6 +93,7 @@ extension Removal {
         func list(_ nodes: Set<ReplicaID>) -> JSONValue { .texts(nodes.sorted().map(\.description)) }
         var fields: [(String, JSONValue)] = [
             ("member", .string(member.description)), ("author", .string(author.description)),
+            ("place", .string(place)),
             ("known", .object(known.sorted { $0.key < $1.key }.map { ($0.key.description, .number($0.value)) })),
         ]
         if case .forced(let side, let absent, let needed) = mandate {
@@ -112,6 +118,7 @@ extension Removal {
             Mandate.forced(side: nodes("side"), absent: nodes("absent"), needed: $0)
         }
         self.init(member: member, author: author, known: known, mandate: forced ?? .majority)
+        place = json["place"]?.string ?? ""
     }
 }
 
