@@ -23,7 +23,7 @@ extension Shell {
             log(.info, "no longer serving the tenant \(identity.name)")
             feed(.leave, to: tenant)
         }
-        // The core of a removed node would join the tenant's roster, from which nothing could remove it.
+        // A removed node starts no core, because that would join the tenant's roster as a new member.
         let hosts = own.core.engine.hostRoster
         for identity in identities where tenants.instances[identity.id] == nil && !hosts.isRemoved {
             var settings = settings
