@@ -55,7 +55,7 @@ extension FencedDecision {
         return ending.grant
     }
 
-    private func hasSeen(_ node: ReplicaID, _ token: FencingToken, revision: Int) -> Bool {
+    fileprivate func hasSeen(_ node: ReplicaID, _ token: FencingToken, revision: Int) -> Bool {
         seen[node].map { ($0, seen.revisions[node] ?? 0) >= (token, revision) } ?? false
     }
 
@@ -187,13 +187,29 @@ extension Array where Element: FencedDecision {
         map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
     }
 
-    /// Whether a decision is a proposed grant that must be ignored.
+    /// Whether a decision is a proposed grant that must be ignored, or the ending of one.
     ///
     /// A proposal is void if another node has proceeded with a majority: that node has either decided later, or
     /// confirmed a proposal of its own that this one has not seen. Had a majority stored the proposal, that node would
     /// have adopted it.
     private func isVoid(_ decision: Element) -> Bool {
-        decision.isProposal && (hasRival(decision) || contains { decision.predates(confirmationOf: $0) })
+        guard decision.isProposal else { return endsProposal(decision) && hasMissedGrant(decision) }
+        return hasRival(decision) || contains { decision.predates(confirmationOf: $0) }
+    }
+
+    /// Whether a decision ends a grant that is not known to be confirmed. It has the rank of that grant, which may be void.
+    private func endsProposal(_ decision: Element) -> Bool {
+        guard let grant = decision.ending?.grant, !decision.isFinal else { return false }
+        return !contains { $0.node == grant.node && $0.confirmed.map { $0 >= grant } == true }
+    }
+
+    /// Whether a decision was made without seeing a strict grant that an agent may have received.
+    private func hasMissedGrant(_ decision: Element) -> Bool {
+        contains { other in
+            if decision.predates(confirmationOf: other) { return true }
+            guard other.isProposal, other.node != decision.node, !isVoid(other) else { return false }
+            return !decision.hasSeen(other.node, other.token, revision: other.revision)
+        }
     }
 
     private func hasRival(_ proposal: Element) -> Bool { contains { $0.overtakes(proposal) } }
