@@ -42,7 +42,8 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
         ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", hypha_binary(),
          "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
-    connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 60, "the node listens")
+    # Under valgrind, the start alone takes several seconds of a core.
+    connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 300, "the node listens")
     with ExitStack() as stack:
         stack.enter_context(connection)
         responses = stack.enter_context(connection.makefile("rb"))

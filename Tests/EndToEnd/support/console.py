@@ -109,7 +109,11 @@ class Sample:
         failed = self.first("/api/executions?workflow=dinner&status=failed")["id"]
         self.first("/api/events?topic=hypha.dead_letters.kitchen")
         reward = self.first("/api/events?scope=kitchen.sauce")
-        signal = self.first("/api/signals")
+        # The demo's penalties can delete any of its own signals.
+        signal = {"scope": "kitchen.bread", "pattern": "knead well"}
+        event = {"type": "reward", "scope": signal["scope"], "trace_id": "bread", "agent_id": "bob", "parent_ids": [],
+                 "payload": {"pattern": signal["pattern"], "value": 0.5}}
+        self.send("POST", "/api/events", event)
         paths = {
             "overview": "", "executions": "executions", "execution": f"executions/{failed}", "timeline": f"executions/{failed}?view=timeline",
             "approvals": "approvals", "tasks": "tasks", "task": "tasks/" + self.first("/api/tasks?status=completed")["id"],

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from support.cluster import poll
+from support.rawsocket import PONG, frame_bytes
 from support.stub_gateway import StubGateway
 
 from .connections import HTTP, NATS, Endpoint, Message, WebSocket, bearer, http_request
@@ -92,7 +93,8 @@ class Operator:
             self.call("GET", "/api/context", headers={"Hypha-Clock": ",".join(clocks)}, node=node)
 
     def drain(self):
-        """Keeps the subscriptions from being disconnected as slow consumers."""
+        """Keeps the subscriptions from being disconnected as slow consumers, or as idle."""
+        self.events.send(frame_bytes(PONG))
         self.events.drain()
         self.subjects.drain()
 
