@@ -29,6 +29,14 @@ struct StrictLeaseTests {
         #expect(changesOfHands > 0)
     }
 
+    @Test("The ending of an unconfirmed renewal does not end a later grant")
+    func endedProposal() throws {
+        var search = try StrictLeaseSearch(
+            Scope(isGranted: true, isGivenUp: true, hasTime: false, givesUp: false, decisions: Soak.share(3, of: 4)))
+        try search.run()
+        #expect(search.changesOfHands > 0)
+    }
+
     @Test("Without any one safeguard, the search finds a violation", arguments: StrictLeaseSearch.Safeguard.allCases)
     func findsViolations(_ missing: StrictLeaseSearch.Safeguard) throws {
         var search = try StrictLeaseSearch(Scope(hasTime: false, givesUp: false, decisions: 4), without: missing)

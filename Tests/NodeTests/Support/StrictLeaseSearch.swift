@@ -33,6 +33,8 @@ struct StrictLeaseSearch {
     struct Scope {
         /// Whether the first node has already granted the task, and one peer has stored the proposal.
         var isGranted = false
+        /// Whether a second node has then proposed a renewal, and the agent has given the task up there.
+        var isGivenUp = false
         var hasTime = true
         var givesUp = true
         /// The number of decisions after the start that write something.
@@ -123,6 +125,8 @@ struct StrictLeaseSearch {
     private var states: [View: TaskState] = [:]
     private var visited: Set<World> = []
     private var path: [Decision] = []
+    /// The number of decisions with which all runs begin.
+    private var startCount = 0
     /// The number of times that a grant went to one agent after the other had held the task.
     private(set) var changesOfHands = 0
     private(set) var decisionCount = 0
@@ -144,6 +148,15 @@ struct StrictLeaseSearch {
             path.append(decision)
             worlds = try successors(of: worlds[0], decision)
         }
+        if scope.isGivenUp, let token = worlds[0].agents[0].token {
+            for action in [Action.claim(agent: 0), .giveUp(agent: 0, token)] {
+                let view = merged(worlds[0].views[0], worlds[0].views[1])
+                let decision = Decision(node: 1, view: view, action: action, tick: 0, number: path.count, leasedSince: 2)
+                path.append(decision)
+                worlds = try worlds.flatMap { try successors(of: $0, decision) }
+            }
+        }
+        startCount = path.count
         for world in worlds { try visit(world) }
     }
 
@@ -153,7 +166,7 @@ struct StrictLeaseSearch {
         var all = View()
         (all[0], all[1], all[2]) = (world.views[0][0], world.views[1][1], world.views[2][2])
         try checkMerged(all, world)
-        guard path.count < scope.decisions + (scope.isGranted ? 2 : 0), visited.insert(world).inserted else { return }
+        guard path.count < scope.decisions + startCount, visited.insert(world).inserted else { return }
         for view in closedViews(within: all) {
             for node in 0..<3 where covers(view, world.views[node]) {
                 let mayHaveLease =
