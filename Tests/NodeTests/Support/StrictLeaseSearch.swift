@@ -151,7 +151,8 @@ struct StrictLeaseSearch {
         if scope.isGivenUp, let token = worlds[0].agents[0].token {
             for action in [Action.claim(agent: 0), .giveUp(agent: 0, token)] {
                 let view = merged(worlds[0].views[0], worlds[0].views[1])
-                let decision = Decision(node: 1, view: view, action: action, tick: 0, number: path.count, leasedSince: 2)
+                let decision = Decision(
+                    node: 1, view: view, action: action, tick: 0, number: path.count, leasedSince: 2)
                 path.append(decision)
                 worlds = try worlds.flatMap { try successors(of: $0, decision) }
             }
