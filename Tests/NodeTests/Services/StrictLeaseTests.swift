@@ -5,7 +5,7 @@ import Testing
 struct StrictLeaseTests {
     private typealias Scope = StrictLeaseSearch.Scope
 
-    /// Each further decision takes 15 to 50 times as long. The full list takes about ten minutes in a debug build.
+    /// Each further decision takes 15 to 50 times as long. The full list takes 13 minutes in a debug build.
     private static let scopes = Soak.share(
         [
             Scope(decisions: 3), Scope(isGranted: true, decisions: 2), Scope(hasTime: false, decisions: 4),
