@@ -17,6 +17,8 @@ struct OperatorState {
     var foundings = 0
     /// The names of the machines that are gone for good, whose members must be removed from the roster.
     var formerNames: Set<String> = []
+    /// The members whose removal the operator has requested.
+    var removed: Set<ReplicaID> = []
     /// The time of the last request to remove a member, and whether it was refused.
     var lastRemoval = (at: UInt64(0), wasRefused: false)
     /// The machines that are still to be replaced, one after the other.
@@ -40,6 +42,7 @@ extension Cluster {
         if operatorState.isAutomatic {
             foundIfLost()
             removeFormerMember()
+            restoreRemovedNodes()
             continueReplacements()
         }
         operatorState.isExpected = false
@@ -151,12 +154,23 @@ extension Cluster {
         if isCalm, inService.allSatisfy(isRecoveringOrJoining) { return acceptLoss(at: node) }
         let force = isCalm && operatorState.lastRemoval.wasRefused
         operatorState.lastRemoval = (now, false)
+        operatorState.removed.insert(member.replica)
         trace.line(at: now, "the operator removes \(member.name) at n\(node.index)\(force ? " by force" : "")")
         let request = Request.delete(
             "/api/cluster/members/\(member.replica.description)", query: ["force": force ? "true" : nil])
         send(request, by: node.operatorClaim, to: node) { [unowned self] response in
             operatorState.lastRemoval.wasRefused = response.status == 409
             if response.isSuccess { statistics.add(.removals) }
+        }
+    }
+
+    /// Restores the disk of a running node that the operator has removed. A new machine runs such a node if it was set back
+    /// to a copy of its predecessor's disk.
+    private func restoreRemovedNodes() {
+        for node in running where operatorState.removed.contains(node.replica) && node.core!.engine.mode == .removed {
+            crash(node.index)
+            restore(node)
+            start(node.index)
         }
     }
 
