@@ -139,11 +139,12 @@ extension Cluster {
         }
     }
 
-    /// Whether the faults have destroyed every copy of an entry. A machine that has lost no state must still have the entries
-    /// that it has written or delivered, whatever its node says.
+    /// Whether the faults have destroyed every copy of an entry. Each machine that has written or delivered it must have
+    /// lost state since, whatever its node says.
     func wasDestroyed(_ name: EntryName) -> Bool {
-        let holders = sessions.filter { $0.lastSequence[name.replica] ?? 0 >= name.sequence }.map(\.node)
-        return holders.allSatisfy { holder in losses.contains { $0.node == holder } }
+        guard let writer = deliveries.origins[name.replica] else { return false }
+        let holders = [writer] + sessions.filter { $0.lastSequence[name.replica] ?? 0 >= name.sequence }
+        return holders.allSatisfy { holder in losses.contains { $0.node == holder.node && $0.life >= holder.life } }
             && !nodes.contains { $0.read[ReplicaID(name.replica)] >= name.sequence }
     }
 

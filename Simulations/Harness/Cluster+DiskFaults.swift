@@ -113,7 +113,7 @@ extension Cluster {
         (node.readAtEnd, node.diskDamage.copied) = (VersionVector(), VersionVector())
         node.diskDamage.isDamaged = true
         node.diskDamage.wasEverDamaged = true
-        losses.append(Loss(at: now, node: node.index))
+        losses.append(Loss(at: now, node: node.index, life: node.life))
     }
 
     /// Removes the capacity limit of a full disk.

@@ -11,6 +11,8 @@ extension Cluster {
         /// In microseconds since the start of the run.
         let at: UInt64
         let node: Int
+        /// The number of processes that the machine had started.
+        let life: Int
         /// Whether the machine's next node has become healthy while it could reach all other machines. It must then
         /// have every write that they had (see `beginRepair`).
         var isRepaired = false
@@ -185,7 +187,7 @@ extension Cluster {
         node.isPaused = false
         node.backlog = []
         if node.disk == nil {
-            losses.append(Loss(at: now, node: node.index))
+            losses.append(Loss(at: now, node: node.index, life: node.life))
             (node.standing, node.clusterID) = (.newcomer(Newcomer()), nil)
         } else {
             // Pending disk jobs end with the process, because one of its threads runs them.

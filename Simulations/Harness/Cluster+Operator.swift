@@ -151,7 +151,7 @@ extension Cluster {
     private func removeFormerMember() {
         guard now >= operatorState.lastRemoval.at + 1_000_000, let (member, node) = formerMember, !member.isPresent
         else { return }
-        if isCalm, inService.allSatisfy(isRecoveringOrJoining) { return acceptLoss(at: node) }
+        if isCalm, hadHoles, inService.allSatisfy(isRecoveringOrJoining) { return acceptLoss(at: node) }
         let force = isCalm && operatorState.lastRemoval.wasRefused
         operatorState.lastRemoval = (now, false)
         operatorState.removed.insert(member.replica)
@@ -183,7 +183,6 @@ extension Cluster {
     /// Restarts a node with `--accept-loss`, because it waits for a machine that is gone, and no node can remove that.
     private func acceptLoss(at node: Node) {
         trace.line(at: now, "the operator accepts the loss at n\(node.index)")
-        statistics.add(.refusedStarts)
         crash(node.index)
         node.diskDamage.isAccepted = true
         start(node.index)
