@@ -28,5 +28,7 @@ struct RandomRun: Scenario {
         // whose log is closed.
         if schedule.options.usesServices { try cluster.run(milliseconds: 11_000) }
         try cluster.checkWorkloads()
+        // That may restart a node, which lists expired events until it trusts its clock and has swept them.
+        if cluster.hasSkippedAWeek { try cluster.run(milliseconds: 5_000) }
     }
 }
