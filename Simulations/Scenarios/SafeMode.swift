@@ -51,3 +51,31 @@ struct SafeMode: Scenario {
         try check(cluster, "the timer fires afterwards") { (_) throws(Violation) in try status() == "completed" }
     }
 }
+
+/// One node of three runs in safe mode, and another one dies.
+struct SafeModeBesidePeers: Scenario {
+    static let name = "safe-mode-beside-peers"
+    static let invariant = "A node in safe mode keeps no work from a healthy node."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        let (healthy, runs) = (cluster.nodes[0], 0..<12)
+        let workflow = #""name":"\#(ClientPool.idleWorkflow)","steps":[{"id":"s","wait":{"for_ms":9000}}]"#
+        for run in runs {
+            let body = Array(#"{"id":"run\#(run)",\#(workflow)}"#.utf8)
+            try cluster.expect(200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), body, at: run % 3)
+        }
+        try cluster.run(milliseconds: 1_000)
+        cluster.setSafeMode(true, at: cluster.nodes[1])
+        cluster.crash(2)
+        try cluster.eventually("a node in safe mode keeps no work from a healthy node", withinMs: 60_000) { cluster in
+            let unfinished = runs.first { run in
+                let execution = cluster.look(healthy, .get("/api/executions/run\(run)"))
+                return execution.flatMap { try? JSONReader.parse($0) }?["status"]?.text != "completed"
+            }
+            return unfinished.map { "run\($0) has not completed" }
+        }
+    }
+}

@@ -72,7 +72,8 @@ enum Scenarios {
             "Crashes and restarts",
             [
                 CrashRestart.self, RollingRestart.self, RestartOfAll.self, Restarts.self, HastyRestarts.self,
-                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, SafeMode.self, StoppedProcess.self,
+                ManyRestarts.self, ManyRestartsByDefault.self, CrashLoop.self, SafeMode.self, SafeModeBesidePeers.self,
+                StoppedProcess.self,
                 SuspendedMachine.self, StoppedWhileWaiting.self,
             ]),
         Group(

@@ -115,9 +115,9 @@ extension Engine {
         // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would
         // end leases and deadlines early. It stays impaired until it has applied the decisions that others made in its
         // place.
-        let isImpaired =
-            problem?.impairs ?? false || cluster.clock.isFarAhead == true
-            || me.isImpaired && cluster.replication.isBehindPeer && lag.state != .lastResort
+        let cannotDecide = problem?.impairs == true || isIn(.safe) || cluster.clock.isFarAhead == true
+        let isCatchingUp = me.isImpaired && cluster.replication.isBehindPeer && lag.state != .lastResort
+        let isImpaired = cannotDecide || isCatchingUp
         guard !isLeaving, isImpaired != me.isImpaired else { return }
         if let problem, problem.impairs, !me.isImpaired {
             reaction.log(.warning, "other nodes are replacing this node as coordinator: \(problem.reason)")

@@ -188,7 +188,9 @@ extension Cluster.Settings {
         var me = Member(
             replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
             incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
-        (me.admission, me.isImpaired) = (affiliation.admission, !affiliation.admission.isComplete)
+        (me.admission, me.isImpaired) = (
+            affiliation.admission, !affiliation.admission.isComplete || settings.isSafeMode
+        )
         self.init(
             me: me, name: settings.cluster, seeds: settings.seeds, profile: settings.profile,
             replication: settings.replication, limits: settings.limits)
