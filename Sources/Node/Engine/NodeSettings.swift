@@ -21,6 +21,9 @@ package struct NodeSettings: Sendable {
     package var tenant: String?
     /// For a tenant's core: the roster of the cluster.
     package var hosts: HostRoster?
+    /// For a tenant's core: whether its host was a voter before it learned of the tenant. No earlier core has then voted in
+    /// its place, and the tenant's majorities have always counted the host, so the core needs no admission.
+    package var inheritsVote = false
     /// The node's id. It lasts as long as the data directory; a node without one generates a new id at each start.
     package var replica: ReplicaID
     /// The number of times this node has started. It is part of the node's incarnation number in the membership

@@ -23,9 +23,8 @@ extension Shell {
             log(.info, "no longer serving the tenant \(identity.name)")
             feed(.leave, to: tenant)
         }
-        // A removed node starts no core, because that would join the tenant's roster as a new member.
         let hosts = own.core.engine.hostRoster
-        for identity in identities where tenants.instances[identity.id] == nil && !hosts.isRemoved {
+        for identity in identities where tenants.instances[identity.id] == nil {
             var settings = settings
             (settings.tenant, settings.replica) = (identity.name, Self.freshReplica())
             settings.cluster += "/\(identity.name)"
@@ -33,6 +32,7 @@ extension Shell {
             settings.searchesNetwork = false
             (settings.anonymous, settings.networkAnonymous) = (.none, .none)
             (settings.seeds, settings.hosts) = (peers, hosts)
+            settings.inheritsVote = tenants.olderThanVote?.contains(identity.id) == false
             settings.joins = settings.joins || !peers.isEmpty || own.core.engine.cluster.roster.members.count > 1
             settings.founding = .shared(clusterID, isFounder: isFounder(of: identity))
             do {
@@ -77,10 +77,15 @@ extension Shell {
     func announceRoster() {
         guard !tenants.current.isEmpty, tenants.hosts?.version != own.core.engine.cluster.memberChanges else { return }
         let hosts = own.core.engine.hostRoster
-        let wasRemoved = exchange(&tenants.hosts, with: hosts)?.isRemoved == true
+        tenants.hosts = hosts
         for tenant in tenants.instances.values { feed(.hosts(hosts), to: tenant) }
-        // A forced removal can be cancelled.
-        if wasRemoved, !hosts.isRemoved { use(tenants: Array(tenants.current.values)) }
+    }
+
+    /// Keeps `Tenants.olderThanVote` up to date.
+    func noteAdmission() {
+        guard own.core.engine.admission == .voter else { return tenants.olderThanVote = nil }
+        guard tenants.olderThanVote == nil else { return }
+        tenants.olderThanVote = Set(Access.identities(own.core.engine.documents).map(\.id))
     }
 
     /// Gives a core the settings that take effect without a restart.

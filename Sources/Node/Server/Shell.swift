@@ -173,7 +173,9 @@ final class Shell {
         (settings.mailboxSize, settings.mailboxHistory) = (options.mailboxSize, options.mailboxHistory)
         settings.ackTimeoutMs = options.ackTimeoutMs
         own = try start(settings, store)
+        noteAdmission()
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
+            noteAdmission()
             announceRoster()
             clients.passPosts()
             guard isDurable else { return }

@@ -11,6 +11,8 @@ struct Tenants {
     var current: [String: TenantIdentity] = [:]
     /// The roster that the cores have last received.
     var hosts: HostRoster?
+    /// The ids of the tenants that existed when this process first was a voter; nil while it is none.
+    var olderThanVote: Set<String>?
     private var marks: [UInt64: Instance] = [:]
     private var links: [TransportLinkID: Instance] = [:]
     /// The core of each tenant client that has a pending request or an open stream.

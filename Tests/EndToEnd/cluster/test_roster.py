@@ -388,6 +388,43 @@ def test_a_removed_node_accepts_no_write_in_a_tenant_that_it_has_missed(world, k
     assert c.post("/api/events", bus("jobs"), headers=acme).status_code == 503
 
 
+def test_a_node_that_starts_removed_still_sends_its_writes_in_a_tenant(world, key, tmp_path):
+    a, b, c = world.launch("a b c", "--key-file", key)
+    acme = create_tenant(a, key)
+    poll(lambda: tenant_roles(a, acme) == ["voter"] * 3, 30, "all serve the tenant")
+    world.cut([a, b], [c])
+    assert respond(c, "PUT", "/api/context/global/note", {"value": 1}, acme).ok
+    c.kill()
+    assert a.request("DELETE", "/api/cluster/members/c", headers={"Authorization": acme["Authorization"]}).ok
+    world.heal()
+    # Without the tenant's directory, the node learns of its removal before it can send the write.
+    shutil.move(c.data / "tenants", tmp_path / "aside")
+    (c.data / "tenants").touch()
+    c.start()
+    poll(lambda: c.status() == "removed", 20, "it knows of its removal")
+    c.end()
+    (c.data / "tenants").unlink()
+    shutil.move(tmp_path / "aside", c.data / "tenants")
+    c.start()
+    poll(lambda: a.get("/api/context/global/note", headers=acme).ok, 20, "the write is merged")
+
+
+def test_a_voter_that_has_missed_a_tenants_creation_votes_there(world, key):
+    a, b, c = world.launch("a b c", "--key-file", key)
+    poll(lambda: set(roles(c).values()) == {"voter"}, 20, "all vote")
+    c.end()
+    acme = create_tenant(a, key)
+    poll(lambda: tenant_roles(a, acme) == ["voter"] * 2, 30, "two serve the tenant")
+    for task in "held", "open":
+        assert respond(a, "POST", "/api/tasks?ack=2", {"id": task, "created_by": "eve", "description": "d", "strict": True}, acme).ok
+    assert respond(a, "POST", "/api/tasks/held/claim", {"agent_id": "bob", "lease_ms": 600_000}, acme).ok
+    assert respond(b, "PUT", "/api/agents/cat", {}, acme).ok
+    a.kill()
+    c.start()
+    poll(lambda: c.post("/api/tasks/open/claim", {"agent_id": "cat"}, headers=acme).ok, 30, "two of three are a majority")
+    assert respond(c, "POST", "/api/tasks/held/claim", {"agent_id": "cat"}, acme).status_code == 409
+
+
 def test_a_removal_reaches_a_tenant_that_only_the_removed_node_knew(world, key):
     a, b, c = world.launch("a b c", "--key-file", key)
     poll(lambda: set(roles(b).values()) == {"voter"}, 20, "all vote")

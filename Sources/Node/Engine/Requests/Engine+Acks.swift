@@ -225,14 +225,14 @@ extension Engine {
         /// The roster, if a durable member is still waiting to be admitted; otherwise nil.
         private let growing: Roster?
         /// In a tenant, both rosters if the host of some core is no voter; otherwise nil.
-        private let unequal: (cores: Roster, hosts: HostRoster)?
+        private let differingRosters: (cores: Roster, hosts: HostRoster)?
         private var heads: [ReplicaID: (disks: [UInt64], all: [UInt64])] = [:]
 
         init(_ cluster: Cluster, _ hosts: HostRoster?) {
             let roster = cluster.roster
             expected = Set(roster.members.map(\.replica))
             growing = roster.members.contains { $0.isPending && $0.isDurable } ? roster : nil
-            unequal = hosts.flatMap { hosts in
+            differingRosters = hosts.flatMap { hosts in
                 roster.electorate.allSatisfy { hosts.host(of: $0)?.isPending == false } ? nil : (roster, hosts)
             }
         }
@@ -248,14 +248,14 @@ extension Engine {
                 }.map(\.peer)
             guard goal.level == .majority else { return holders }
             let counted = growing?.countedCopies(at: holders) ?? holders
-            guard let (cores, hosts) = unequal else { return counted }
+            guard let (cores, hosts) = differingRosters else { return counted }
             return counted.filter(
                 hosts.countedCopies(at: cores.members.filter { counted.contains($0.replica) }).contains)
         }
 
         mutating func count(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> Int {
             guard let entry = entries.entries.first, entries.entries.count == 1,
-                goal.level != .majority || growing == nil && unequal == nil
+                goal.level != .majority || growing == nil && differingRosters == nil
             else {
                 return nodes(entries, goal, in: cluster).count
             }

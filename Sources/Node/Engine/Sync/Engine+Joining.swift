@@ -157,7 +157,8 @@ extension Engine {
             }
             joining = JoinProgress()
             return .pending
-        case .pending: return cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
+        case .pending:
+            return settings.inheritsVote || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
         case .voter: return .voter
         }
     }

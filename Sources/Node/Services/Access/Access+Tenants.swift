@@ -24,7 +24,7 @@ extension Access {
         documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }
 
-    static func identities(_ documents: DocumentMap) -> [TenantIdentity] {
+    package static func identities(_ documents: DocumentMap) -> [TenantIdentity] {
         names(tenantPrefix, documents).compactMap { name in
             let number = generation(name, documents)
             let creations = documents.fields(of: tenantDocument(name), prefix: "created.\(number).")

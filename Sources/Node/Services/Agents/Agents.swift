@@ -3,7 +3,6 @@ import Chats
 import Engine
 import JSON
 import Kit
-import Tasks
 
 /// The agent registry (docs/reference/agents.md).
 ///
