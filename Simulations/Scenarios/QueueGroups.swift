@@ -247,3 +247,32 @@ struct ConsumerInSameEpoch: Scenario {
         try cluster.drainJobs(ids, by: consumer, "a consumer gets the events of other nodes")
     }
 }
+
+/// A consumer returns a job with a long delay. Then every node restarts, and the job's node is killed.
+struct DelayThroughRestarts: Scenario {
+    static let name = "delay-through-restarts"
+    static let invariant = "The delay of a nack outlasts restarts and takeovers, and does not begin again."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let first = cluster.openConsumer(at: 1)
+        let id = cluster.publishJob(at: 0)
+        try cluster.expectJobs([id], at: [first], "an event is delivered")
+        cluster.settleJob(id, by: first, nackForMs: 70_000)
+        try cluster.run(milliseconds: 10)
+        cluster.closeSocket(first)
+        for node in 0..<3 {
+            cluster.leave(node)
+            try cluster.run(milliseconds: 7_000)
+            cluster.start(node)
+            try cluster.run(milliseconds: 3_000)
+        }
+        cluster.crash(0)
+        let second = cluster.openConsumer(at: 1)
+        try cluster.expectJobs([], at: [second], afterMs: 38_000, "a delay outlasts a takeover")
+        try cluster.expectJobs([id], at: [second], afterMs: 4_000, "an event returns after its delay")
+    }
+}

@@ -102,7 +102,8 @@ enum Scenarios {
         Group(
             "Queue groups and mailboxes",
             [
-                GroupBacklog.self, GroupRetries.self, GroupTakeover.self, GroupCatchUp.self, ConsumerInOldEpoch.self,
+                GroupBacklog.self, GroupRetries.self, DelayThroughRestarts.self, GroupTakeover.self, GroupCatchUp.self,
+                ConsumerInOldEpoch.self,
                 ConsumerInSameEpoch.self, SoormaCopies.self, MailboxOrder.self, MailboxReceivers.self,
                 MailboxHandover.self, MailBelowFloor.self,
             ]),

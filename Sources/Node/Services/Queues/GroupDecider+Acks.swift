@@ -96,9 +96,22 @@ extension GroupDecider {
             items[key]?.state = .waiting
             return retry(key)
         }
-        if item.state != .exhausted { items[key]?.state = .delayed }
         let due = now.advanced(milliseconds: delayMs)
+        delay(key, until: due)
+        guard item.state != .exhausted, delayMs >= RetryDelays.shortestMs else { return }
+        retryDelays.add(key, until: due)
+        dirty.insert(key.log)
+    }
+
+    mutating func delay(_ key: EntryKey, until due: Instant) {
+        if items[key]?.state != .exhausted { items[key]?.state = .delayed }
         delayed.insert((due, key), at: delayed.firstIndex { due < $0.due } ?? delayed.count)
+    }
+
+    mutating func pruneDelays(now: Instant) {
+        var delays = retryDelays
+        delays.prune(now: now) { isSettled($0) }
+        retryDelays = delays
     }
 
     mutating func expire(now: Instant, into effects: inout [Effect]) {

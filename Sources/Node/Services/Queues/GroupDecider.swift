@@ -172,6 +172,8 @@ struct GroupDecider: Sendable {
     /// or a negative number for an event from a page.
     var retries: [(order: Int, key: EntryKey)] = []
     var delayed: [(due: Instant, key: EntryKey)] = []
+    /// The longer ones of those delays, and those at other coordinators.
+    var retryDelays = RetryDelays()
     var deadlines = ChunkedQueue<AckDeadline>()
     /// The consumers in the whole cluster, sorted by id.
     var consumers: [Consumer] = []
@@ -285,7 +287,7 @@ struct GroupDecider: Sendable {
         note(key, attempt)
         isUrgent = true
         counters.takenOver += 1
-        retry(key)
+        if let end = retryDelays.end(of: key) { delay(key, until: end) } else { retry(key) }
     }
 
     // MARK: - Consumers

@@ -6,8 +6,8 @@ import JSON
 import Kit
 
 /// Loading and storing groups. Each group is one document with the fields `options`, `since/<log>` for its starting
-/// point, `p/<log>/<node>` for each node's progress in each log, `s/<log>/<sequence>` for its spilled entries, and
-/// `d/<node>` for the drops that a node has counted.
+/// point, `p/<log>/<node>` for each node's progress in each log, `s/<log>/<sequence>` for its spilled entries,
+/// `w/<log>` for the delays of nacks, and `d/<node>` for the drops that a node has counted.
 extension Queues {
     static let storedOptions = Stored<GroupOptions>(.group, "options", .record)
 
@@ -75,6 +75,7 @@ extension Queues {
         groups[name]?.filter = filter
         groups[name]?.options = options
         groups[name]?.decider.options = options
+        readDelays(of: name, tx)
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
         renewHold(of: name, &tx)
@@ -195,15 +196,36 @@ extension Queues {
         let expired = receipts.expire(&tx)
         for log in expired.logs { groups[name]?.decider.mine[log] = nil }
         guard let progress = groups[name]?.decider.takeProgress() else { return }
-        let most = (DocumentMap.maximumChanges - NodeFields.maximumRemoved) / (1 + NodeFields.maximumReplaced)
+        let most = (DocumentMap.maximumChanges - NodeFields.maximumRemoved) / (1 + NodeFields.maximumReplaced) - 1
         for (log, _) in progress.dropFirst(most) { groups[name]?.decider.dirty.insert(log) }
         let changes = progress.prefix(most).flatMap { receipts.changes(storing: $1, for: $0, tx) } + expired.changes
-        guard (try? tx.put(document, changes)) != nil else { return }
+        let delays = takeDelays(of: name, tx)
+        guard (try? tx.put(document, changes + delays)) != nil else { return }
         let bytes = tx.events.lastPutBytes
         counters.progressWrites += 1
         counters.progressBytes += bytes
         let pauseMs = max(QueueGroup.writeMs, UInt64(bytes / QueueGroup.writeBytesPerMs))
         groups[name]?.mayWrite = tx.now.advanced(milliseconds: pauseMs)
         removeFinishedMarks(name, &tx)
+    }
+
+    private mutating func readDelays(of name: String, _ tx: borrowing Transaction) {
+        for field in tx.documents.fields(of: Self.document(name), prefix: RetryDelays.prefix) {
+            let ageMs = tx.nowMs - min(field.wallMs, tx.nowMs)
+            try? groups[name]?.decider.retryDelays.merge(field.value.span.bytes, ageMs: ageMs, now: tx.now)
+        }
+        groups[name]?.decider.pruneDelays(now: tx.now)
+    }
+
+    /// The changes that replace the records of delays with one that includes them, or remove them once all delays are over.
+    private mutating func takeDelays(of name: String, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
+        readDelays(of: name, tx)
+        let records = NodeFields(in: Self.document(name), prefix: RetryDelays.prefix)
+        guard groups[name]?.decider.retryDelays.isEmpty == false else { return records.expiring(allBut: "", tx) }
+        guard groups[name]?.decider.retryDelays.isUnwritten == true,
+            let record = groups[name]?.decider.retryDelays.takeRecord(now: tx.now)
+        else { return [] }
+        let own = "\(RetryDelays.prefix)\(tx.cluster.myLog)"
+        return [.set(field: own, value: record)] + records.expiring(allBut: own, tx)
     }
 }
