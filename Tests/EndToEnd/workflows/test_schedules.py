@@ -124,6 +124,31 @@ def test_a_paused_schedule_starts_nothing_and_resumes_without_the_times_that_hav
     assert poll(inputs, 30, "the schedule has run") == [{"n": 1, "scheduled_at": next_at}]
 
 
+def test_the_times_during_a_takeover_are_not_missed(world):
+    # With this profile, it takes several intervals of the schedule to detect a failure.
+    world.profile = "lan"
+    a, b = world.launch("a b")
+    call(a, "PUT", "/api/workflows/tick", {"steps": [{"id": "pause", "wait": {"for_ms": 1}}]})
+    names = [f"s{number}" for number in range(8)]
+    for name in names:
+        call(a, "PUT", f"/api/schedules/{name}?ack=2", {"workflow": "tick", "every_ms": 1_000, "overlap": "allow", "input": {"of": name}})
+    inputs = {}
+
+    def times() -> list[list[float]]:
+        for run in call(b, "GET", "/api/executions?limit=1000"):
+            if run["id"] not in inputs:
+                inputs[run["id"]] = call(b, "GET", f"/api/executions/{run['id']}")["input"]
+        return [sorted(datetime.fromisoformat(one["scheduled_at"]).timestamp() for one in inputs.values() if one["of"] == name)
+                for name in names]
+
+    poll(lambda: all(times()), 30, "all schedules have run")
+    a.kill()
+    killed = datetime.now(UTC).timestamp()
+    poll(lambda: all(ran[-1] > killed + 1 for ran in times()), 50, "the other node has taken over", every=0.5)
+    for ran in times():
+        assert len(ran) == ran[-1] - ran[0] + 1, ran
+
+
 def test_no_run_starts_while_an_earlier_one_is_running(world):
     [node] = world.launch("a")
     call(node, "PUT", "/api/workflows/slow", {"steps": [{"id": "work", "agent_id": "absent"}]})

@@ -87,8 +87,9 @@ struct Schedule: JSONRecord {
         everyMs.map { (ms / $0 + 1) * $0 } ?? zone.flatMap { cron?.times.next(after: ms, in: $0) }
     }
 
-    /// The scheduled times to start now, and the latest time that has passed.
-    func due(at nowMs: UInt64) -> (start: [UInt64], lastMs: UInt64)? {
+    /// The scheduled times to start now, and the latest time that has passed. Times that pass during a takeover are late
+    /// rather than missed, because this node has been up for `uptimeMs`.
+    func due(at nowMs: UInt64, uptimeMs: UInt64 = 0) -> (start: [UInt64], lastMs: UInt64)? {
         var past: [UInt64] = []
         var lastMs = lastMs
         // After a long outage, skip to the latest runs.
@@ -101,7 +102,8 @@ struct Schedule: JSONRecord {
             if past.count >= 2 * Self.maximumMissed { past.removeFirst(Self.maximumMissed) }
         }
         guard let last = past.last else { return nil }
-        switch missed {
+        let isMerelyLate = overlap == .allow && nowMs - past[0] <= min(uptimeMs, Self.graceMs)
+        switch isMerelyLate ? .all : missed {
         case .all: return (past.suffix(Self.maximumMissed), last)
         case .last: return ([last], last)
         case .none: return (last + Self.graceMs >= nowMs ? [last] : [], last)

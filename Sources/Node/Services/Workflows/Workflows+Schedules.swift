@@ -265,7 +265,8 @@ extension Workflows {
             return .onChange
         }
         var lastMs = schedule.lastMs
-        if let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs)) {
+        let uptimeMs = tx.now.milliseconds(since: tx.cluster.awakeSince)
+        if let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs), uptimeMs: uptimeMs) {
             lastMs = try tx.atomically { run(schedule, name, due, &$0) }
         }
         return NextCheck(atMs: schedule.next(after: lastMs), isLive: true)
