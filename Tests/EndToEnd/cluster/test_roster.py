@@ -124,6 +124,37 @@ def test_a_removed_node_loses_its_share_and_refuses_writes(world):
     assert [account["balance"] for account in call(a, "GET", "/api/accounts")] == [0, 100]
 
 
+def test_a_pending_node_votes_once_all_others_are_removed(world):
+    a, b = world.launch("a b")
+    poll(lambda: set(roles(a).values()) == {"voter"}, 20, "both vote")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    b.kill()
+    c = world.machine("c").start()
+    settle([a, c])
+    assert roles(c)["c"] == "pending"
+    a.kill()
+    for name in "ab":
+        poll(lambda: c.request("DELETE", f"/api/cluster/members/{name}?force=true").ok, 20, "it is removed")
+    transfer = {"to": "bob", "amount": 100}
+    poll(lambda: c.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the shares and the vote")
+
+
+def test_a_restarted_node_accepts_the_result_of_a_task_that_it_has_missed(world):
+    # With this profile, a node searches for its peers long enough for a busy machine.
+    world.profile = "lan"
+    a, _, c = world.launch("a b c")
+    call(a, "PUT", "/api/agents/bob", {})
+    for task in "t1", "t2", "t3":
+        c.end()
+        call(a, "POST", "/api/tasks?ack=2", {"id": task, "created_by": "eve", "description": "d"})
+        token = call(a, "POST", f"/api/tasks/{task}/claim?ack=2", {"agent_id": "bob"})["token"]
+        c.start()
+        reply = respond(c, "POST", f"/api/tasks/{task}/complete", {"agent_id": "bob", "token": token, "result": 1})
+        assert reply.ok, reply.text
+
+
 def test_a_removal_reaches_the_roster_of_a_tenant(acme_cluster):
     first, *others = acme_cluster
     store(acme_cluster, "before")

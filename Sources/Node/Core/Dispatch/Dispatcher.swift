@@ -76,7 +76,16 @@ struct Dispatcher: Sendable {
         job.call.canWait = parked.hasCapacity(for: job.label)
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
-            coordinator = try locate(job, &engine, &reaction)
+            do throws(NodeError) { coordinator = try locate(job, &engine, &reaction) } catch {
+                // The subject may have been created while this node was away, and a worker drops its result after a 404.
+                guard error.code == .notFound, engine.mode == .stale else { throw error }
+                let hasTime = reaction.now.milliseconds(since: job.call.startedAt) < engine.settings.ackTimeoutMs
+                guard hasTime, job.call.client != .none, parked.hasCapacity(for: job.label, bytes: body.byteCount)
+                else {
+                    throw .catchingUp
+                }
+                return .restart
+            }
             job.call.attachment = coordinator?.attachment
         }
         if let coordinator {

@@ -157,10 +157,14 @@ extension Engine {
             }
             joining = JoinProgress()
             return .pending
-        case .pending:
-            return settings.inheritsVote || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
+        case .pending: return needsNoAdmission || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
         case .voter: return .voter
         }
+    }
+
+    /// Whether this core has its host's vote, or an operator has removed every member that could admit it.
+    private var needsNoAdmission: Bool {
+        settings.inheritsVote || !cluster.removed.isEmpty && cluster.roster.members.map(\.replica) == [replica]
     }
 
     /// Whether this node has copied the log entries and the history of the reachable members.
