@@ -155,6 +155,24 @@ def test_a_restarted_node_accepts_the_result_of_a_task_that_it_has_missed(world)
         assert reply.ok, reply.text
 
 
+def test_a_restarted_node_cancels_an_execution_that_it_has_missed(world):
+    world.profile = "lan"
+    a, b = world.launch("a b")
+    for run in "e1", "e2", "e3":
+        b.end()
+        call(a, "POST", "/api/executions?wait_ms=0", {"id": run, "steps": [{"id": "ask", "approve": {}}]})
+        call(b.start(), "POST", f"/api/executions/{run}/cancel")
+
+
+def test_safe_mode_refuses_a_strict_claim_and_leaves_the_task_open(world):
+    a, = world.launch("a", "--safe-mode")
+    call(a, "PUT", "/api/agents/bob", {})
+    call(a, "POST", "/api/tasks", {"id": "t", "created_by": "eve", "description": "d", "strict": True})
+    refused = a.post("/api/tasks/t/claim", {"agent_id": "bob"})
+    assert refused.status_code == 503 and "--safe-mode" in refused.json()["message"]
+    assert call(a, "GET", "/api/tasks/t")["status"] == "open"
+
+
 def test_a_removal_reaches_the_roster_of_a_tenant(acme_cluster):
     first, *others = acme_cluster
     store(acme_cluster, "before")

@@ -59,14 +59,22 @@ extension Dispatcher {
         guard engine.allows(.coordinate), !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else {
             return
         }
-        entry.answer = (decide(entry.job, entry.body, &engine, &reaction), engine.lastOwnEntry)
+        entry.answer = (decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction), engine.lastOwnEntry)
         decidedAt = reaction.now
     }
 
     /// Runs the handler on this node, which is the coordinator. An error also becomes a decision.
-    private func decide(_ job: Job, _ body: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction) -> Decision {
+    private func decide(
+        _ job: Job, _ body: [UInt8], as coordinator: Coordinator, _ engine: inout Engine, _ reaction: inout Reaction
+    ) -> Decision {
         do throws(NodeError) {
             try engine.checkWritable()
+            // Background work confirms a strict decision.
+            if coordinator.isStrict, !engine.allows(.decide) {
+                throw .unavailable(
+                    "\(coordinator.subject) is strict, and its coordinator \(engine.settings.name.shown) is in safe "
+                        + "mode; restart a node without --safe-mode")
+            }
             return try Decision(invoke(job, body.span.bytes, &engine, &reaction))
         } catch {
             engine.noteIfUnreadable(error)
@@ -116,7 +124,7 @@ extension Dispatcher {
             counters.forwardTimeouts += 1
             if entry.coordinator.fallsBack, entry.answer == nil, engine.allows(.coordinate) {
                 resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) in
-                    let decision = dispatcher.decide(entry.job, entry.body, &engine, &reaction)
+                    let decision = dispatcher.decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction)
                     guard decision.head.status < 300 else { return nil }
                     dispatcher.withdraw(number, &engine, &reaction)
                     return decision
@@ -286,7 +294,7 @@ extension Dispatcher {
             guard let coordinator = try locate(job, &engine, &reaction), coordinator.node == engine.replica,
                 !(coordinator.isStrict && engine.awaitsLease(at: reaction.now))
             else { return nil }
-            return decide(job, body, &engine, &reaction)
+            return decide(job, body, as: coordinator, &engine, &reaction)
         } catch {
             return Decision(error, .standard)
         }

@@ -68,24 +68,33 @@ struct Dispatcher: Sendable {
         send(decision, for: job, &engine, &reaction)
     }
 
-    /// Runs the handler here, or forwards the request and returns nil.
+    /// Like `runOrForward`, but a stale node catches up before it tells a writer that its subject is unknown. The subject
+    /// may have been created while the node was away, and a worker drops its result after a 404.
     private mutating func run(
+        _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) -> Outcome? {
+        let before = engine.lastOwnEntry
+        do throws(NodeError) { return try runOrForward(&job, body, &engine, &reaction) } catch {
+            guard error.code == .notFound, engine.mode == .stale else { throw error }
+            let isWrite = job.traits.needsWritable || job.invocation.isCoordinated
+            guard isWrite, !job.hasWritten, engine.lastOwnEntry == before else { throw error }
+            let hasTime = reaction.now.milliseconds(since: job.call.startedAt) < engine.settings.ackTimeoutMs
+            guard hasTime, job.call.client != .none, parked.hasCapacity(for: job.label, bytes: body.byteCount) else {
+                throw .catchingUp
+            }
+            return .restart
+        }
+    }
+
+    /// Runs the handler here, or forwards the request and returns nil.
+    private mutating func runOrForward(
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
         if job.traits.needsWritable { try engine.checkWritable() }
         job.call.canWait = parked.hasCapacity(for: job.label)
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
-            do throws(NodeError) { coordinator = try locate(job, &engine, &reaction) } catch {
-                // The subject may have been created while this node was away, and a worker drops its result after a 404.
-                guard error.code == .notFound, engine.mode == .stale else { throw error }
-                let hasTime = reaction.now.milliseconds(since: job.call.startedAt) < engine.settings.ackTimeoutMs
-                guard hasTime, job.call.client != .none, parked.hasCapacity(for: job.label, bytes: body.byteCount)
-                else {
-                    throw .catchingUp
-                }
-                return .restart
-            }
+            coordinator = try locate(job, &engine, &reaction)
             job.call.attachment = coordinator?.attachment
         }
         if let coordinator {
