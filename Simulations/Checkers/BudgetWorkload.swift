@@ -84,7 +84,8 @@ final class BudgetWorkload: Workload {
             throw Violation(
                 "a node applies a budget that it has acknowledged", "\(budget.agent) at node \(bill.source.node)")
         }
-        guard let period = period(of: budget) else { return }
+        // A call counts for the day of its reservation, which may be on either side of a jump.
+        guard let period = period(of: budget), !budget.isDaily || cluster.jumped.at < bill.received else { return }
         budget.billed.append((bill.tokens, period, bill.source))
         countRecreations(of: budget)
         let sum = budget.billed.filter { $0.period == period }.reduce(0) { $0 + $1.tokens }

@@ -18,6 +18,8 @@ struct SimulatedGateway {
         var outputTokens = 0
         var durationMs: UInt64 = 10
         var ending = Ending.complete
+        /// When the gateway received it, in simulated microseconds. The node reserves it afterwards.
+        var receivedAt: UInt64 = 0
 
         static let fields: [JSONField<Self>] = [
             .computed("model", { _ in "m" }, .text), .field("agent", \.agent, .text),
@@ -32,8 +34,8 @@ struct SimulatedGateway {
         /// Whether the node has capped the call, as it does under a budget.
         let isCapped: Bool
         let source: Acknowledgement
-        /// When the provider began and ended the call, in simulated microseconds.
-        let began: UInt64, ends: UInt64
+        /// When the gateway received the call, and when the provider began and ended it, in simulated microseconds.
+        let received: UInt64, began: UInt64, ends: UInt64
     }
 
     fileprivate struct Link {
@@ -138,6 +140,7 @@ extension Cluster {
                 return fail("a request reaches its gateway unchanged", String(decoding: bytes, as: UTF8.self))
             }
             gateway.links[node.index]?.calls[attempt] = call
+            gateway.links[node.index]?.calls[attempt]?.receivedAt = now
             var estimate = GatewayFrame.Estimate()
             (estimate.inputTokens, estimate.needsCap) = (call.promptTokens, true)
             estimate.outputTokens = call.outputTokens == 0 ? 0 : SimulatedGateway.cap
@@ -157,7 +160,8 @@ extension Cluster {
                 promptTokens: call.promptTokens, completionTokens: min(call.outputTokens, cap ?? .max))
             let bill = SimulatedGateway.Bill(
                 agent: call.agent, tokens: usage.total, isCapped: cap != nil,
-                source: Acknowledgement(node: node.index, history: node.history, at: now), began: now,
+                source: Acknowledgement(node: node.index, history: node.history, at: now), received: call.receivedAt,
+                began: now,
                 ends: now + call.durationMs * 1_000)
             gateway.add(bill)
             do throws(Violation) { try gateway.onBill(bill) } catch { fail(error.invariant, error.detail) }
