@@ -640,7 +640,8 @@ struct TaskDecider: Sendable {
         claim.writer = cluster.decisionField("", of: claim.node)
         // A revocation concerns only the losing claim, and leaves the winning one running.
         let endsWinning = isRecorded && claim.state != .superseded
-        for case let old? in [endsWinning ? winning : nil, replaced] where old.isGranted {
+        for case let old? in [endsWinning ? winning : nil, replaced]
+        where old.isGranted && !state.record.wasReturned(old) {
             var attempt = TaskAttempt(old)
             switch fate(of: attempt, isWinning: old.node == winning?.node, after: claim, isRecorded: isRecorded) {
             case .continues, .isWithdrawn, .wasRecorded: continue

@@ -19,7 +19,7 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var trace: TraceContext?
     private(set) var checkpoint = JSONValue.null
     private(set) var question: TaskQuestion?
-    /// By node: the token of a claim that did not reach its agent.
+    /// By the node of the agent and that of the claim: the token of a claim that did not reach its agent.
     private(set) var returned: [String: FencingToken] = [:]
     /// The time of the last write, in milliseconds since the Unix epoch.
     private(set) var updatedMs: UInt64 = 0
@@ -104,6 +104,12 @@ package struct TaskRecord: Equatable, Sendable {
         result == nil ? decision.flatMap { [.failed, .expired, .cancelled].contains($0.state) ? $0 : nil } : nil
     }
 
+    /// Whether a claim did not reach its agent. It stays in its field if another coordinator has reopened the task.
+    func wasReturned(_ claim: TaskClaim) -> Bool {
+        // Two sides of a partition may issue the same token.
+        !returned.isEmpty && claim.seat.flatMap { returned["\($0.node)/\(claim.node)"] } == claim.firstToken
+    }
+
     package var hasUsage: Bool { !usage.isEmpty }
 
     /// All attempts, in the order in which they began.
@@ -117,7 +123,7 @@ package struct TaskRecord: Equatable, Sendable {
             attempt.lastToken = max(attempt.lastToken, all[key(attempt.token, attempt.agent)]?.lastToken ?? .lowest)
             all[key(attempt.token, attempt.agent)] = attempt
         }
-        for claim in claims where claim.isGranted {
+        for claim in claims where claim.isGranted && !wasReturned(claim) {
             var attempt = TaskAttempt(claim)
             (attempt.endedMs, attempt.error) = (claim.atMs, "another decision has superseded its claim")
             add(attempt)

@@ -82,7 +82,7 @@ package struct TaskState: Equatable, Sendable {
     /// It is over, or waits for an answer.
     var needsAttention: Bool { status.isFinal || question != nil }
     /// The claim did not reach its agent.
-    var isReturned: Bool { claimed.map { record.returned.values.contains($0.firstToken) } ?? false }
+    var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
     /// The agent that does it, or did it last; nil while it is open.
     var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
     /// Whether the next agent may claim it now.

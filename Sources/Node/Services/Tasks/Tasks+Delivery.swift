@@ -215,7 +215,8 @@ extension Tasks {
 
     /// Notifies the coordinator that a claim has not reached its agent, so that it does not count as an attempt.
     private mutating func giveBack(_ claim: TaskClaim, of state: TaskState, _ tx: inout Transaction) {
-        _ = try? put(TaskField.returned["\(tx.cluster.me)"].set(claim.firstToken), in: state, isLimited: false, &tx)
+        let field = TaskField.returned["\(tx.cluster.me)/\(claim.node)"]
+        _ = try? put(field.set(claim.firstToken), in: state, isLimited: false, &tx)
     }
 
     /// Keeps a long poll open until a majority has had the time to store the claim that was proposed for it.
