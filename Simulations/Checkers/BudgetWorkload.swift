@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -21,7 +22,9 @@ final class BudgetWorkload: Workload {
         var recreations = 0
         /// For each other creation, the number of earlier acknowledgements. They may still be lost later.
         var creations: [Int] = []
-        var billed: [(tokens: Int, period: UInt64, source: Acknowledgement)] = []
+        /// With the member that made each call, and the entries that it had by then.
+        var billed: [(tokens: Int, period: UInt64, source: Acknowledgement, member: ReplicaID, read: VersionVector)] =
+            []
 
         init(agent: String, isDaily: Bool, earlierSetBacks: Int) {
             (self.agent, self.isDaily, self.earlierSetBacks) = (agent, isDaily, earlierSetBacks)
@@ -86,7 +89,9 @@ final class BudgetWorkload: Workload {
         }
         // A call counts for the day of its reservation, which may be on either side of a jump.
         guard let period = period(of: budget), !budget.isDaily || cluster.jumped.at < bill.received else { return }
-        budget.billed.append((bill.tokens, period, bill.source))
+        let node = cluster.nodes[bill.source.node]
+        budget.billed.append((bill.tokens, period, bill.source, node.replica, node.read))
+        budget.billed.removeAll { !cluster.survives($0.source) && cluster.wasWrittenOff($0.read, of: $0.member) }
         countRecreations(of: budget)
         let sum = budget.billed.filter { $0.period == period }.reduce(0) { $0 + $1.tokens }
         guard sum > budget.highest * (1 + budget.recreations + cluster.setBackDisks - budget.earlierSetBacks) else {

@@ -148,6 +148,12 @@ extension Cluster {
             && !nodes.contains { $0.read[ReplicaID(name.replica)] >= name.sequence }
     }
 
+    /// Whether the operator has removed a member with entries that no remaining machine has. That releases its shares,
+    /// including any part whose spending only those entries recorded.
+    func wasWrittenOff(_ read: VersionVector, of member: ReplicaID) -> Bool {
+        operatorState.removed.contains(member) && !nodes.contains { $0.read.covers(read) }
+    }
+
     /// Whether a node may have died with entries that no other node had.
     var hasLostMemory: Bool {
         statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
