@@ -16,6 +16,8 @@ struct DeliveryInvariants {
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
     /// session.
     private var repeats: [SessionID: Set<EntryName>] = [:]
+    /// By observer and ledger index: the time of the first copy of each event that a node has published by itself.
+    private var announcedMs: [SessionID: [Int: UInt64]] = [:]
     /// The log entries for which the accepting node has already sent a response, so that each is counted once.
     private var answered: Set<EntryName> = []
     /// The ledger index of the event in each delivered entry.
@@ -32,7 +34,8 @@ struct DeliveryInvariants {
             "\(observed.key.text) of log \(observed.replica) at node \(session.node), session \(session.id.rawValue)"
         }
         let name = EntryName(replica: observed.replica, sequence: observed.sequence)
-        if place < expiredIDs, observer.place[place] != nil,
+        let isSecondReport = ledger[place].body.isEmpty && isBeyondWindow(observed, place: place, for: observer)
+        if place < expiredIDs || isSecondReport, observer.place[place] != nil,
             observed.sequence > observer.lastSequence[observed.replica] ?? 0
         {
             repeats[observer.id, default: []].insert(name)
@@ -66,6 +69,15 @@ struct DeliveryInvariants {
         session.add(place, observed)
         note(name, of: place)
         return nil
+    }
+
+    /// Whether a node's announcement is ten minutes or more from the first one with its id that this observer has seen. Two
+    /// sides of a partition may report one conflict that far apart, and those are two stored events.
+    private mutating func isBeyondWindow(_ observed: ObservedEvent, place: Int, for observer: Session) -> Bool {
+        let ms = observed.stamp >> 16
+        let firstMs = announcedMs[observer.id]?[place] ?? ms
+        announcedMs[observer.id, default: [:]][place] = firstMs
+        return max(ms, firstMs) - min(ms, firstMs) >= 600_000
     }
 
     /// Records a copy of an event.
