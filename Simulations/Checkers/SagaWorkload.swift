@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -98,8 +99,11 @@ final class SagaWorkload: Workload {
                 }
             }
         }
-        for (request, body) in exchange(&replies, with: []) {
-            if let node = cluster.anyNode(&random) { cluster.send(request, body, to: node) }
+        for (request, body, context) in exchange(&replies, with: []) {
+            guard let node = cluster.anyNode(&random) else { continue }
+            // A node with a short log and no archive keeps an event only for the executions that it has received.
+            let keepsEvents = cluster.options.keptEntries == 0 || cluster.hasArchive(node)
+            if keepsEvents || context.map({ node.read.covers($0) }) ?? true { cluster.send(request, body, to: node) }
         }
         held.removeAll(where: \.isDone)
         for work in held { if let node = cluster.anyNode(&random) { report(work, at: node) } }
@@ -115,7 +119,8 @@ final class SagaWorkload: Workload {
         }
     }
 
-    private var replies: [(Request, String)] = []
+    /// An event has the entries of the node that has shown its wait.
+    private var replies: [(Request, String, context: VersionVector?)] = []
 
     /// Answers the approvals and publishes the events that an execution waits for.
     private func respond(to run: Run, _ response: Response) {
@@ -127,11 +132,12 @@ final class SagaWorkload: Workload {
             }
             switch run.workflow.steps[number].kind {
             case .approval(let isApproved):
-                replies.append((.post("/api/executions/\(run.id)/steps/\(id)/answer"), #"{"approved":\#(isApproved)}"#))
+                replies.append(
+                    (.post("/api/executions/\(run.id)/steps/\(id)/answer"), #"{"approved":\#(isApproved)}"#, nil))
             case .event(comes: true):
                 let signal = #""id":"\#(run.id)-\#(id)","name":"\#(RandomWorkflow.signalName)""#
-                replies.append(
-                    (.post("/api/executions?wait_ms=0"), #"{\#(signal),"steps":[{"id":"s","wait":{"for_ms":1}}]}"#))
+                let body = #"{\#(signal),"steps":[{"id":"s","wait":{"for_ms":1}}]}"#
+                replies.append((.post("/api/executions?wait_ms=0"), body, cluster.nodes[response.source.node].read))
             default: break
             }
         }
