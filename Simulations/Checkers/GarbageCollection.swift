@@ -131,9 +131,9 @@ extension Cluster {
     /// Checks that no node believes a peer to have applied more of a log than it has. Logs that are no longer in the
     /// peer's version vector are skipped.
     func checkPeerProgress() throws(Violation) {
-        // Exempt the nodes that may have started from an old copy of their disk: they have fewer entries than they had
-        // reported to their peers.
-        let setBack = Set(nodes.filter { startedImages && $0.diskDamage.wasEverDamaged }.map(\.replica.description))
+        // Exempt the nodes that may have started from an old copy of their disk, or without its newest file: they have
+        // fewer entries than they had reported to their peers.
+        let setBack = Set(nodes.filter { setBackDisks > 0 && $0.diskDamage.wasEverDamaged }.map(\.replica.description))
         var seen: [String: (node: Int, read: [String: JSON])] = [:]
         var reported: [(node: Int, memberViews: [MemberView])] = []
         for node in running where !node.isPaused {
