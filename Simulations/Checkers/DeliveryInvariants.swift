@@ -14,8 +14,8 @@ struct DeliveryInvariants {
     /// their ids, so a second copy of one may be delivered.
     var expiredIDs = 0
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
-    /// session.
-    private var repeats: [SessionID: Set<EntryName>] = [:]
+    /// session. Each is a stored event of its own, so it has the sessions that have received it.
+    private var repeats: [SessionID: [EntryName: Set<SessionID>]] = [:]
     /// By observer and ledger index: the time of the first copy of each event that a node has published by itself.
     private var announcedMs: [SessionID: [Int: UInt64]] = [:]
     /// The log entries for which the accepting node has already sent a response, so that each is counted once.
@@ -36,11 +36,13 @@ struct DeliveryInvariants {
         let name = EntryName(replica: observed.replica, sequence: observed.sequence)
         let isSecondReport = ledger[place].body.isEmpty && isBeyondWindow(observed, place: place, for: observer)
         if place < expiredIDs || isSecondReport, observer.place[place] != nil,
-            observed.sequence > observer.lastSequence[observed.replica] ?? 0
+            observed.sequence > observer.lastSequence[observed.replica] ?? 0, repeats[observer.id]?[name] == nil
         {
-            repeats[observer.id, default: []].insert(name)
+            repeats[observer.id, default: [:]][name] = []
         }
-        if repeats[observer.id]?.contains(name) ?? false { return nil }
+        if let isFirst = repeats[observer.id]?[name]?.insert(session.id).inserted {
+            return isFirst ? nil : Violation("no subscriber sees an event twice", "a second copy, \(here())")
+        }
         if session.place[place] != nil { return Violation("no subscriber sees an event twice", here()) }
         if let last = session.lastSequence[observed.replica], observed.sequence <= last {
             return Violation(
