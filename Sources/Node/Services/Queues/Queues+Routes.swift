@@ -224,7 +224,7 @@ private struct GroupView: JSONView {
         ]
     }
 
-    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int, dropped: Int, archivedBytes: Int
+    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int, hasMore: Bool, dropped: Int, archivedBytes: Int
     var sessions: [Consumer]?, logs: [Progress]?
 
     static let schemaName: String? = "Group"
@@ -235,9 +235,7 @@ private struct GroupView: JSONView {
         .computed("open", \.open, .count, "Events in the whole cluster that are delivered and not acknowledged."),
         .computed("in_flight", \.group.decider.inFlight, .count),
         .computed("pending", { $0.group.decider.items.count - $0.group.decider.inFlight }, .count),
-        .computed(
-            "has_more", { $0.group.backlog != nil || $0.group.paging != nil }, .bool,
-            "More events may wait in the log or in the archive."),
+        .computed("has_more", \.hasMore, .bool, "More events may wait in the log or in the archive."),
         .computed(
             "archived_bytes", \.archivedBytes, .count, "The size of the unfinished events in this node's archive."),
         // Exclude assignments that the consumer's node rejected, since they never reached a client.
@@ -258,6 +256,12 @@ private struct GroupView: JSONView {
         let known = decider.knownLogs.filter { decider.mine[$0] != nil || decider.others[$0] != nil }
         (self.name, self.group, createdMs) = (name, group, group.created.map { tx.wallMs(of: $0) })
         open = known.reduce(0) { $0 + decider.joined($1).open.count }
+        // No node scans a log without a coordinator, for example while all nodes are in safe mode.
+        let hasUnscannedLog = tx.events.nonEmptyLogs.contains { log in
+            decider.coordinator(ofLog: log) == nil
+                && tx.events.head(of: log) >= decider.joined(log).next(from: decider.first(of: log))
+        }
+        hasMore = group.backlog != nil || group.paging != nil || hasUnscannedLog
         dropped = Queues.dropped(in: name, tx)
         archivedBytes = tx.retention.heldBytes[name]?.values.reduce(0, +) ?? 0
         guard isDetailed else { return }
