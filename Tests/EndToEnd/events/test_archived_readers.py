@@ -1,7 +1,10 @@
 """Readers other than event lists find their events in the archive too. See docs/reference/retention.md#the-archive."""
 
+import uuid
+
 import pytest
 
+from support.access import Guarded, fetch
 from support.agents import Worker
 from support.cluster import Cluster, poll
 from support.history import MIB, PATIENCE_S, SMALL_LOG, flood
@@ -98,6 +101,55 @@ def test_unread_counts_include_archived_messages(node):
         "agent_id": "bob", "unread": 61, "chats": [{"chat_id": "busy", "unread": 60}, {"chat_id": "quiet", "unread": 1}]}
     assert call(node, "POST", f"/api/chats/busy/messages/{sent[4]}/read", None, "bob")["unread"] == 55
     assert call(node, "PUT", "/api/agents/bob/attention/busy", {}, "bob")["attention_queue"][0]["unread"] == 55
+
+
+def test_an_unread_count_that_the_limit_has_cut_says_so(node):
+    def say(chat: str):
+        call(node, "POST", f"/api/chats/{chat}/messages", {"content": "x" * 60_000}, "ada")
+
+    call(node, "PUT", "/api/agents/cy", {})
+    for chat in "early", "long":
+        call(node, "POST", "/api/chats", {"id": chat, "chat_type": "group", "created_by": "ada", "participants": ["cy"]})
+    say("early")
+    for _ in range(150):
+        say("long")
+    overflow_reserve(node)
+    early, long = call(node, "GET", "/api/agents/cy/unread", None, "cy")["chats"]
+    assert early == {"chat_id": "early", "unread": 0, "has_more": True}
+    assert long["has_more"] and 0 < long["unread"] < 150, long
+
+
+def test_a_log_line_is_repeated_after_it_was_archived(node):
+    line = {"id": str(uuid.uuid4()), "agent_id": "ada", "level": "info", "message": "paid"}
+    assert node.request("POST", "/api/logs", json=line).status_code == 201
+    for _ in range(200):
+        call(node, "POST", "/api/logs", {"agent_id": "ada", "level": "info", "message": "x " * 2_000})
+    overflow_reserve(node)
+    assert node.request("POST", "/api/logs", json=line).status_code == 200
+    assert node.request("POST", "/api/logs", json=line | {"message": "refunded"}).status_code == 409
+
+
+def test_only_its_sender_gets_the_reply_to_an_archived_request(tmp_path):
+    cluster = Guarded(tmp_path, extra=SMALL_LOG, durable=True).start()
+    try:
+        node = cluster[0]
+        ada, eve = (cluster.token(name, "--can", f"act agent {name},write topic ask") for name in ("ada", "eve"))
+        name = str(uuid.uuid4())
+        request = {"id": name, "topic": "ask", "type": "t", "source": "ada", "data": {"order": 7}}
+
+        def ask(token, **changes) -> tuple[int, str]:
+            return fetch(node, "POST", "/api/request", token, {"timeout_ms": 50}, request | changes)
+
+        assert ask(ada)[0] == 504
+        node.emit({"topic": f"hypha.replies.{name}", "type": "t", "source": "bob", "correlation_id": name, "data": "shipped"})
+        flood(*cluster.nodes)
+        status, text = ask(ada)
+        assert status == 200 and "shipped" in text, text
+        for token, changes in (ada, {"data": {"order": 8}}), (eve, {"source": "eve"}), (eve, {}):
+            status, text = ask(token, **changes)
+            assert status in (403, 409) and "shipped" not in text, text
+    finally:
+        cluster.stop()
 
 
 def test_the_history_of_direct_messages_includes_archived_ones(node):

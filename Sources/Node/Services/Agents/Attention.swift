@@ -116,7 +116,7 @@ package struct Attention: Service {
         Int]
     {
         let dialogues = if let ids { ids } else { try AttentionQueue(of: agent, tx).dialogues.map(\.id) }
-        return try tx.with(Chats.self) { try $0.unreadCounts(of: agent, in: dialogues, $1) }
+        return try tx.with(Chats.self) { try $0.unreadCounts(of: agent, in: dialogues, $1) }.mapValues(\.messages)
     }
 
     /// Renders an agent's attention queue. With `showsFocus`, the response has the focused dialogue and its saved state

@@ -22,12 +22,23 @@ struct ReadMark: JSONRecord {
     ]
 }
 
+/// A number of unread messages.
+package struct UnreadCount: Sendable {
+    package var messages = 0
+    /// Whether the search of the archive has stopped at its limit before the reader's mark, so that more may be unread.
+    var hasMore = false
+}
+
 struct UnreadInChat: JSONView {
-    let chat: Name, agent: Name?, count: Int
+    let chat: Name, agent: Name?, count: UnreadCount
 
     static let fields: [JSONField<Self>] = [
         .computed("chat_id", \.chat, .anyName), .computed("agent_id", \.agent, .optional(.anyName)).omittingNull,
-        .computed("unread", \.count, .count),
+        .computed("unread", \.count.messages, .count),
+        .computed(
+            "has_more", { $0.count.hasMore ? true : nil }, .optional(.bool),
+            "Present if older archived messages were not counted, so that `unread` is a lower bound."
+        ).omittingNull,
     ]
 }
 
@@ -37,7 +48,8 @@ struct Unread: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .required("agent_id", \.agent, .anyName, "The agent's id."),
-        .computed("unread", { $0.chats.reduce(0) { $0 + $1.count } }, .count), .computed("chats", \.chats, .record),
+        .computed("unread", { $0.chats.reduce(0) { $0 + $1.count.messages } }, .count),
+        .computed("chats", \.chats, .record),
     ]
 }
 
@@ -217,7 +229,8 @@ extension Chats {
                 chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
         }
         index[chat].readReceipts(id, tx)
-        let count = index[chat].unread(reader.participant, tx.events) + archived[chat, default: 0]
+        var count = archived[chat] ?? UnreadCount()
+        count.messages += index[chat].unread(reader.participant, tx.events)
         return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)
     }
 
@@ -235,16 +248,18 @@ extension Chats {
     /// wait for the archive, so call it before any write.
     package mutating func unreadCounts(
         of agent: Name, in ids: [Name], _ tx: borrowing Transaction
-    ) throws(NodeError) -> [Name: Int] {
+    ) throws(NodeError) -> [Name: UnreadCount] {
         refresh(tx)
         var readers: [Int: Int] = [:]
         for id in ids where tx.may(.read, .chat, id) {
             if let chat = index.chat(id) { readers[chat] = index[chat].member(agent)?.participant }
         }
         let archived = try archivedUnread(of: readers, tx)
-        var counts: [Name: Int] = [:]
+        var counts: [Name: UnreadCount] = [:]
         for (chat, reader) in readers {
-            counts[index.id(of: chat)] = index[chat].unread(reader, tx.events) + archived[chat, default: 0]
+            var count = archived[chat] ?? UnreadCount()
+            count.messages += index[chat].unread(reader, tx.events)
+            counts[index.id(of: chat)] = count
         }
         return counts
     }
@@ -256,7 +271,7 @@ extension Chats {
     /// participant for each chat.
     private mutating func archivedUnread(
         of readers: [Int: Int], after time: UInt64 = 0, _ tx: borrowing Transaction
-    ) throws(NodeError) -> [Int: Int] {
+    ) throws(NodeError) -> [Int: UnreadCount] {
         var wanted: [[UInt8]: ClosedRange<UInt64>] = [:]
         for (chat, reader) in readers.sorted(by: { $0.key < $1.key }) {
             index[chat].readReceipts(index.id(of: chat), tx)
@@ -269,12 +284,16 @@ extension Chats {
         let page = try tx.archived(
             ArchiveQuery(.addresses(.chat, wanted), before: nil, most: Self.maximumArchivedUnread))
         tx.meter.charge(steps: 8 * page.events.count)
-        var counts: [Int: Int] = [:]
+        var counts: [Int: UnreadCount] = [:]
+        for chat in readers.keys {
+            guard let end = page.next, let times = wanted[index.id(of: chat).canonical] else { continue }
+            counts[chat] = UnreadCount(hasMore: times.lowerBound <= end.time)
+        }
         for event in page.events {
             guard let (chat, entry) = index.find(event), let reader = readers[chat], entry.sender != UInt32(reader),
                 !entry.isPrivate || entry.receiver == reader, !index[chat].isAfterRemoval(entry)
             else { continue }
-            counts[chat, default: 0] += 1
+            counts[chat, default: UnreadCount()].messages += 1
         }
         return counts
     }

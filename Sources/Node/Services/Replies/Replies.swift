@@ -112,8 +112,9 @@ package struct Replies: Service {
             type: name("response_event"), timeoutMs: options.timeoutMs)
         if !tx.caller.isOperator {
             do { try tx.events.checkMayRead(all: Filter(scope: nil, topic: request.topic.text)) } catch {
-                guard request.topic == Self.ownTopic(id), !Self.isTopicUsed(request, tx) else { throw error }
+                guard request.topic == Self.ownTopic(id) else { throw error }
                 request.hasOwnTopic = true
+                if try Self.isTopicUsed(request, by: event, tx) { throw error }
             }
         }
         // Publish the request. Status 200 means that an event with this id already existed, so the client is retrying
@@ -143,29 +144,50 @@ package struct Replies: Service {
     /// Whether an earlier event already uses this request's reply topic and correlation id.
     ///
     /// The reply topic is derived from the request id, which the client chooses. Without this check, a client could
-    /// reuse another client's id and read its reply.
-    private static func isTopicUsed(_ request: Pending, _ tx: borrowing Transaction) -> Bool {
+    /// reuse another client's id and read its reply. It throws to wait for the archive.
+    private static func isTopicUsed(
+        _ request: Pending, by event: JSONValue, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Bool {
         var since: HybridTimestamp?
         if let position = tx.events.position(of: request.id) {
-            // Retention has dropped the earlier request with this id, so a retry cannot be distinguished from another
-            // client's request. Assume that the topic is in use.
-            guard tx.events.holds(position) else { return true }
-            since = tx.events.stamp(at: position)
+            let asked = tx.events.stamp(at: position)
+            // Publishing compares a retry in full only with a request that is in memory.
+            if !tx.events.holds(position), try !repeatsArchived(request, event, at: asked, tx) { return true }
+            since = asked
         }
-        let wanted = request.topic.canonical
         for position in tx.events.index.candidates(trace: request.correlation.canonical.span.bytes) {
             if let since, tx.events.stamp(at: position) >= since { continue }
             // If the search cannot finish, assume that the topic is in use.
             guard !tx.meter.isExhausted else { return true }
-            let isMatch: Bool? = tx.events.read(at: position, for: .node) { json in
-                guard let view = EventView(json), view.id != request.id,
-                    let fields = try? BusFields(json, isStored: true)
-                else { return false }
-                if json.extracting(view.address).isEqual(to: wanted) { return true }
-                guard let topic = fields[.responseTopic], topic.kind == .string else { return false }
-                return JSONText.canonical(topic, json) == wanted
+            if usesTopic(of: request, FoundEvent(at: position, tx.events), tx) { return true }
+        }
+        return false
+    }
+
+    /// Whether an event other than the request was published on its reply topic, or names that as its own reply topic.
+    private static func usesTopic(of request: Pending, _ event: FoundEvent, _ tx: borrowing Transaction) -> Bool {
+        let wanted = request.topic.canonical
+        return tx.events.read(event, for: .node) { json -> Bool? in
+            guard let view = EventView(json), view.id != request.id, let fields = try? BusFields(json, isStored: true)
+            else { return false }
+            if json.extracting(view.address).isEqual(to: wanted) { return true }
+            guard let topic = fields[.responseTopic], topic.kind == .string else { return false }
+            return JSONText.canonical(topic, json) == wanted
+        } ?? false
+    }
+
+    /// Whether the archive has this very request, and no earlier event that uses its reply topic. Without that evidence, a
+    /// retry cannot be distinguished from another client's request.
+    private static func repeatsArchived(
+        _ request: Pending, _ event: JSONValue, at asked: HybridTimestamp, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Bool {
+        for archived in try archivedEvents(of: request, at: asked, tx) {
+            guard archived.stamp == asked else {
+                if usesTopic(of: request, FoundEvent(archived), tx) { return false }
+                continue
             }
-            if isMatch == true { return true }
+            guard let stored = tx.events.read(FoundEvent(archived), for: .node, tx.meter.parse) else { return false }
+            return ["topic", "type", "source", "data"].allSatisfy { (stored[$0] ?? .null).means(event[$0] ?? .null) }
         }
         return false
     }
@@ -212,8 +234,8 @@ package struct Replies: Service {
         guard let asked = tx.events.position(of: request.id).map({ tx.events.stamp(at: $0) }),
             tx.mayHaveArchived(from: asked.time)
         else { return nil }
-        let query = ArchiveQuery(.correlation(request.correlation.canonical), after: asked, most: archivedCandidates)
-        for event in try tx.archived(query).events where event.view.kind == .bus && event.view.id != request.id {
+        for event in try archivedEvents(of: request, at: asked, tx)
+        where event.stamp > asked && event.view.kind == .bus && event.view.id != request.id {
             let answer = tx.events.read(FoundEvent(event), for: request.hasOwnTopic ? .node : tx.caller) {
                 json -> Answer? in
                 keys(of: event.view, json).contains(request.key) ? .ok(Encoded(bytes: json.array)) : nil
@@ -221,6 +243,16 @@ package struct Replies: Service {
             if let answer { return answer }
         }
         return nil
+    }
+
+    /// The archived events with a request's correlation id, oldest first. If the request has its own reply topic, they include
+    /// the request and earlier events, so that one search serves both `repeatsArchived` and `archivedAnswer`.
+    private static func archivedEvents(
+        of request: Pending, at asked: HybridTimestamp, _ tx: borrowing Transaction
+    ) throws(NodeError) -> [ArchivedEvent] {
+        let start = request.hasOwnTopic ? HybridTimestamp(time: 0, replica: asked.replica) : asked
+        let query = ArchiveQuery(.correlation(request.correlation.canonical), after: start, most: archivedCandidates)
+        return try tx.archived(query).events
     }
 
     /// The most archived events with a request's correlation id that are examined for its reply.

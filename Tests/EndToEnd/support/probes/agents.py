@@ -104,6 +104,10 @@ def chats_of_one_agent(t):
     assert [t.exchange(DELETE("/api/agents/ada")).status for _ in range(3)] == [503, 503, 204]
 
 
+probe.unreachable("It needs an archive; events/test_archived_readers.py reaches it.",
+                  "archived messages in the unread counts of one request")
+
+
 @probe("members of a chat", slow=True)
 def chat_members(t):
     introduce_all(t, 10_000)
