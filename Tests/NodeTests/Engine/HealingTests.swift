@@ -144,6 +144,26 @@ import Testing
             world.nodes[1].engine.partitions.counters.reports + world.nodes[2].engine.partitions.counters.reports >= 1)
     }
 
+    @Test("Another node's report replaces only the conflicts that it lists", arguments: 0...2)
+    func overlappingReports(listedCount: Int) {
+        let (me, peer) = (ReplicaID(1), ReplicaID(2))
+        var tracker = PartitionTracker()
+        for state in [MemberState.dead, .alive] {
+            let member = Member(
+                replica: peer, name: "peer", gossip: Address(ipv4: 0x0a00_0002, port: 7946),
+                incarnation: Incarnation(epoch: 1), state: state)
+            tracker.follow([member], me: me, nowMs: 0, now: Instant(milliseconds: 0), known: VersionVector()) { _ in
+                VersionVector()
+            }
+        }
+        let found = ["a", "b"].map {
+            Conflict(kind: .overwrittenField, subject: "context/global", detail: $0, kept: "1", lost: "2")
+        }
+        for conflict in found { tracker.note(conflict) }
+        tracker.reported([me, peer], listing: found.prefix(listedCount).compactMap { Conflict(json: $0.json) })
+        #expect(tracker.takeReport()?.conflicts == (listedCount == 2 ? nil : Array(found[listedCount...])))
+    }
+
     @Test("Clients cannot publish on system topics, assigned or not")
     func reserved() {
         var world = NodeWorld()

@@ -52,6 +52,13 @@ package struct Conflict: Equatable, Sendable {
         (self.kind, self.subject, self.detail, self.kept, self.lost) = (kind, subject, detail, kept, lost)
     }
 
+    /// Reads the output of `json`.
+    init?(json: JSONValue) {
+        guard let kind = json["kind"]?.string.flatMap(Kind.init(rawValue:)) else { return nil }
+        func text(_ field: String) -> String { json[field]?.string ?? "" }
+        self.init(kind: kind, subject: text("subject"), detail: text("detail"), kept: text("kept"), lost: text("lost"))
+    }
+
     var json: JSONValue {
         .object([
             ("kind", .string(kind.rawValue)), ("subject", .string(subject)), ("detail", .string(detail)),

@@ -164,7 +164,7 @@ extension Engine {
         }
     }
 
-    /// Cancels this node's pending conflict report if the event is another node's report of the same partition.
+    /// Compares this node's pending conflict report with the event, if that is another node's report.
     mutating func noteHealed(_ position: Int, _ view: EventView) {
         let event = readEvent(at: position) { json -> JSONValue? in
             guard json.extracting(view.typeText).isEqual(to: Array("cluster.healed".utf8)),
@@ -177,6 +177,7 @@ extension Engine {
         for member in sides.flatMap({ $0.elements ?? [] }) {
             if let text = member["replica"]?.string, let replica = ReplicaID(text: text) { members.insert(replica) }
         }
-        partitions.reported(members)
+        let listed = (event?["data"]?["conflicts"]?.elements ?? []).compactMap(Conflict.init(json:))
+        partitions.reported(members, listing: listed)
     }
 }

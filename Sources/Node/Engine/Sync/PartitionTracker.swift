@@ -32,6 +32,10 @@ struct PartitionTracker: Sendable {
         let kind: Conflict.Kind
         let subject: [UInt8]
         let detail: [UInt8]
+
+        init(_ conflict: Conflict) {
+            (kind, subject, detail) = (conflict.kind, Array(conflict.subject.utf8), Array(conflict.detail.utf8))
+        }
     }
 
     private(set) var separations: [ReplicaID: Separation] = [:]
@@ -107,7 +111,7 @@ struct PartitionTracker: Sendable {
 
     /// Records a conflict. It replaces an earlier one with the same kind, subject and detail.
     mutating func note(_ conflict: Conflict) {
-        let key = Key(kind: conflict.kind, subject: Array(conflict.subject.utf8), detail: Array(conflict.detail.utf8))
+        let key = Key(conflict)
         if let place = places[key] {
             conflicts[place] = conflict
             return
@@ -135,11 +139,18 @@ struct PartitionTracker: Sendable {
     /// Restarts the delay, because more conflicts may still be found.
     mutating func postpone() { due = nil }
 
-    /// Drops this node's report if a published one, which lists `members`, covers all returned members.
-    mutating func reported(_ members: Set<ReplicaID>) {
+    /// Drops this node's report if a published one, which lists `members`, covers all returned members and all conflicts.
+    ///
+    /// After a short partition, the nodes may have declared different members dead. The other node has then not examined
+    /// the same writes, so this one still reports the conflicts that are missing from `listed`.
+    mutating func reported(_ members: Set<ReplicaID>, listing listed: [Conflict]) {
         let told = returned
         guard !told.isEmpty, told.allSatisfy(members.contains) else { return }
-        finish(told)
+        let known = Set(listed.map(Key.init))
+        conflicts.removeAll { known.contains(Key($0)) }
+        // A full report has only counted its further conflicts, which may be these.
+        guard !conflicts.isEmpty, listed.count < Self.maximumConflicts else { return finish(told) }
+        places = Dictionary(uniqueKeysWithValues: conflicts.enumerated().map { (Key($1), $0) })
     }
 
     /// Stops tracking the returned members and returns the report; nil if there is nothing to report.
