@@ -95,6 +95,7 @@ extension Cluster {
             settings.replication.retention = ReplicatedLog.Retention(bytes: 4 << 20, entries: options.keptEntries)
             settings.replication.retention.entries = node.keptEntries ?? options.keptEntries
             settings.replication.retention.memoryMs = options.memoryMs
+            if let count = node.rememberedEntries { settings.replication.retention.remembered = count }
         }
         node.secrets = secrets(of: node)
         settings.secrets = node.secrets

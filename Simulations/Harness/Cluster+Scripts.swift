@@ -101,8 +101,8 @@ extension Cluster {
     }
 
     /// Creates the queue group, and leaves it without a consumer.
-    func createGroup() throws(Violation) {
-        let consumer = openConsumer(at: 0)
+    func createGroup(at node: Int = 0) throws(Violation) {
+        let consumer = openConsumer(at: node)
         try run(milliseconds: 100)
         closeSocket(consumer)
         try run(milliseconds: 1_000)

@@ -105,6 +105,8 @@ final class Node {
     var archiveRunner = ArchiveRunner()
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
+    /// The number of evicted entries whose ids this node remembers, if it differs from the default.
+    var rememberedEntries: Int?
     /// Whether this node runs with `--history-bytes 0`, whatever `Options.archiveBytes` is.
     var isArchiveDisabled = false
     /// Increases whenever the machine loses state: at each start of an in-memory node, and when a disk is damaged.

@@ -118,6 +118,52 @@ struct LateGroupOfEndedLog: Scenario {
     }
 }
 
+/// A node stops in order, starts again behind a partition, and creates a group there. Its peers still list it as having left,
+/// while an older group finishes their jobs and the log of those jobs leaves the memory.
+struct LateGroupOfLeaver: Scenario {
+    static let name = "late-group-of-leaver"
+    static let invariant = "A queue group gets the jobs that were archived while its node was believed to have left."
+
+    func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func finishInOlderGroup() throws(Violation) {
+            let consumer = cluster.openSocket(
+                at: 0, #"{"type":"subscribe","group":"older","filter":{"topic":"tasks.>"}}"#)
+            for _ in 0..<30 {
+                try cluster.run(milliseconds: 100)
+                for job in consumer.takeJobs() {
+                    cluster.send(#"{"type":"ack","group":"older","id":"\#(job.id)"}"#, from: consumer)
+                }
+            }
+            cluster.closeSocket(consumer)
+        }
+        // While a member is away, only this limit frees a log.
+        cluster.nodes[0].rememberedEntries = 100
+        try cluster.startTogether()
+        try finishInOlderGroup()
+        cluster.leave(2)
+        try cluster.run(milliseconds: 10_000)
+        cluster.cut(Cut.between([2], [0, 1]))
+        cluster.start(2)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.createGroup(at: 2)
+        let log = cluster.nodes[0].core!.engine.cluster.log.me
+        var jobs = try cluster.publishEvictedJobs(10, at: 0)
+        try finishInOlderGroup()
+        try cluster.restartNow(0)
+        for _ in 0..<3 {
+            try cluster.run(milliseconds: 20_000)
+            try cluster.publishEvictedJobs(0, at: 0)
+        }
+        try check(cluster, "the log has left the memory") { $0.nodes[0].core!.engine.cluster.log.isFreed(log) }
+        jobs += try cluster.publishEvictedJobs(1, at: 0)
+        try finishInOlderGroup()
+        try cluster.healAndConverge()
+        try cluster.drainJobs(jobs, by: cluster.openConsumer(at: 2), Self.invariant)
+    }
+}
+
 /// Two cut-off nodes without archives get jobs before their group. One evicts them, and the other still has them when the group
 /// arrives. The consumer is at the first.
 struct LateGroupConsumer: Scenario {

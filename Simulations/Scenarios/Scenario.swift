@@ -113,7 +113,7 @@ enum Scenarios {
                 PinnedBacklog.self, DurablePinnedBacklog.self, SpilledBacklog.self, RetentionPowerCuts.self,
                 ArchiveRepair.self, ErasedEverywhere.self, BacklogWithoutArchive.self, BacklogWithoutHistory.self,
                 LateGroup.self, LateGroupTakeover.self, LateGroupConsumer.self, ArchivedWait.self, ReusedEventID.self,
-                WaitWithoutArchive.self, EvictedOriginal.self, LateGroupOfEndedLog.self,
+                WaitWithoutArchive.self, EvictedOriginal.self, LateGroupOfEndedLog.self, LateGroupOfLeaver.self,
             ]),
         Group(
             "Tasks, leases and coordinators",

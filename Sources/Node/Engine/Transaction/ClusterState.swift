@@ -64,6 +64,10 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left && !isRemoved($0.replica) }
     }
 
+    /// Whether all members of the roster are alive. Unlike `isMemberMissing`, it also considers members that have left with
+    /// their disk, or have been dead for longer than `--forget-after`. Those may be running behind a partition.
+    package var isWholeRosterAlive: Bool { !isMemberMissing && engine.awayMembers.isEmpty }
+
     /// The other nodes on the roster that have a disk, including absent ones, in order.
     package var durablePeers: [ReplicaID] {
         engine.cluster.roster.members.filter { $0.isDurable && $0.replica != me }.map(\.replica).sorted()

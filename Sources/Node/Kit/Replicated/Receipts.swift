@@ -30,7 +30,7 @@ package struct Receipts {
     /// of these receipts.
     package func expire(_ tx: inout Transaction) -> (logs: [ReplicaID], changes: [DocumentMap.Change]) {
         // The other side of a partition may have a new queue group that needs these logs.
-        guard tx.events.hasFreedLogs, !tx.cluster.isMemberMissing else { return ([], []) }
+        guard tx.events.hasFreedLogs, tx.cluster.isWholeRosterAlive else { return ([], []) }
         let receipts = NodeFields(in: document, prefix: prefix).named(tx) { tx.events.isFreed($0) }
         let logs = Set(receipts.map(\.id)).sorted()
         let declarations = logs.filter { !Self.isExpired($0, tx.events.head(of: $0), tx) }.map { log in
