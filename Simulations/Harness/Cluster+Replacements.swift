@@ -102,6 +102,8 @@ extension Cluster {
         (node.unmounted, node.disk, node.history, node.standing) = (nil, saved.disk, saved.history, saved.standing)
         (node.clusterID, node.secrets, node.readAtEnd) = (saved.clusterID, saved.secrets, saved.read)
         node.lastObserver = saved.lastObserver
+        // The end of a fault does not reach a disk that is not mounted.
+        calm(node)
         start(node.index)
     }
 
