@@ -37,6 +37,8 @@ struct ArchiveClient: Sendable {
     var contents: ArchiveContents?
     /// The log's entries before this position are in the archive.
     var storedThrough = 0
+    /// Peers that copy history have requested entries before this position, so those are stored ahead of their eviction.
+    var requestedThrough = 0
     /// Dropped events that may still be in the files. The next store removes them, before the log can evict the record of their drop.
     var dropped = EntrySet()
     var jobs: [UInt64: Purpose] = [:]
@@ -123,7 +125,8 @@ extension Engine {
             submit(.maintain(scrubs: scrubDue.map { $0 <= now } ?? false), for: .maintain, &reaction)
         }
         if let due = history.archive?.storeDue, due <= now { history.archive?.storeDue = nil }
-        let needed = max(cluster.log.overdueBlock?.upperBound ?? 0, cluster.log.unorderedEnd)
+        let requested = history.archive?.requestedThrough ?? 0
+        let needed = max(cluster.log.overdueBlock?.upperBound ?? 0, cluster.log.unorderedEnd, requested)
         if needed > history.archive?.storedThrough ?? 0 { storeEntries(through: needed, &reaction) }
         if let due = history.archive?.copying.due, due <= now { advanceCopying(&reaction) }
     }

@@ -122,6 +122,7 @@ extension Engine {
             guard history.archive?.acceptsReads == true else {
                 return sendHistory(history.archive == nil ? .lastPage : .busy, request, to: peer, &reaction)
             }
+            archiveEarly(entries)
             submit(.copy(entries), for: .copy(for: peer, request: request), &reaction)
             return
         }
@@ -144,14 +145,31 @@ extension Engine {
             for: .storeCopy(entries: new.count), &reaction)
     }
 
+    /// Has the archive store those of the entries that are only in memory. A peer lacks such entries if its snapshot came from
+    /// a node without an archive, which had evicted them sooner than this one.
+    private mutating func archiveEarly(_ entries: EntrySet) {
+        guard let archive = history.archive else { return }
+        let log = cluster.log
+        let positions = entries.subtracting(archive.contents?.covered ?? EntrySet()).list.compactMap { range -> Int? in
+            let last = min(range.to, log.head(of: range.replica))
+            guard last >= range.from, let slot = log.knownSlot(of: range.replica) else { return nil }
+            return log.position(slot: slot, sequence: last)
+        }
+        guard let last = positions.max() else { return }
+        history.archive?.requestedThrough = max(archive.requestedThrough, last + 1)
+    }
+
     mutating func sendCopy(
         _ outcome: ArchiveResult.Outcome, to peer: ReplicaID, request: UInt64, _ reaction: inout Reaction
     ) {
         guard case .copied(let entries, let dropped, let events, let hasMore) = outcome else {
             return sendHistory(.busy, request, to: peer, &reaction)
         }
+        let awaitsStore = history.archive.map { $0.requestedThrough > $0.storedThrough } ?? false
+        guard !awaitsStore || !entries.isEmpty else { return sendHistory(.busy, request, to: peer, &reaction) }
         sendHistory(
-            hasMore ? .page : .lastPage, request, entries, dropped: dropped, events: events, to: peer, &reaction)
+            hasMore || awaitsStore ? .page : .lastPage, request, entries, dropped: dropped, events: events, to: peer,
+            &reaction)
     }
 
     /// Continues after a page was stored. `entries` is nil if that has failed.
