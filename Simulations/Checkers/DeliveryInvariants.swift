@@ -16,8 +16,6 @@ struct DeliveryInvariants {
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
     /// session. Each is a stored event of its own, so it has the sessions that have received it.
     private var repeats: [SessionID: [EntryName: Set<SessionID>]] = [:]
-    /// By observer and ledger index: the time of the first copy of each event that a node has published by itself.
-    private var announcedMs: [SessionID: [Int: UInt64]] = [:]
     /// The log entries for which the accepting node has already sent a response, so that each is counted once.
     private var answered: Set<EntryName> = []
     /// The ledger index of the event in each delivered entry.
@@ -75,10 +73,9 @@ struct DeliveryInvariants {
 
     /// Whether a node's announcement is ten minutes or more from the first one with its id that this observer has seen. Two
     /// sides of a partition may report one conflict that far apart, and those are two stored events.
-    private mutating func isBeyondWindow(_ observed: ObservedEvent, place: Int, for observer: Session) -> Bool {
-        let ms = observed.stamp >> 16
-        let firstMs = announcedMs[observer.id]?[place] ?? ms
-        announcedMs[observer.id, default: [:]][place] = firstMs
+    private func isBeyondWindow(_ observed: ObservedEvent, place: Int, for observer: Session) -> Bool {
+        guard let first = observer.firstStamp[place] else { return false }
+        let (ms, firstMs) = (observed.stamp >> 16, first >> 16)
         return max(ms, firstMs) - min(ms, firstMs) >= 600_000
     }
 

@@ -250,6 +250,8 @@ final class Session {
     var shown: [Int] = []
     /// The position of each event in `shown`, by ledger index.
     var place: [Int: Int] = [:]
+    /// The stamp of the first copy that was received or recovered of each event, by ledger index.
+    private(set) var firstStamp: [Int: UInt64] = [:]
     /// The highest sequence number received from each log.
     var lastSequence: [UInt64: UInt64] = [:]
     /// An order-independent hash of the received events.
@@ -291,6 +293,7 @@ final class Session {
     func add(_ place: Int, _ observed: ObservedEvent) {
         self.place[place] = shown.count
         shown.append(place)
+        firstStamp[place] = observed.stamp
         lastSequence[observed.replica] = max(lastSequence[observed.replica] ?? 0, observed.sequence)
         fingerprint ^= Session.mixed(UInt64(place))
         youngest = max(youngest, observed.stamp)
@@ -306,7 +309,7 @@ final class Session {
     func recover(_ recovered: [(place: Int, observed: ObservedEvent)], after previous: Session?) {
         if let previous {
             (shown, place, fingerprint) = (previous.shown, previous.place, previous.fingerprint)
-            (lastSequence, youngest) = (previous.lastSequence, previous.youngest)
+            (lastSequence, youngest, firstStamp) = (previous.lastSequence, previous.youngest, previous.firstStamp)
             (verified, unordered) = (previous.verified, previous.unordered)
         }
         for (place, observed) in recovered where self.place[place] == nil {

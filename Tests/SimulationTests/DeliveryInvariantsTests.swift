@@ -45,6 +45,21 @@ struct DeliveryInvariantsTests {
         #expect(fixture.show(0, log: 2, sequence: 9, to: fixture.other) == "no subscriber sees an event twice")
     }
 
+    @Test("After a restart, only a report beyond the deduplication window is a new event", arguments: [true, false])
+    func secondReportAfterRestart(wasDelivered: Bool) {
+        var fixture = Fixture()
+        let first = ObservedEvent(key: fixture.ledger[0].key, replica: 2, sequence: 1, stamp: 1)
+        let previous = Session(id: SessionID(3), node: 1, life: 0, filter: nil, openedAfter: 0)
+        if wasDelivered { previous.add(0, first) }
+        fixture.other.recover([(place: 0, observed: first)], after: previous)
+        // The fixture uses the sequence number as the stamp.
+        let minute: UInt64 = 60_000 << 16
+        let twice = "no subscriber sees an event twice"
+        #expect(fixture.show(0, log: 3, sequence: 9 * minute, to: fixture.other) == twice)
+        #expect(fixture.show(0, log: 4, sequence: 60 * minute, to: fixture.other) == nil)
+        #expect(fixture.show(0, log: 4, sequence: 60 * minute, to: fixture.other) == twice)
+    }
+
     @Test("A log out of order is noticed")
     func order() {
         var fixture = Fixture()
