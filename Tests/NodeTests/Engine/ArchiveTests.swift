@@ -140,6 +140,22 @@ struct ArchiveTests {
         #expect(page.events.map(\.time) == expected)
     }
 
+    @Test(
+        "A replay lists a copy outside the requested entries, unless the id was used again", arguments: [false, true])
+    func replayedCopies(isReused: Bool) {
+        var (world, filter) = (ArchiveWorld(), Filter.everySEMPEvent)
+        filter.kind = .bus
+        world.store([10, 20], of: ReplicaID(1), bytes: 10)
+        world.store([20], of: ReplicaID(2), bytes: 10, delay: isReused ? (EventIndex.sameEventMs + 1) << 16 : 1)
+        let wanted = EntrySet([(ReplicaID(1), 1, 2)])
+        guard case .page(let page) = world.perform(.replay(wanted, [filter], after: nil)) else {
+            Issue.record("the replay has failed")
+            return
+        }
+        let expected: [[EntryName]] = [[], isReused ? [] : [EntryName(log: ReplicaID(2), sequence: 1)]]
+        #expect(page.events.map(\.copies) == expected)
+    }
+
     @Test("After any damaged byte, a replay is complete or the damage is reported")
     func damage() throws {
         var intact = ArchiveWorld()

@@ -88,10 +88,42 @@ extension Archive {
         } isWanted: { event in
             entries.contains(event.name.log, event.name.sequence) && filters.contains { event.matches(.filter($0)) }
         }
-        guard let end, page.next?.time ?? .max >= end else { return page }
-        page.events.removeAll { $0.time >= end }
-        page.next = HybridTimestamp(time: end - 1, replica: ReplicaID(.max))
+        if let end, page.next?.time ?? .max >= end {
+            page.events.removeAll { $0.time >= end }
+            page.next = HybridTimestamp(time: end - 1, replica: ReplicaID(.max))
+        }
+        if !isExporting { try listCopies(of: &page.events, &files) }
         return page
+    }
+
+    /// Adds to each event the copies of it that the archive has in other logs, because a client may have received one of them.
+    /// Copies that were archived on two sides of a partition do not list each other, and a node that has copied them from its
+    /// peers has never had their ids in memory.
+    private mutating func listCopies(of found: inout [ArchivedEvent], _ files: inout some ArchiveFiles) throws(Failure)
+    {
+        let lookups = found.map {
+            ArchiveSegment.Lookup(hash: ArchiveSegment.hash($0.view.id), times: $0.timesOfCopies)
+        }
+        for at in segments.indices {
+            let logs = Set(segments[at].covered.list.map { $0.replica })
+            // By block: the places in `found` of the events whose ids it may have.
+            var candidates: [Int: [UUID: [Int]]] = [:]
+            for (place, lookup) in lookups.enumerated() {
+                let hasOtherLog = logs.count > 1 || !logs.contains(found[place].name.log)
+                guard hasOtherLog, segments[at].mayContain(lookup) else { continue }
+                let listed = try blocks(for: lookup.hash, of: at, &files)
+                for block in listed { candidates[block, default: [:]][found[place].view.id, default: []].append(place) }
+            }
+            for (block, places) in candidates.sorted(by: { $0.key < $1.key }) {
+                let others = try events(inBlock: block, of: at, &files)
+                for other in others {
+                    for place in places[other.view.id] ?? [] where other.name.log != found[place].name.log {
+                        guard lookups[place].times.contains(other.time), !isDeleted(other) else { continue }
+                        found[place].add(copy: other.name)
+                    }
+                }
+            }
+        }
     }
 
     /// Reads the oldest of the entries that a peer lacks. Each copy starts at the beginning, because this archive may

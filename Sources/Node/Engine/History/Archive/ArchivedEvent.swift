@@ -129,6 +129,19 @@ package struct ArchivedEvent: Equatable, Sendable {
         if !copies.contains(original) { copies.insert(original, at: 0) }
     }
 
+    /// The hybrid times at which an entry with the same id is a copy of this event, and not a new event.
+    var timesOfCopies: ClosedRange<UInt64> {
+        // The low 16 bits of a hybrid time are its logical counter.
+        let window: UInt64 = EventIndex.sameEventMs << 16
+        let (first, last): (UInt64, UInt64) = ((time >> 16) << 16, time | 0xFFFF)
+        return (first - min(first, window))...(last + min(UInt64.max - last, window))
+    }
+
+    /// Records another entry of the same event.
+    mutating func add(copy: EntryName) {
+        if !copies.contains(copy) { copies.append(copy) }
+    }
+
     func withAddress<Result>(_ body: (EventKind, RawSpan) -> Result) -> Result {
         let json = json
         return body(view.kind, json.span.bytes.extracting(view.address))
