@@ -310,6 +310,7 @@ extension Cluster {
     /// Runs all final checks on a cluster that has converged. With `leftGracefully`, the writes of nodes that have left
     /// must have survived too.
     func checkFinalState(leftGracefully: Bool = false) throws(Violation) {
+        try awaitScrubs()
         // If a write may have arrived after compaction, nodes can have equal logs but different documents. Give them up
         // to ten seconds to detect that and merge their states.
         for _ in 0..<(hadLateWrites ? 100 : 0) where Set(running.map { $0.core?.engine.documents.hash }).count > 1 {

@@ -9,6 +9,8 @@ struct ArchiveFolder: Sendable {
     private(set) var segments: [UInt64: [UInt8]] = [:]
     /// Removed segments whose removal is not synced yet.
     private var removed: [UInt64: [UInt8]] = [:]
+    /// The segments in which bits were flipped, including those that were removed since.
+    var flipped: Set<UInt64> = []
     /// The percentage of reads and writes that fail.
     var failurePercent: UInt64 = 0
     /// The space for the next file.
@@ -18,6 +20,8 @@ struct ArchiveFolder: Sendable {
     init(rng: SeededRandom) { self.rng = rng }
 
     var usedBytes: Int { segments.values.reduce(0) { $0 + $1.count } }
+
+    var hasFlippedBits: Bool { flipped.contains { segments[$0] != nil } }
 
     /// Makes all removals permanent.
     mutating func sync() { removed = [:] }
@@ -38,6 +42,7 @@ struct ArchiveFolder: Sendable {
             let size = segments[number]!.count
             if at < size {
                 segments[number]![at] ^= 1 << bit
+                flipped.insert(number)
                 return "bit \(bit) of byte \(at) of \(size) in history/\(Archive.fileName(number))"
             }
             at -= size
@@ -83,6 +88,7 @@ extension ArchiveFolder: ArchiveFiles {
         guard bytes.count <= freeBytes else { throw StoreError(.unreadable, "No space left on device (ENOSPC)") }
         try failAtRandom()
         segments[number] = bytes
+        flipped.remove(number)
         // The sync of the folder can fail after the file has got its name.
         try failAtRandom()
         sync()

@@ -44,6 +44,21 @@ extension Cluster {
         feed(node, .archive(result))
     }
 
+    /// Advances time until the scrubs have replaced all segments with flipped bits. A read that finds such damage first gets
+    /// 503 (docs/reference/retention.md), so the fault has not ended before that.
+    func awaitScrubs() throws(Violation) {
+        func damaged() -> [Node] { running.filter { hasArchive($0) && $0.disk!.archive.hasFlippedBits } }
+        guard let segments = damaged().map({ $0.disk!.archive.segments.count }).max() else { return }
+        // Each repair adds a segment to the round.
+        let timeoutLimit = now + UInt64(2 * segments + 1) * Cluster.scrubIntervalUs
+        while now < timeoutLimit, !damaged().isEmpty { try run(milliseconds: 1_000) }
+        // The nodes copy the events of the damaged blocks from their peers.
+        try run(milliseconds: 3_000)
+    }
+
+    /// A node verifies one segment every 10 s, in a maintenance step that runs once a second.
+    private static let scrubIntervalUs: UInt64 = 11_000_000
+
     /// Discards the jobs of a process that ends. The running job may have changed the files already.
     func interruptArchive(_ node: Node) {
         guard !node.archiveRunner.jobs.isEmpty else { return }

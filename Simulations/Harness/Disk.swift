@@ -368,6 +368,7 @@ struct Disk: Sendable {
         wipe()
         held = image.held
         archive.replace(with: image.archive.segments)
+        archive.flipped = image.archive.flipped
     }
 }
 
