@@ -18,7 +18,7 @@ struct HistoryCopying: Sendable {
     fileprivate enum Kind: UInt8 { case request, page, lastPage, busy }
 
     static let frame = Frame.FrameType(rawValue: 26)
-    fileprivate static let timeoutMs: UInt64 = 10_000
+    fileprivate static let timeoutsMs: ClosedRange<UInt64> = 10_000...160_000
     fileprivate static let pausesMs: ClosedRange<UInt64> = 2_000...600_000
     /// A round ends after this many requests have failed.
     fileprivate static let maximumFailures = 10
@@ -41,12 +41,16 @@ struct HistoryCopying: Sendable {
     fileprivate var request: UInt64 = 0
     fileprivate var failures = 0
     fileprivate var pauseMs = pausesMs.lowerBound
+    /// How long to wait for a response. Each late page doubles it, so that repeated requests do not fill a slow link.
+    fileprivate var timeoutMs = timeoutsMs.lowerBound
 
     /// Begins a new round, because more entries may be missing or another peer is reachable.
     mutating func restart() {
         (exhausted, failures, pauseMs, isActive, isComplete) = ([], 0, Self.pausesMs.lowerBound, true, false)
         if peer == nil, !isStoring { due = Instant(microseconds: 0) }
     }
+
+    fileprivate mutating func noteLatePage() { timeoutMs = min(2 * timeoutMs, Self.timeoutsMs.upperBound) }
 }
 
 extension Engine {
@@ -75,6 +79,9 @@ extension Engine {
         let missing = missingHistory
         copying.missing = missing.count
         copying.isComplete = missing.isEmpty || !awaitsHistory(besides: copying.exhausted)
+        if missing.isEmpty {
+            copying.timeoutMs = HistoryCopying.timeoutsMs.lowerBound
+        }
         guard !missing.isEmpty else { return (copying.due, copying.isActive) = (nil, false) }
         let peers = cluster.mesh.linkedPeers.filter {
             cluster.membership.member($0)?.isDurable == true && !copying.exhausted.contains($0)
@@ -93,7 +100,7 @@ extension Engine {
         }
         let peer = peers[copying.failures % peers.count]
         copying.request += 1
-        (copying.peer, copying.due) = (peer, now.advanced(milliseconds: HistoryCopying.timeoutMs))
+        (copying.peer, copying.due) = (peer, now.advanced(milliseconds: copying.timeoutMs))
         sendHistory(.request, copying.request, missing, to: peer, &reaction)
     }
 
@@ -126,17 +133,26 @@ extension Engine {
             submit(.copy(entries), for: .copy(for: peer, request: request), &reaction)
             return
         }
-        guard history.archive?.copying.peer == peer, history.archive?.copying.request == request else { return }
+        guard let copying = history.archive?.copying, request <= copying.request else { return }
+        let isLate = copying.peer != peer || copying.request != request
         guard kind != .busy else {
-            return history.archive!.copying.due = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
+            if !isLate { history.archive?.copying.due = reaction.now.advanced(milliseconds: ArchiveClient.retryMs) }
+            return
         }
         // Another peer may still have the dropped entries. But a group needs its spilled ones accounted for, in order to pass them.
         let spilled = dropped.intersection(spilledEntries)
         var offered = entries
         offered.formUnion(spilled)
         let new = offered.intersection(missingHistory)
+        if isLate {
+            // On a slow link, every page may be late, so it is used. But it does not show that the peer has nothing more,
+            // because it responds to an older set of missing entries.
+            history.archive?.copying.noteLatePage()
+            guard !new.isEmpty, !copying.isStoring else { return }
+        } else if kind == .lastPage || new.isEmpty {
+            history.archive?.copying.exhausted.insert(peer)
+        }
         history.archive?.copying.peer = nil
-        if kind == .lastPage || new.isEmpty { history.archive?.copying.exhausted.insert(peer) }
         history.archive?.copying.due = new.isEmpty ? reaction.now : nil
         guard !new.isEmpty else { return }
         history.archive?.copying.isStoring = true
