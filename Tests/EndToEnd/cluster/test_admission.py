@@ -82,6 +82,30 @@ def test_a_backlog_on_disk_survives_replacing_each_node_as_soon_as_the_last_is_h
     assert sorted(consume(cluster[0], "builders", "jobs", len(jobs))) == sorted(jobs)
 
 
+def test_a_node_votes_only_once_it_has_the_backlog_of_a_member_that_was_down_while_it_copied(make_cluster):
+    a, b, c = cluster = make_cluster(3, durable=True, extra=SMALL_LOG).start()
+    create_group(a, "builders", "jobs")
+    settle(cluster.nodes)
+    c.end()
+    jobs = publish(a, "jobs", 2_000, size=8_000, copies=2)
+    a.end()
+    b.end()
+    c.start()
+    replace(b)
+
+    def role() -> str:
+        return next(m["roster"] for m in call(b, "GET", "/api/cluster")["members"] if m["replica"] == replica(b))
+
+    assert role() == "pending"
+    a.start()
+    poll(lambda: role() == "voter", PATIENCE_S, "b votes", every=0.002)
+    a.kill()
+    a.wipe()
+    poll(a.start().alive, PATIENCE_S, "a is healthy")
+    settle(cluster.nodes)
+    assert sorted(consume(c, "builders", "jobs", len(jobs))) == sorted(jobs)
+
+
 def test_a_start_without_the_data_directory_does_not_replace_the_voter(world):
     a, b, _ = nodes = world.launch("a b c")
     poll(lambda: [m["roster"] for m in call(a, "GET", "/api/cluster")["members"]] == ["voter"] * 3, 20, "all three vote")

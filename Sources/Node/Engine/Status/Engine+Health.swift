@@ -98,6 +98,7 @@ extension Engine {
         if isIn(.joining) { return joiningProblem }
         if isIn(.copying) { return .copying }
         if isIn(.catchingUp), !postponesClients { return .catchingUp }
+        if admission == .pending, !hasAllData { return .copying }
         // An operator may stop the other nodes as soon as this one is healthy, so a restart must not make it join again.
         if !store.syncedAdmission.isComplete { return .syncing }
         // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster

@@ -102,7 +102,7 @@ extension Engine {
     /// Whether a member that is not among `exhausted` may still have history for this node. In a full mesh, that includes
     /// one that is alive and has no link yet. A large cluster copies from neighbours only.
     func awaitsHistory(besides exhausted: Set<ReplicaID>) -> Bool {
-        guard !admission.isComplete else { return false }
+        guard admission != .voter else { return false }
         return cluster.roster.members.contains { member in
             guard member.replica != replica, !exhausted.contains(member.replica) else { return false }
             let isSource = joining.sources.contains(member.replica)
@@ -157,6 +157,8 @@ extension Engine {
             }
             joining = JoinProgress()
             return .pending
+        // The members that complete its majority may have been away while it copied, and have data that the others lack.
+        case .pending where !hasAllData: return .pending
         case .pending: return needsNoAdmission || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
         case .voter: return .voter
         }
@@ -168,7 +170,7 @@ extension Engine {
     }
 
     /// Whether this node has copied the log entries and the history of the reachable members.
-    private var hasAllData: Bool {
+    var hasAllData: Bool {
         joining.linksUntil == nil && transfers.merge == nil && cluster.replication.hasReadHandshakes != false
             && history.archive?.copying.isComplete != false
     }
