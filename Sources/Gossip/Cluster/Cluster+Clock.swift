@@ -20,6 +20,9 @@ extension Cluster {
     /// only member.
     package var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
 
+    /// Whether this node has found that its wall clock is far ahead of its peers' clocks.
+    package var isClockFarAhead: Bool { clock.isFarAhead == true }
+
     /// Returns the timestamp for this node's next entry. This may first append bookkeeping entries (`writePreamble`),
     /// so the caller must process the new entries in `log` afterwards.
     package mutating func nextStamp(now: Instant) -> HybridTimestamp {

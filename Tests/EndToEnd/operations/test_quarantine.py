@@ -1,11 +1,15 @@
 """A document is quarantined if nodes crash while they process it, and safe mode starts a node without deciders."""
 
+import time
 
 import pytest
 
 from support.cluster import poll
+from support.events import bus
+from support.executions import Run
 from support.quarantine import BUSY, DOCUMENT, poisoned, quarantined, start
 from support.readers import EventStream
+from support.world import call, respond
 
 
 def status(node, execution):
@@ -68,6 +72,41 @@ def test_safe_mode_decides_nothing_and_deletes_any_document(make_cluster):
     node.command.remove("--safe-mode")
     cluster.start()
     assert node.get("/api/executions/poison").status_code == 404
+
+
+def test_deadlines_apply_in_safe_mode(make_cluster):
+    cluster = make_cluster(1, durable=True).start()
+    node, limit_ms = cluster[0], 5_000
+    call(node, "PUT", "/api/agents/ada", {})
+    approval = [{"id": "s", "approve": {"within_ms": limit_ms}}]
+    in_time, late = Run(node, approval), Run(node, approval)
+    unlimited = Run(node, [{"id": "s", "approve": {}}], timeout_ms=limit_ms)
+    wait = Run(node, [{"id": "s", "wait": {"topic": "paid", "within_ms": limit_ms}}])
+    work = Run(node, [{"id": "s", "agent_id": "@a"}], timeout_ms=limit_ms)
+    [step] = work.claim("a")
+    for task in "open", "claimed":
+        call(node, "POST", "/api/tasks",
+             {"id": task, "created_by": "ada", "description": "d", "deadline_at": int(time.time() * 1_000) + limit_ms})
+    token = call(node, "POST", "/api/tasks/claimed/claim", {}, "ada")["token"]
+    poll(lambda: all(run.step("s")["status"] == "waiting" for run in (in_time, late, wait)), 20, "the waits have begun")
+    node.end()
+    node.command.append("--safe-mode")
+    cluster.start()
+    in_time.post("steps/s/answer", {"approved": True})
+    time.sleep(limit_ms / 1_000)
+
+    statuses = [respond(node, "POST", path, body).status_code for path, body in [
+        *((f"/api/executions/{run.id}/steps/s/answer", {"approved": True}) for run in (in_time, late, unlimited)),
+        ("/api/tasks/open/claim", {"agent_id": "ada"}),
+        ("/api/tasks/claimed/complete", {"agent_id": "ada", "token": token, "result": 1}),
+    ]]
+    call(node, "POST", "/api/events", bus("paid"))
+    work.report("a", step, result=1)
+    node.end()
+    node.command.remove("--safe-mode")
+    cluster.start()
+    endings = [run.ended()["status"] for run in (in_time, late, unlimited, wait, work)]
+    assert (statuses, endings) == ([200] + 4 * [409], ["completed"] + 4 * ["failed"])
 
 
 def test_a_queue_group_hands_out_nothing_in_safe_mode_and_loses_nothing(make_cluster):

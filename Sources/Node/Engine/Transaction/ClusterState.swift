@@ -221,6 +221,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// A stamp that no other node or call gets, for names that must be unique and ordered by time.
     package mutating func uniqueStamp() -> HybridTimestamp { engine.nextStamp(now: reaction.now) }
 
+    /// Whether this node has found that its wall clock is far ahead of its peers' clocks.
+    package var isClockFarAhead: Bool { engine.cluster.isClockFarAhead }
+
     // MARK: - Deleting by age
 
     /// Nil if this node's mode lets it delete by age. Otherwise the time at which to check again, in milliseconds since

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import JSON
 
 /// The cluster state that a document's coordinator needs for a decision.
 package struct ClusterView: Sendable {
@@ -21,6 +22,7 @@ package struct ClusterView: Sendable {
     /// Whether a member that was declared dead may still be serving clients on the other side of a partition. It is set
     /// only at the coordinator.
     package var mayBePartitioned = false
+    private var isClockFarAhead = false
 
     package init(me: ReplicaID, decides: Bool, present: Set<ReplicaID>, majority: Majority, nowMs: UInt64) {
         (self.me, self.decides, self.present) = (me, decides, present)
@@ -35,5 +37,20 @@ package struct ClusterView: Sendable {
             nowMs: max(dueMs ?? 0, tx.nowMs))
         (log, mayBePartitioned) = (tx.cluster.myLog, decides && tx.cluster.mayBePartitioned)
         majoritySinceMs = tx.cluster.leasedSinceMs
+        isClockFarAhead = tx.cluster.isClockFarAhead
+    }
+
+    /// Refuses a request that arrives after a deadline. A handler cannot rely on the deadline's timer, which does not
+    /// fire in safe mode, during a takeover, or while the coordinator is cut off. The refusal writes nothing, so a request
+    /// that another node has accepted in time still counts.
+    ///
+    /// - Throws: 409, or 503 if this node's clock is far ahead, so that the client retries at another node.
+    package func checkDeadline(_ deadlineMs: UInt64?, of subject: String) throws(NodeError) {
+        guard let deadlineMs, deadlineMs <= nowMs else { return }
+        guard !isClockFarAhead else {
+            throw .unavailable(
+                "the clock of this node is far ahead, so it cannot check the deadline of \(subject); use another node")
+        }
+        throw .conflict("the deadline of \(subject) has passed")
     }
 }

@@ -257,6 +257,7 @@ struct TaskDecider: Sendable {
             guard let highest = state.highest, highest.covers(agent, token) else { throw refusal(of: agent, token) }
             try checkIsCurrent(highest)
         }
+        try checkDeadline()
         let other = state.record.claimed.flatMap { $0.covers(agent, token) ? nil : $0 }
         if let other {
             var ending = decision(.open)
@@ -366,6 +367,12 @@ struct TaskDecider: Sendable {
         case .expired: throw .conflict("the deadline of task \(id.shown) has passed; post another one")
         case .cancelled: throw .conflict("task \(id.shown) was cancelled; stop working on it")
         }
+    }
+
+    /// Refuses a client's claim or result after the deadline, even if the task has not been marked as expired yet.
+    func checkDeadline() throws(NodeError) {
+        guard let deadlineMs = state.terms.deadlineMs, !state.status.isFinal else { return }
+        try cluster.checkDeadline(deadlineMs, of: "task \(id.shown)")
     }
 
     /// The claim under which an agent does the task. Throws if it has ended or was superseded.

@@ -256,6 +256,7 @@ package struct Tasks: Service {
             }
             _ = try hasValidInput(&decider, &tx)
         }
+        try decider.checkDeadline()
         let stamp = try apply(.claim(agent, leaseMs: claim.leaseMs), to: &decider, &tx)
         return state.terms.strict ? .proposed(stamp: stamp) : .ok(try view(of: state.id, tx), stamp: stamp)
     }

@@ -45,6 +45,9 @@ extension Execution {
         return all
     }
 
+    /// The end of the `within_ms` of an approval or a wait; nil if it has none, or has not begun.
+    func waitDeadlineMs(_ part: String) -> UInt64? { decision(part).flatMap { $0.untilMs > 0 ? $0.untilMs : nil } }
+
     /// The correlation id of a request event: the task's id, and the number of any attempt after the first.
     func correlation(_ part: Part, attempt: Int) -> Name { "\(id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")" }
 

@@ -67,7 +67,7 @@ struct ExecutionDecider: Sendable {
     /// event has arrived, or its authors may not do it.
     mutating func check(_ parts: [(part: Execution.Part, outcome: PartOutcome?)]) -> [Effect] {
         guard execution.end == nil else { return [] }
-        if let outcome = execution.outcome { return [.end(outcome)] }
+        if let outcome = execution.outcome { return isCompletedLate(outcome) ? [.expire] : [.end(outcome)] }
         if let deadline = execution.deadlineMs {
             guard deadline > nowMs else { return [.expire] }
             wake(at: deadline)
@@ -78,6 +78,13 @@ struct ExecutionDecider: Sendable {
             if let decision = execution.decision(part.name) { return follow(part, decision) }
             return execution.status == .paused ? [] : begin(part)
         }
+    }
+
+    /// Whether a completion depends on an agent's result that arrived after the deadline, while no node fired its timer.
+    /// Such a result is accepted, because its step may have to be undone.
+    private func isCompletedLate(_ outcome: ExecutionEnd) -> Bool {
+        guard outcome.status == .completed, let deadline = execution.deadlineMs, deadline <= nowMs else { return false }
+        return execution.tasks.values.contains { ($0.result?.atMs ?? 0) > deadline }
     }
 
     /// Replaces the outcome of a part, or with nil opens the part again.

@@ -105,7 +105,7 @@ extension Workflows {
             .post, "/api/executions/{id}/steps/{step}/answer", "Answer a question", tag: tag, needs: [.write(.task)],
             statuses: [
                 403: "The caller is not an approver of this step.", 404: unknown,
-                409: "The step already has a different answer.",
+                409: "The step already has a different answer, or its deadline has passed.",
             ]
         ) { (service: inout Self, answer: Answer, tx) in try service.answer(answer, &tx) },
 

@@ -425,6 +425,9 @@ package struct Workflows: Service {
             guard known.openParts[step] != nil else {
                 throw .conflict("execution \(id.shown) is not waiting for an answer in step \(step.shown)")
             }
+            let cluster = ClusterView(&tx, decides: false, isStrict: false)
+            try cluster.checkDeadline(known.deadlineMs, of: "execution \(id.shown)")
+            try cluster.checkDeadline(known.waitDeadlineMs(step), of: "step \(step.shown)")
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             let result = PartResult(token: token, agent: agent, value: value, basis: known.basis(part)).stored
             try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
