@@ -124,6 +124,24 @@ def test_a_removed_node_loses_its_share_and_refuses_writes(world):
     assert [account["balance"] for account in call(a, "GET", "/api/accounts")] == [0, 100]
 
 
+def test_the_successor_of_a_wiped_voter_does_not_cancel_a_forced_removal(world):
+    a, b, c = world.launch("a b c")
+    poll(lambda: all(set(roles(node).values()) == {"voter"} for node in (a, b, c)), 20, "all vote")
+    for node in b, c:
+        node.kill()
+    for name in "bc":
+        poll(lambda: a.request("DELETE", f"/api/cluster/members/{name}?force=true").ok, 20, "it is removed")
+    shutil.rmtree(b.data)
+    b.start()
+    poll(lambda: roles(a).get("b") == "voter", 20, "the successor votes")
+
+    c.start()
+    poll(lambda: c.get("/health").json()["status"] == "removed", 20, "it learns of its removal")
+    settle([a, b])
+    assert roles(a) == {"a": "voter", "b": "voter", "c": "none"}
+    assert c.post("/api/events", bus("jobs")).status_code == 503
+
+
 def test_a_pending_node_votes_once_all_others_are_removed(world):
     a, b = world.launch("a b")
     poll(lambda: set(roles(a).values()) == {"voter"}, 20, "both vote")

@@ -7,7 +7,7 @@ import Testing
 private let (a, b, c, d) = (ReplicaID(1), ReplicaID(2), ReplicaID(3), ReplicaID(4))
 
 private func forced(_ side: Set<ReplicaID>, absent: Set<ReplicaID>) -> Removal.Mandate {
-    .forced(side: side, absent: absent, needed: (side.count + absent.count) / 2 + 1)
+    .forced(side: side, absent: absent, votes: side.count)
 }
 
 /// The removals of one side of a partition. Each knows `before` and the earlier ones.
@@ -23,21 +23,38 @@ private func removed(_ all: [Removal]) -> Set<ReplicaID> { Set(Removals(all).cou
 struct RemovalTests {
     private let byLaptop = side((c, a, forced([c], absent: [a, b])), (c, b, forced([c], absent: [a, b])))
 
-    @Test("A forced removal counts until it is vetoed")
+    @Test("A veto cancels all forced removals that left out the same voters, and they can be repeated afterwards")
     func veto() {
         var all = byLaptop
         #expect(removed(all) == [a, b] && Removals(all).agreed.isEmpty)
         all[0].isVetoed = true
-        #expect(removed(all) == [b])
+        #expect(removed(all).isEmpty)
+        #expect(removed(all + side(after: all, (c, a, forced([c], absent: [a, b])))) == [a])
+    }
+
+    @Test("A veto spares a forced removal that left out other voters")
+    func unrelatedVeto() {
+        var all = side((c, d, forced([b, c], absent: [a, d])), (c, b, forced([c], absent: [a, b, d])))
+        all[1].isVetoed = true
+        #expect(removed(all) == [d])
     }
 
     @Test("Only a running majority that was left out vetoes")
     func whoVetoes() {
-        #expect([a, b].allSatisfy { byLaptop[0].mayVeto(at: $0) { _ in false } })
-        #expect(!byLaptop[0].mayVeto(at: a) { $0 == b }, "one of three is no majority")
-        #expect([c, d].allSatisfy { !byLaptop[0].mayVeto(at: $0) { _ in false } }, "the author and a later member")
-        #expect(!side((a, c, forced([a, b], absent: [c, d])))[0].mayVeto(at: c) { _ in false }, "half is no majority")
-        #expect(!side((a, c, .majority))[0].mayVeto(at: c) { _ in false })
+        let everyone: Set = [a, b, c, d]
+        func vetoers(_ removal: Removal, running: Set<ReplicaID>, down: Set<ReplicaID> = []) -> Set<ReplicaID> {
+            running.filter { removal.mayVeto(at: $0, running: running, down: down) }
+        }
+        let byHalf = side((a, c, forced([a, b], absent: [c, d])))[0]
+        let byOne = side((a, c, forced([a], absent: [b, c, d])))[0]
+        let agreed = side((a, c, .majority))[0]
+        #expect(vetoers(byLaptop[0], running: everyone) == [a, b], "not the author or a later member")
+        #expect(vetoers(byLaptop[0], running: [a, c], down: [b]).isEmpty, "one of three is no majority")
+        #expect(vetoers(byLaptop[0], running: [a, c, d]).isEmpty, "d has replaced b, and one of two is no majority")
+        #expect(vetoers(byOne, running: [a, b, c]) == [b, c], "d was replaced, and two of three are a majority")
+        #expect(vetoers(byOne, running: [a, b, c], down: [d]).isEmpty, "two of four are no majority")
+        #expect(vetoers(byHalf, running: everyone).isEmpty, "half is no majority")
+        #expect(vetoers(agreed, running: everyone).isEmpty)
     }
 
     @Test("A majority's removal overrules the concurrent forced removals of the other side")
@@ -91,6 +108,6 @@ struct RemovalTests {
         let fields = all.map { DocumentMap.Field(name: $0.field, value: $0.json.encoded(), stamp: stamp) }
         #expect(Removals(fields: fields).counting == all)
         let veto = DocumentMap.Field(name: all[0].vetoField, value: JSONValue.string("a").encoded(), stamp: stamp)
-        #expect(Removals(fields: fields + [veto]).counting == Array(all.dropFirst()))
+        #expect(Removals(fields: fields + [veto]).counting == Array(all.dropFirst(2)))
     }
 }

@@ -124,7 +124,7 @@ extension Engine {
         let (reachable, needed) = roster.votes(where: isReached)
         let forced = Removal.Mandate.forced(
             side: Set(roster.members.filter(isReached).map(\.replica)).subtracting([member.replica]),
-            absent: Set(roster.electorate.filter { !isReached($0) }.map(\.replica)), needed: needed)
+            absent: Set(roster.electorate.filter { !isReached($0) }.map(\.replica)), votes: reachable)
         var removal = removalState.removals.next(
             of: member.replica, by: me, isForced || reachable < needed ? forced : .majority)
         removal.place = member.place
@@ -144,8 +144,10 @@ extension Engine {
         let (counting, agreed) = (removalState.removals.counting, removalState.removals.agreed)
         var opposed: [Removal] = []
         if counting.contains(where: \.isForced), !agreed.contains(replica) {
-            let down = Set(cluster.roster(without: agreed).members.filter { $0.state != .alive }.map(\.replica))
-            opposed = counting.filter { $0.mayVeto(at: replica, isDown: down.contains) }
+            let members = cluster.roster(without: agreed).members
+            let running = Set(members.filter { $0.state == .alive && !$0.isPending }.map(\.replica))
+            let down = Set(members.map(\.replica)).subtracting(running)
+            opposed = counting.filter { $0.mayVeto(at: replica, running: running, down: down) }
         }
         cluster.removed = Set(counting.filter { !opposed.contains($0) }.map(\.member))
         removalState.opposed = opposed
@@ -157,13 +159,17 @@ extension Engine {
     mutating func vetoRemovals(_ reaction: inout Reaction) {
         guard !removalState.forcedOut.isEmpty || !removalState.opposed.isEmpty else { return }
         if removalState.seenMembers != cluster.memberChanges { applyRemovals() }
-        guard let removal = removalState.opposed.first, allows(.write) else { return }
-        let veto = DocumentMap.Change.set(field: removal.vetoField, value: JSONValue.string(settings.name).encoded())
-        // After a failure, the removal stays opposed, and the next call tries again.
-        guard (try? putOrCreate(Self.removalsDocument, [veto], &reaction)) != nil else { return }
-        let name = listedMembers.first { $0.replica == removal.member }?.name ?? removal.member.description
-        reaction.log(
-            .warning, "the forced removal of \(name) is cancelled, because a majority was not asked and is running")
+        let opposed = removalState.opposed
+        guard !opposed.isEmpty, allows(.write) else { return }
+        let author = JSONValue.string(settings.name).encoded()
+        for removal in opposed {
+            let veto = DocumentMap.Change.set(field: removal.vetoField, value: author)
+            // After a failure, the removal stays opposed, and the next call tries again.
+            guard (try? putOrCreate(Self.removalsDocument, [veto], &reaction)) != nil else { return }
+            let name = listedMembers.first { $0.replica == removal.member }?.name ?? removal.member.description
+            reaction.log(
+                .warning, "the forced removal of \(name) is cancelled, because a majority was not asked and is running")
+        }
     }
 }
 

@@ -8,8 +8,8 @@ struct Removal: Equatable, Sendable {
         /// The author reached a majority of the voters.
         case majority
         /// The author had no majority. `side` has the members that it reached, and `absent` the voters that it did not.
-        /// `needed` voters were a majority.
-        case forced(side: Set<ReplicaID>, absent: Set<ReplicaID>, needed: Int)
+        /// `votes` is the number of voters that it reached, including itself.
+        case forced(side: Set<ReplicaID>, absent: Set<ReplicaID>, votes: Int)
     }
 
     let member: ReplicaID
@@ -18,6 +18,8 @@ struct Removal: Equatable, Sendable {
     /// A version vector of removals: for each node, how many of its removals the author knew, including this one.
     let known: [ReplicaID: Int]
     let mandate: Mandate
+    /// Higher than the round of every vetoed removal that the author knew, so an earlier veto does not cancel this one.
+    var round = 0
     /// Whether the absent voters have turned out to be a running majority (`mayVeto`).
     var isVetoed = false
     /// The member's name and address (`Member.place`), by which tenants find its core after the cluster has forgotten it.
@@ -28,13 +30,24 @@ struct Removal: Equatable, Sendable {
 
     /// Whether `node` must veto this removal, because it is forced and the voters that were left out are a majority.
     ///
-    /// `isDown` says whether a voter is still on the roster and not alive. A voter that has been replaced since counts
-    /// for the majority, in which its successor has taken its place.
-    func mayVeto(at node: ReplicaID, isDown: (ReplicaID) -> Bool) -> Bool {
-        guard case .forced(_, let absent, let needed) = mandate, node == member || absent.contains(node) else {
+    /// `running` has the voters that are alive, and `down` the other members of the roster. A voter that has left the
+    /// roster since counts for neither side. Nor does its successor, which the author's side may have admitted.
+    func mayVeto(at node: ReplicaID, running: Set<ReplicaID>, down: Set<ReplicaID>) -> Bool {
+        guard case .forced(_, let absent, let votes) = mandate, node == member || absent.contains(node) else {
             return false
         }
-        return absent.count { !isDown($0) } >= needed
+        return absent.intersection(running).count > votes + absent.intersection(down).count
+    }
+
+    /// Whether a veto of `other` also cancels this removal, because both assumed that the same voters had stopped.
+    ///
+    /// Removals arrive one by one, and a voter may fail in between. Separate verdicts could then put the failed voter
+    /// back on the roster and leave the running one removed, so that no majority remains.
+    fileprivate func sharesVeto(with other: Removal) -> Bool {
+        guard case .forced(_, let absent, let votes) = mandate,
+            case .forced(_, let otherAbsent, let otherVotes) = other.mandate
+        else { return false }
+        return round == other.round && absent == otherAbsent && votes == otherVotes
     }
 
     /// Whether another removal cancels this one. That requires that neither author knew of the other's removal.
@@ -64,7 +77,11 @@ struct Removals: Sendable {
 
     init(_ all: [Removal] = []) {
         self.all = all
-        counting = all.filter { removal in !removal.isVetoed && !all.contains(where: removal.isOverruled) }
+        let vetoed = all.filter(\.isVetoed)
+        counting = all.filter { removal in
+            !removal.isVetoed && !vetoed.contains(where: removal.sharesVeto)
+                && !all.contains(where: removal.isOverruled)
+        }
     }
 
     /// The members whose removal had a majority.
@@ -78,7 +95,8 @@ struct Removals: Sendable {
         var known: [ReplicaID: Int] = [:]
         for removal in all { known.merge(removal.known, uniquingKeysWith: max) }
         known[author, default: 0] += 1
-        return Removal(member: member, author: author, known: known, mandate: mandate)
+        let lastVetoed: Int = all.filter(\.isVetoed).map(\.round).max() ?? -1
+        return Removal(member: member, author: author, known: known, mandate: mandate, round: lastVetoed + 1)
     }
 }
 
@@ -93,11 +111,11 @@ extension Removal {
         func list(_ nodes: Set<ReplicaID>) -> JSONValue { .texts(nodes.sorted().map(\.description)) }
         var fields: [(String, JSONValue)] = [
             ("member", .string(member.description)), ("author", .string(author.description)),
-            ("place", .string(place)),
+            ("place", .string(place)), ("round", .number(round)),
             ("known", .object(known.sorted { $0.key < $1.key }.map { ($0.key.description, .number($0.value)) })),
         ]
-        if case .forced(let side, let absent, let needed) = mandate {
-            fields += [("side", list(side)), ("absent", list(absent)), ("needed", .number(needed))]
+        if case .forced(let side, let absent, let votes) = mandate {
+            fields += [("side", list(side)), ("absent", list(absent)), ("votes", .number(votes))]
         }
         return .object(fields)
     }
@@ -114,10 +132,11 @@ extension Removal {
             guard let id = ReplicaID(text: key), let count = count.whole else { return nil }
             known[id] = Int(count)
         }
-        let forced = json["needed"]?.wholeNumber.map {
-            Mandate.forced(side: nodes("side"), absent: nodes("absent"), needed: $0)
+        let forced = json["votes"]?.wholeNumber.map {
+            Mandate.forced(side: nodes("side"), absent: nodes("absent"), votes: $0)
         }
         self.init(member: member, author: author, known: known, mandate: forced ?? .majority)
+        round = json["round"]?.wholeNumber ?? 0
         place = json["place"]?.string ?? ""
     }
 }
