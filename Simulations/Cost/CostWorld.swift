@@ -171,7 +171,7 @@ final class CostWorld {
             schedule(peer)
         // No effect reports membership changes, but each one is logged. So a log line triggers a rescan.
         case .log: viewMayHaveChanged = hasBeliefs
-        case .forked, .cloned:
+        case .forked, .cloned, .replaced:
             preconditionFailure("peer \(peer.index) reports a clone, which the cost simulation never creates")
         case .clusterFound: preconditionFailure("peer \(peer.index) meets another cluster, which the run does not have")
         // Documents and snapshots belong to the node core, which does not run here.

@@ -85,6 +85,8 @@ package struct Cluster: Sendable {
         case resumed
         /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
         case cloned(Address)
+        /// Another node has replaced this one while it was down (`ReplacedMembers`). Call `assume` with a new id.
+        case replaced
         /// This joining node has found its cluster at this address. Call `assume` with that id.
         indirect case clusterFound(ClusterID, at: Address)
         /// Call `handle` with `tick` at this time or earlier.
@@ -172,6 +174,9 @@ package struct Cluster: Sendable {
     package var removed: Set<ReplicaID> = [] {
         didSet { if removed != oldValue { memberChanges += 1 } }
     }
+    var replaced = ReplacedMembers()
+    /// Whether this process has already given up an id because it was replaced.
+    var wasReplaced = false
     /// Frames ignored because this build does not know their type.
     package private(set) var unknownFrames = 0
     /// The number of malformed or unexpected frames, each of which closed its link. Replication counts its own
@@ -411,6 +416,7 @@ package struct Cluster: Sendable {
                     noteTable(from: peer)
                     memberChanges += 1
                 }
+            case .replaced: try receiveReplaced(cursor, bytes, into: &effects, &out)
             case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
             case .purpose: try receivePurpose(cursor, bytes, on: link)
             case .notice: try receiveNotice(cursor, bytes, on: link, into: &effects, &out)
@@ -554,6 +560,8 @@ package struct Cluster: Sendable {
                 // permitted skew. Only a peer's writes, not its handshake, may cause a larger jump.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 noteName(of: hello.member)
+                notePredecessors(of: hello.member)
+                sendReplaced(on: link, into: &effects, &out)
                 forwardToMembership(
                     .linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
                 replication.linkUp(

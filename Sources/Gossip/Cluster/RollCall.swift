@@ -93,6 +93,8 @@ extension Cluster {
         if isResponse {
             if hash == rollCall.hash, rollCall.confirmed.insert(peer).inserted { rollCall.confirmations += 1 }
         } else if hash == syncedRoster ?? rosterHash() {
+            // A replacement must reach the disk first. The node calls again.
+            if let caller = membership.member(peer), notePredecessors(of: caller) { return }
             forwardToMembership(.roll(peer, roster: hash, isResponse: true), RawSpan(), now: now, into: &effects, &out)
         }
     }

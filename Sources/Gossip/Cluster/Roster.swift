@@ -136,12 +136,19 @@ extension Cluster {
 
     /// The roster if an operator had removed exactly these nodes.
     package func roster(without removed: Set<ReplicaID>) -> Roster {
-        Roster(
-            (membership.members + membership.absentMembers).filter { member in
-                guard removed.isEmpty || !removed.contains(member.replica) else { return false }
-                return member.isPresent || member.replica == membership.me.replica
-                    || member.isOnRoster && !membership.isReplaced(member)
-            })
+        var members: [Member] = (membership.members + membership.absentMembers).filter { member in
+            guard removed.isEmpty || !removed.contains(member.replica) else { return false }
+            return member.isPresent || member.replica == membership.me.replica
+                || member.isOnRoster && !membership.isReplaced(member)
+        }
+        guard !replaced.isEmpty else { return Roster(members) }
+        // A replaced member that has returned claims to be a voter until it learns of its replacement.
+        for at in members.indices where members[at].isPresent && !members[at].isPending {
+            if members[at].replica != membership.me.replica, replaced.contains(members[at]) {
+                members[at].admission = .pending
+            }
+        }
+        return Roster(members)
     }
 
     /// The other members of the roster that are dead or have left.

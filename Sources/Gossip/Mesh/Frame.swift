@@ -64,6 +64,8 @@ package enum Frame {
         /// How much of each node's broadcast ephemeral state (`Notices`) the sender has, so that the receiver can send
         /// the rest.
         package static let noticeCounts = FrameType(rawValue: 68)
+        /// The members that other nodes have replaced (`ReplacedMembers`).
+        package static let replaced = FrameType(rawValue: 69)
     }
 
     /// The protocol versions of this build, on links and in datagrams.

@@ -343,6 +343,7 @@ package struct Engine: ~Copyable, Sendable {
                     for link in cluster.mesh.linkIDs { close(link, &reaction) }
                 case .clusterFound(let id, let address): found = (id, address)
                 case .cloned(let other): return takeNewID(besides: other, &reaction)
+                case .replaced: return takeNewID(besides: nil, &reaction)
                 }
             }
             // This comes last, because the other effects belong to the membership that it replaces.

@@ -127,6 +127,47 @@ def test_a_start_without_the_data_directory_does_not_replace_the_voter(world):
     assert replica(b) == voter and roles()[voter] == "voter"
 
 
+def test_the_old_disk_of_a_replaced_node_votes_only_after_a_new_admission(world):
+    a, b, c = nodes = world.launch("a b c")
+
+    def voters(node) -> set[str]:
+        return {m["replica"] for m in call(node, "GET", "/api/cluster")["members"] if m["roster"] == "voter"}
+
+    def all_vote():
+        poll(lambda: all(voters(node) == {replica(n) for n in nodes} for node in nodes), 20, "all three vote")
+
+    def claim(node, agent: str) -> int:
+        return node.post("/api/tasks/pay/claim", {"agent_id": agent}).status_code
+
+    all_vote()
+    b.end()
+    old_disk = b.data.rename(b.data.with_suffix(".old"))
+    b.start()
+    settle(nodes)
+    all_vote()
+    for agent in "ada", "bob", "eve":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    task = {"id": "pay", "created_by": "ada", "description": "wire the money", "strict": True, "lease_ms": 300_000}
+    call(a, "POST", "/api/tasks?ack=3", task)
+    world.cut([a, b], [c])
+    poll(lambda: claim(a, "bob") == 200, 20, "the majority grants the task")
+
+    # c must know of the replacement from its disk.
+    b.end()
+    c.kill()
+    b.data.rename(b.data.with_suffix(".new"))
+    old_disk.rename(b.data)
+    world.separate([a], [b, c])
+    settle([c.start(), b.start()])
+    assert [claim(node, "eve") for node in (b, c)] == [503, 503]
+    assert replica(b) not in voters(b) | voters(c)
+
+    world.heal()
+    settle(nodes)
+    all_vote()
+    poll(lambda: claim(b, "eve") == 409, 20, "bob still has the task")
+
+
 def test_a_replaced_node_is_healthy_only_once_it_has_the_tenants_data(acme_cluster):
     store(acme_cluster, "old")
     for node in acme_cluster:

@@ -370,7 +370,7 @@ struct LinkWorld {
             case .forked(let log):
                 forks[i].append(log)
                 if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
-            case .cloned: return rename(i)
+            case .cloned, .replaced: return rename(i)
             case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .notice, .frame, .left, .resumed:
                 break
             }

@@ -52,7 +52,7 @@ extension Engine {
         head.encode(into: &body)
         store.saving?.append(.head, body, into: &out)
         body.removeAll()
-        cluster.membership.encodeRemembered(into: &body)
+        cluster.encodeStoredMembers(into: &body)
         store.saving?.append(.members, body, into: &out)
         hand(out, &reaction)
     }

@@ -86,7 +86,7 @@ extension Engine {
                 journal?.note(.epoch) { $0.append(varint: epoch) }
             }
             var rumors: [UInt8] = []
-            cluster.membership.encodeRemembered(into: &rumors)
+            cluster.encodeStoredMembers(into: &rumors)
             journal?.note(members: rumors)
         }
     }

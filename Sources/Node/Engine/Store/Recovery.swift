@@ -449,7 +449,7 @@ struct Recovery: ~Copyable {
     }
 
     private mutating func readMembers(_ bytes: RawSpan) throws(DecodeError) {
-        remembered = try Membership.remembered(bytes)
+        remembered = try engine.cluster.restoreMembers(bytes)
         found.members = bytes.withUnsafeBytes { Array($0) }
     }
 

@@ -158,7 +158,8 @@ extension Engine {
     }
 
     /// Continues with the whole state as a new node, because an older process at this address has this node's id.
-    mutating func takeNewID(besides other: Address, _ reaction: inout Reaction) {
+    /// `other` is nil if the reason is that another node has replaced this one.
+    mutating func takeNewID(besides other: Address?, _ reaction: inout Reaction) {
         guard !isLeaving else { return }
         releaseAcks(.renamed, &reaction)
         notifications.occurrences.append(.stopping(why: "this node takes a new id"))
@@ -167,17 +168,26 @@ extension Engine {
         let (old, replica) = (settings.replica, ReplicaID(rng.next() | 1))
         (settings.replica, settings.epoch) = (replica, 1)
         journal?.note(.renewed) { $0.append(replica: replica) }
-        if !settings.seeds.contains(other) { settings.seeds.append(other) }
-        settings.joins = true
+        if let other {
+            if !settings.seeds.contains(other) { settings.seeds.append(other) }
+            settings.joins = true
+        }
         let remembered = cluster.roster.members.filter { $0.replica != old }
         let affiliation = Affiliation(cluster.id, admission == .voter ? .pending : admission)
         restartMembership(affiliation, nonce: rng.next(), remembered: remembered, &reaction)
         cluster.beginLog(replica)
         noteEverything()
-        reaction.log(
-            .error,
-            "\(other) has been running under the id \(old) since before this node started, so this data directory is a "
-                + "copy; this node keeps its data and continues as \(replica)")
+        if let other {
+            reaction.log(
+                .error,
+                "\(other) has been running under the id \(old) since before this node started, so this data directory is a "
+                    + "copy; this node keeps its data and continues as \(replica)")
+        } else {
+            reaction.log(
+                .warning,
+                "another node has replaced \(old) since this data directory was last used; this node keeps its data, "
+                    + "continues as \(replica), and votes once a majority has admitted it")
+        }
         receive(.tick, RawSpan(), &reaction)
     }
 }
