@@ -52,7 +52,7 @@ extension Engine {
         case .create, .expire: return
         case .remove:
             // The removal conflicts with concurrent local writes to the document.
-            let late = documents.fields(of: document).filter { isConcurrent($0.stamp, with: stamp, context) }
+            let late = documents.fields(of: document).filter { isConcurrent($0.stamp, context: context) }
             guard let last = late.last(where: { declarations.isReported(kind, $0.name) }) else { return }
             return partitions.note(
                 Conflict(
@@ -61,7 +61,7 @@ extension Engine {
                     lost: stamp > last.stamp ? Self.shown(last.value) : "the deletion of an earlier value"))
         }
         guard declarations.isReported(kind, field), let here = documents.write(to: field, of: document),
-            isConcurrent(here.stamp, with: stamp, context), here.value != value
+            isConcurrent(here.stamp, context: context), here.value != value
         else { return }
         let (mine, theirs) = (Self.shown(here.value), Self.shown(value))
         let conflict = Conflict(
@@ -70,12 +70,13 @@ extension Engine {
         partitions.note(declarations.interpretations[kind]?(conflict) ?? conflict)
     }
 
-    /// Whether the locally stored write `here` is concurrent with a peer's write `stamp`. `context` is the version
-    /// vector that the peer had applied when it wrote.
-    private func isConcurrent(
-        _ here: HybridTimestamp, with stamp: HybridTimestamp, _ context: VersionVector
-    ) -> Bool {
-        writer(of: here) != writer(of: stamp)
+    /// Whether the locally stored write `here` is concurrent with a lost member's write. `context` is the version
+    /// vector that the member had applied when it wrote.
+    ///
+    /// Two lost members may have been on one side, where concurrent writes are an ordinary race. If they were not, they
+    /// find the conflict themselves.
+    private func isConcurrent(_ here: HybridTimestamp, context: VersionVector) -> Bool {
+        partitions.separations[writer(of: here)] == nil
             && here.time > cluster.log.time(of: here.replica, at: cluster.log.head(of: here.replica, in: context))
     }
 

@@ -141,7 +141,8 @@ probe.unreachable("It requires a damaged disk.", "placeholders for one hole in a
 probe = Section("Nodes and links")
 probe.unreachable(
     "It depends on the number of nodes or on their absence.",
-    "known members", "forgotten members on the roster", "time until an absent node is forgotten",
+    "known members", "forgotten members on the roster", "replaced members that a node remembers",
+    "time until an absent node is forgotten",
     "time a node may be behind a linked peer", "nodes in a full mesh",
     "members in the console, and in `GET /api/cluster/views`", "frames for nodes without a link",
 )
