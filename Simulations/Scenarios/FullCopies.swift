@@ -127,9 +127,9 @@ struct LateGroupOfLeaver: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func finishInOlderGroup() throws(Violation) {
+        func finishInOlderGroup(at node: Int) throws(Violation) {
             let consumer = cluster.openSocket(
-                at: 0, #"{"type":"subscribe","group":"older","filter":{"topic":"tasks.>"}}"#)
+                at: node, #"{"type":"subscribe","group":"older","filter":{"topic":"tasks.>"}}"#)
             for _ in 0..<30 {
                 try cluster.run(milliseconds: 100)
                 for job in consumer.takeJobs() {
@@ -139,26 +139,28 @@ struct LateGroupOfLeaver: Scenario {
             cluster.closeSocket(consumer)
         }
         // While a member is away, only this limit frees a log.
-        cluster.nodes[0].rememberedEntries = 100
+        cluster.nodes[1].rememberedEntries = 100
         try cluster.startTogether()
-        try finishInOlderGroup()
+        try finishInOlderGroup(at: 0)
+        try cluster.restartNow(1)
+        try cluster.settle()
         cluster.leave(2)
         try cluster.run(milliseconds: 10_000)
         cluster.cut(Cut.between([2], [0, 1]))
         cluster.start(2)
         try cluster.run(milliseconds: 10_000)
         try cluster.createGroup(at: 2)
-        let log = cluster.nodes[0].core!.engine.cluster.log.me
-        var jobs = try cluster.publishEvictedJobs(10, at: 0)
-        try finishInOlderGroup()
-        try cluster.restartNow(0)
+        let log = cluster.nodes[1].core!.engine.cluster.log.me
+        var jobs = (0..<10).map { _ in cluster.publishJob(at: 1) }
+        try finishInOlderGroup(at: 1)
+        try cluster.restartNow(1)
         for _ in 0..<3 {
             try cluster.run(milliseconds: 20_000)
-            try cluster.publishEvictedJobs(0, at: 0)
+            try cluster.publishEvictedJobs(0, at: 1)
         }
-        try check(cluster, "the log has left the memory") { $0.nodes[0].core!.engine.cluster.log.isFreed(log) }
-        jobs += try cluster.publishEvictedJobs(1, at: 0)
-        try finishInOlderGroup()
+        try check(cluster, "the log has left the memory") { $0.nodes[1].core!.engine.cluster.log.isFreed(log) }
+        jobs.append(cluster.publishJob(at: 1))
+        try finishInOlderGroup(at: 1)
         try cluster.healAndConverge()
         try cluster.drainJobs(jobs, by: cluster.openConsumer(at: 2), Self.invariant)
     }
