@@ -137,7 +137,7 @@ def test_the_successor_of_a_wiped_voter_does_not_cancel_a_forced_removal(world):
 
     c.start()
     poll(lambda: c.get("/health").json()["status"] == "removed", 20, "it learns of its removal")
-    settle([a, b])
+    settle([a, b, c])
     assert roles(a) == {"a": "voter", "b": "voter", "c": "none"}
     assert c.post("/api/events", bus("jobs")).status_code == 503
 
