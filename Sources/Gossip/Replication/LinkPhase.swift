@@ -21,8 +21,8 @@ enum LinkPhase: Sendable {
     /// Missing entries are being sent to the peer. `next` is the next sequence number to send for each log, indexed
     /// like `ReplicatedLog.logs`.
     case repairing(next: [UInt64])
-    /// The snapshot cannot start yet, because this node is merging or is already sending the maximum number. `base` is
-    /// the peer's vector at the time of its request, including retired logs.
+    /// The snapshot cannot start yet, because this node is merging, is recovering lost entries, or is already sending
+    /// the maximum number. `base` is the peer's vector at the time of its request, including retired logs.
     case awaitingSnapshot(base: VersionVector)
     /// `nextChunk` is the earliest time for the next chunk.
     case snapshotting(base: VersionVector, nextChunk: Instant)

@@ -15,13 +15,20 @@ extension Replication {
         _ i: Int, for theirs: VersionVector, now: Instant, into effects: inout [Effect]
     ) {
         links[i].phase = .awaitingSnapshot(base: theirs)
-        if canActivateSnapshot { activateSnapshot(i, now: now, into: &effects) }
+        if canActivateSnapshot(now: now) { activateSnapshot(i, now: now, into: &effects) }
     }
 
     /// Whether another snapshot can begin. A node that is merging a snapshot sends none, because its state is
     /// incomplete.
-    private var canActivateSnapshot: Bool {
-        !isMerging && links.indices.count(where: { links[$0].phase.isSnapshotting }) < OutgoingSnapshot.maximum
+    private func canActivateSnapshot(now: Instant) -> Bool {
+        !isMerging && !expectsHistory(now: now)
+            && links.indices.count(where: { links[$0].phase.isSnapshotting }) < OutgoingSnapshot.maximum
+    }
+
+    /// Whether the state covers entries that the disk has lost, and a peer may be about to supply them. The receiver of a
+    /// snapshot would replace them with placeholders for good.
+    private func expectsHistory(now: Instant) -> Bool {
+        log.lacksHistory && (now < historyExpectedUntil || incoming.isSnapshot)
     }
 
     private mutating func activateSnapshot(_ i: Int, now: Instant, into effects: inout [Effect]) {
@@ -73,7 +80,7 @@ extension Replication {
 
     /// Begins waiting snapshots as others end.
     mutating func startWaitingSnapshots(now: Instant, into effects: inout [Effect]) {
-        while let i = links.indices.first(where: { links[$0].phase.isAwaitingSnapshot }), canActivateSnapshot {
+        for i in links.indices where links[i].phase.isAwaitingSnapshot && canActivateSnapshot(now: now) {
             activateSnapshot(i, now: now, into: &effects)
         }
     }

@@ -149,6 +149,10 @@ package struct Replication: Sendable {
     /// A snapshot transfer is aborted after no progress for this multiple of `Profile.repairDelayMs`. It is longer than
     /// the timeout for entries, because aborting discards everything received so far.
     static let snapshotTimeoutDelays: UInt64 = 30
+    /// A node that starts without some entries of its state sends no snapshot for this multiple of
+    /// `Profile.repairDelayMs`, unless it has recovered them. It cannot wait longer, because a peer that needs the
+    /// snapshot may be refusing requests.
+    static let historyDelays: UInt64 = 10
 
     /// This node's member id. Its log has the same id until the first restart.
     var node: ReplicaID
@@ -170,6 +174,8 @@ package struct Replication: Sendable {
     /// omit.
     static let orphanDelays: UInt64 = 10
     var incoming = IncomingRepair.idle
+    /// The end of the `historyDelays` after the start.
+    let historyExpectedUntil: Instant
     /// Whether this node relays other nodes' entries. `relayed` is the log position reached.
     package internal(set) var isRelaying = false
     var relayed = 0
@@ -239,6 +245,7 @@ package struct Replication: Sendable {
         stability = Stability(operationsMs: settings.operationsMs, tombstonesMs: settings.tombstonesMs)
         self.profile = profile
         self.settings = settings
+        historyExpectedUntil = now.advanced(milliseconds: profile.repairDelayMs * Self.historyDelays)
         nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
         nextMaintenance = now.advanced(milliseconds: profile.probeIntervalMs)
     }

@@ -158,6 +158,21 @@ struct SnapshotTests {
         }
     }
 
+    @Test("waits for a while if the sender's state covers entries that its disk has lost")
+    func lackingHistory() throws {
+        var absent = LinkWorld(3, profile: .fast, replication: .short())
+        absent.write(2, "lost")
+        var world = Self.old()
+        try world.clusters[0].cover(absent.clusters[2].log.heads, now: world.now)
+        #expect(world.clusters[0].log.lacksHistory)
+        world.add(ReplicaID(9))
+        world.connect(0, 2)
+        world.run(milliseconds: 200)
+        #expect(world.clusters[0].replication.counters.snapshots == 0)
+        world.run(milliseconds: 2_000)
+        #expect(world.clusters[0].replication.counters.snapshots == 1)
+    }
+
     @Test("that is interrupted ends at its sender, and another one is requested", arguments: [0, 300, 3_000])
     func brokenOff(afterMs: UInt64) {
         var world = Self.old(.short(bytesPerMs: 1))
