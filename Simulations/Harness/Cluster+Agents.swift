@@ -152,7 +152,10 @@ extension Cluster {
             // Skip the comparison with the node's delivery order if its observer session may have missed the event. For
             // example, a durable node that has changed its id accepts events before it has closed its old sessions.
             let wasUnseen = call.level != .local && node.missesHistory
-            guard node.core?.engine.replica == node.replica, node.observer.hasChannel, !wasUnseen else { return }
+            guard node.core?.engine.replica == node.replica, node.observer.hasChannel, !wasUnseen else {
+                if node.logs.contains(observed.replica) { ledger[place].stored.append((node.index, node.read)) }
+                return
+            }
             let broken = deliveries.taken(
                 observed, by: node.log(of: observed), observer: node.observer, isLate: call.level != .local)
             if let broken { return fail(broken.invariant, broken.detail) }
