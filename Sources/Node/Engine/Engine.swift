@@ -128,6 +128,7 @@ package struct Engine: ~Copyable, Sendable {
         if declarations.evictsBlocks { cluster.evictOnRequest() }
         if !allows(.delete) { cluster.suspendExpiry() }
         if settings.isDurable, settings.archiveBytes > 0 { history.archive = ArchiveClient() }
+        index.hasArchive = history.archive != nil
     }
 
     /// This node's member id. Its first log has the same id; later logs have their own (`cluster.log.me`).

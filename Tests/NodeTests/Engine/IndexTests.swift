@@ -186,6 +186,30 @@ struct EventIndexTests {
         return (view, json)
     }
 
+    @Test("lets a copy stand in for an evicted one, unless an archive has that", arguments: [false, true])
+    func evictedOriginal(hasArchive: Bool) {
+        var log = ReplicatedLog(me: ReplicaID(1), retention: .init(bytes: 3 << 20))
+        var index = EventIndex()
+        index.hasArchive = hasArchive
+        let slot = log.slot(of: ReplicaID(2))
+        let entry = Array(repeating: UInt8(0), count: 4_000)
+        let (view, json) = Self.event(UUID(high: 1, low: 1), scope: "s", trace: "t")
+        var time: UInt64 = 1_740_000_000_000 << 16
+        let original = log.append(slot: slot, time: time, entry: entry.span.bytes)
+        _ = index.insert(view, json.span.bytes, jsonOffset: 10, stamp: log.stamp(at: original), log: log)
+        for _ in 0..<2_600 where log.holds(original) {
+            time += 1
+            _ = log.append(slot: slot, time: time, entry: entry.span.bytes)
+            index.skip()
+            log.applyRetention()
+        }
+        index.drop(held: log.start, remembered: log.remembered)
+        let copy = log.append(slot: slot, time: time + 1, entry: entry.span.bytes)
+        _ = index.insert(view, json.span.bytes, jsonOffset: 10, stamp: log.stamp(at: copy), log: log)
+        #expect(!index.isCanonical(copy))
+        #expect(index.isCanonicalOrStandIn(copy) == !hasArchive)
+    }
+
     @Test("chooses the same canonical copies for every arrival order")
     func everyOrder() {
         // Minutes after the start: the second is a copy of the first, the third a new event, the fourth its copy, and

@@ -25,7 +25,7 @@ package struct EventIndex: Sendable {
         static var forgotten: Flags { Flags(rawValue: 4) }
         /// A bus event whose topic starts with `hypha.`.
         static var system: Flags { Flags(rawValue: 8) }
-        /// The oldest copy that this node has received, while it knows only the id of the canonical one.
+        /// The oldest copy that this node has, while it knows only the id of the canonical one.
         static var standIn: Flags { Flags(rawValue: 16) }
     }
 
@@ -102,6 +102,8 @@ package struct EventIndex: Sendable {
     private(set) var eventCount = 0
     /// The first position whose entry is still in the log. Earlier records keep only the ids.
     private var heldStart: Int
+    /// Whether the events that leave the log go to an archive.
+    var hasArchive = false
 
     package init(start: Int = 0) {
         records = ChunkedQueue(start: start)
@@ -208,7 +210,7 @@ package struct EventIndex: Sendable {
         for key in sorted {
             self[key.position].flags.remove(.standIn)
             if let opening = first, key.stamp.milliseconds <= opening.stamp.milliseconds + Self.sameEventMs {
-                let isStandIn = self[key.position].isEvent && !members.contains { self[$0].isEvent }
+                let isStandIn = self[key.position].isEvent && !members.contains { needsNoStandIn($0, log) }
                 members.append(key.position)
                 if self[key.position].isCanonical || self[key.position].json == Self.notHeld || isStandIn {
                     lateDuplicates[key.position] = opening.position
@@ -226,6 +228,12 @@ package struct EventIndex: Sendable {
         }
         if members.contains(new) { outcome.sibling = sibling(of: new, among: members, log) }
         return outcome
+    }
+
+    /// Whether this node still has the copy at a position, or has deleted it on purpose.
+    private func needsNoStandIn(_ position: Int, _ log: borrowing ReplicatedLog) -> Bool {
+        if log.holds(position) { return self[position].isEvent }
+        return self[position].isEvent && (hasArchive || isDeleted(position))
     }
 
     private func sibling(of new: Int, among copies: [Int], _ log: borrowing ReplicatedLog) -> Int? {
@@ -422,8 +430,8 @@ package struct EventIndex: Sendable {
     /// Whether the event at a position is the canonical copy of its id.
     package func isCanonical(_ position: Int) -> Bool { self[position].isCanonical }
 
-    /// Whether the event at a position is canonical, or stands in for a canonical copy that this node has never received. That copy may
-    /// be gone with a short log, so queue groups and the archive must not drop this one.
+    /// Whether the event at a position is canonical, or stands in for a canonical copy that this node lacked when both
+    /// were known. That copy may be gone with a short log, so queue groups and the archive must not drop this one.
     package func isCanonicalOrStandIn(_ position: Int) -> Bool {
         !self[position].flags.isDisjoint(with: [.canonical, .standIn])
     }
