@@ -61,8 +61,9 @@ extension Cluster {
         let diskDamage = node.diskDamage
         feed(node, .tick)
         guard node.isRunning else { return }
-        // A node publishes some events during its start, before any client can subscribe.
-        if node.disk != nil { recovered = recoveredEvents(node) }
+        // A node publishes some events during its start, before any client can subscribe. A machine's first node lists none,
+        // because it is joining. That must not make its observer count as incomplete.
+        if node.disk != nil { recovered = recoveredEvents(node) ?? (last == nil ? [] : nil) }
         openSession(at: node, filter: nil, interests: [.events, .bus])
         if node.disk != nil { recall(node, recovered, after: previous, diskDamage, was: last) }
         // After disk damage, no observer session is a valid reference for the next recovery: the earlier one has seen
