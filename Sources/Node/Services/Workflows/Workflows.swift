@@ -62,6 +62,10 @@ package struct Workflows: Service {
 
     var authors = Authors()
     private var parsed = ParsedWorkflows()
+    /// The executions that could not be read without their definition, each with the name of its workflow. A damaged
+    /// disk may have lost that version, or a partitioned node may have deleted it as unused. Defining it again restores
+    /// it, so a change of the workflow counts as a change of these executions.
+    private var missingDefinitions: [Name: Name] = [:]
     var cache = ExecutionCache()
     /// The execution that was last updated in the cache, for `checkInvariants`.
     private(set) var lastUpdate: (id: Name, at: Instant)?
@@ -376,7 +380,12 @@ package struct Workflows: Service {
         tx.meter.charge(steps: Self.stepsPerRead)
         var position = DocumentMap.ReadPosition()
         let fields = tx.documents.fields(of: name, after: &position) ?? []
-        let execution = try Execution(id, terms, workflow(of: terms, tx), created: created, fields, tx.meter)
+        let definition: Workflow
+        do throws(NodeError) { definition = try workflow(of: terms, tx) } catch {
+            missingDefinitions[id] = terms.workflow
+            throw error
+        }
+        let execution = try Execution(id, terms, definition, created: created, fields, tx.meter)
         cache.insert(ExecutionCache.Entry(execution: execution, version: version, position: position))
         return execution
     }
@@ -502,7 +511,7 @@ package struct Workflows: Service {
         switch change {
         case .everything:
             (index, expiredWaits) = (ExecutionIndex(), ExpiredWaits())
-            parsed = ParsedWorkflows()
+            (parsed, missingDefinitions) = (ParsedWorkflows(), [:])
             archivedWaits.restart()
             (cache, agendas) = (ExecutionCache(), [:])
         case .event(let event):
@@ -525,6 +534,14 @@ package struct Workflows: Service {
             {
                 taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
+        case .document(.workflow, let name):
+            for key in missingDefinitions.filter({ $0.value == name }).keys.sorted() {
+                missingDefinitions[key] = nil
+                documents.recheck(key)
+                awaited.note(.document(.execution, key: key))
+            }
+        // The execution is read again anyway, or it was deleted.
+        case .document(.execution, let key): if !missingDefinitions.isEmpty { missingDefinitions[key] = nil }
         case .document(.quarantine, _): cache.widenChanges()
         case .document: break
         }
