@@ -163,7 +163,7 @@ struct SnapshotTests {
         var absent = LinkWorld(3, profile: .fast, replication: .short())
         absent.write(2, "lost")
         var world = Self.old()
-        try world.clusters[0].cover(absent.clusters[2].log.heads, now: world.now)
+        try world.cover(absent.clusters[2].log.heads, at: 0)
         #expect(world.clusters[0].log.lacksHistory)
         world.add(ReplicaID(9))
         world.connect(0, 2)

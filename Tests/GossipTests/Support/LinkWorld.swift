@@ -128,6 +128,9 @@ struct LinkWorld {
         merge(disk.parts, disk.heads, into: i)
     }
 
+    /// Makes a node's state cover entries that its log lacks, as after damage to its disk.
+    mutating func cover(_ heads: Heads, at i: Int) throws { try clusters[i].cover(heads, now: now) }
+
     private mutating func newID() -> ReplicaID {
         lastID += 1
         return ReplicaID(lastID)
