@@ -59,8 +59,11 @@ extension Cluster {
     func found(at node: Node) {
         trace.line(at: now, "the operator founds a cluster at n\(node.index)")
         node.newcomer?.mayFound = true
+        // If enough nodes have run, they may be founding a cluster by themselves. The operator returns if that fails.
+        let size = operatorState.clusterSize
+        let mayBeFounding = size > 1 && nodes.count { $0.life > 0 } >= size
         send(.post("/api/cluster"), by: node.operatorClaim, to: node) { (response) throws(Violation) in
-            guard ![201, 503, 507].contains(response.status) else { return }
+            if [201, 503, 507].contains(response.status) || response.status == 409 && mayBeFounding { return }
             throw Violation("an empty node founds a cluster on request", "\(response.status) \(response.json)")
         }
     }
