@@ -20,7 +20,8 @@ extension Cluster {
                 "manifests",
                 .get("/api/agents?limit=100")
             ),
-            ("tasks", .get("/api/tasks?limit=100")),
+            // Agents post tasks for as long as a run lasts, so a long run has hundreds.
+            ("tasks", .get("/api/tasks?limit=100000")),
             ("accounts", .get("/api/accounts?limit=100")),
             (
                 "context",

@@ -33,7 +33,7 @@ extension Cluster {
             .get("/api/agents?status=active&limit=100")
         ),
         ("chats", .get("/api/chats?limit=100")),
-        ("open tasks", .get("/api/tasks?status=open&limit=100")),
+        ("open tasks", .get("/api/tasks?status=open&limit=100000")),
         ("namespaces", .get("/api/context?limit=100")),
         ("graph", .get("/api/graph/nodes?limit=10000")),
         ("Soorma's agents", .get("/v1/agents?include_expired=true")),
@@ -59,7 +59,7 @@ extension Cluster {
             return [
                 ("chats of \(name)", .get("/api/chats?limit=100", query: ["agent_id": name])),
                 ("unread messages of \(name)", .get("/api/agents/\(name)/unread")),
-                ("tasks of \(name)", .get("/api/tasks?limit=100", query: ["agent_id": name])),
+                ("tasks of \(name)", .get("/api/tasks?limit=100000", query: ["agent_id": name])),
                 ("count of messages to \(name)", .get("/api/bus/count", query: ["agent_id": name])),
             ]
         }

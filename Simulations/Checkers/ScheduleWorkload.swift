@@ -165,7 +165,7 @@ final class ScheduleWorkload: Workload {
     func check() throws(Violation) {
         guard !isExempt else { return }
         var runs: [(json: JSON, set: Change, atMs: UInt64)] = []
-        let list = try cluster.response(.get("/api/executions?workflow=\(Self.workflow)&limit=100"), at: 0).1
+        let list = try cluster.response(.get("/api/executions?workflow=\(Self.workflow)&limit=100000"), at: 0).1
         for id in (list.array ?? []).compactMap({ $0["id"]?.text }) {
             let (status, json) = try cluster.response(.get("/api/executions/\(id)"), at: 0)
             guard status == 200 else { continue }

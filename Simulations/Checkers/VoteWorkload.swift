@@ -86,7 +86,7 @@ final class VoteWorkload: Workload {
     func settle() throws(Violation) {
         try cluster.eventually("every vote closes", withinMs: 2 * Self.longestMs + cluster.clockSpreadMs) {
             (cluster) throws(Violation) in
-            let list = try cluster.response(.get("/api/votes?limit=100"), at: 0).1
+            let list = try cluster.response(.get("/api/votes?limit=100000"), at: 0).1
             guard let open = list.array?.first(where: { $0["status"] == .string("open") }) else { return nil }
             try cluster.run(milliseconds: 1_000)
             return "\(open)"
