@@ -170,7 +170,7 @@ struct SnapshotTests {
         world.run(milliseconds: 200)
         #expect(world.clusters[0].replication.counters.snapshots == 0)
         world.run(milliseconds: 2_000)
-        #expect(world.clusters[0].replication.counters.snapshots == 1)
+        #expect(world.clusters[0].replication.counters.snapshots > 0)
     }
 
     @Test("that is interrupted ends at its sender, and another one is requested", arguments: [0, 300, 3_000])

@@ -119,6 +119,18 @@ import Testing
         #expect(told.first?["conflict_count"] as? Int == 0)
     }
 
+    @Test("A conflict names the last value of each side", arguments: [0, 2])
+    func lastValues(first: Int) {
+        var (world, node) = divided()
+        for (i, value) in [(first, 2), (2 - first, 3), (2 - first, 4)] {
+            _ = world.send(i, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":\#(value)}}"#)
+            world.run(milliseconds: 10)
+        }
+        heal(&world)
+        let found = healed(&world, 1).flatMap(conflicts)
+        #expect(found.map { [$0["kept"] as? String, $0["lost"] as? String] } == [["4", "2"]])
+    }
+
     @Test("A document removed on one side and written on the other is a conflict")
     func removed() {
         var (world, node) = divided()

@@ -60,14 +60,26 @@ extension Engine {
                     kept: stamp > last.stamp ? "removed" : Self.shown(last.value),
                     lost: stamp > last.stamp ? Self.shown(last.value) : "the deletion of an earlier value"))
         }
-        guard declarations.isReported(kind, field), let here = documents.write(to: field, of: document),
-            isConcurrent(here.stamp, context: context), here.value != value
+        guard declarations.isReported(kind, field), let stored = documents.write(to: field, of: document) else {
+            return
+        }
+        let earlier = partitions.contest(for: field, of: document)
+        // An earlier write of the other side may have replaced this side's.
+        let isOwn = partitions.separations[writer(of: stored.stamp)] == nil
+        guard let own = isOwn ? Self.summary(of: stored.value, at: stored.stamp) : earlier?.own,
+            isConcurrent(own.stamp, context: context)
         else { return }
-        let (mine, theirs) = (Self.shown(here.value), Self.shown(value))
-        let conflict = Conflict(
-            kind: .overwrittenField, subject: document, detail: field, kept: stamp > here.stamp ? theirs : mine,
-            lost: stamp > here.stamp ? mine : theirs)
-        partitions.note(declarations.interpretations[kind]?(conflict) ?? conflict)
+        if let earlier, earlier.own.stamp == own.stamp, earlier.rival > stamp { return }
+        let theirs = Self.summary(of: value, at: stamp)
+        let (kept, lost) = stamp > own.stamp ? (theirs, own) : (own, theirs)
+        let plain = Conflict(
+            kind: .overwrittenField, subject: document, detail: field, kept: kept.shown, lost: lost.shown)
+        let conflict = own.hash == theirs.hash ? nil : declarations.interpretations[kind]?(plain) ?? plain
+        partitions.note(PartitionTracker.Contest(own: own, rival: stamp, conflict: conflict), for: field, of: document)
+    }
+
+    private static func summary(of value: [UInt8]?, at stamp: HybridTimestamp) -> PartitionTracker.Write {
+        PartitionTracker.Write(stamp: stamp, hash: value.map { XXH64.hash($0.span.bytes) }, shown: shown(value))
     }
 
     /// Whether the locally stored write `here` is concurrent with a lost member's write. `context` is the version

@@ -36,12 +36,36 @@ struct PartitionTracker: Sendable {
         init(_ conflict: Conflict) {
             (kind, subject, detail) = (conflict.kind, Array(conflict.subject.utf8), Array(conflict.detail.utf8))
         }
+
+        init(field: String, of document: String) {
+            (kind, subject, detail) = (.overwrittenField, Array(document.utf8), Array(field.utf8))
+        }
+    }
+
+    /// A write to a field, with a bounded summary of its value.
+    struct Write: Sendable {
+        let stamp: HybridTimestamp
+        /// The hash of the value; nil for a removal.
+        let hash: UInt64?
+        let shown: String
+    }
+
+    /// A field that both sides have written. Only the last write of each side decides whether they conflict.
+    struct Contest: Sendable {
+        /// This side's write, which the state no longer has if it has lost.
+        let own: Write
+        /// The stamp of the other side's last write so far.
+        let rival: HybridTimestamp
+        /// Nil if both have the same value.
+        let conflict: Conflict?
     }
 
     private(set) var separations: [ReplicaID: Separation] = [:]
     /// The conflicts since members returned, in the order of discovery.
     private(set) var conflicts: [Conflict] = []
     private var places: [Key: Int] = [:]
+    /// At most `maximumConflicts` fields.
+    private var contests: [Key: Contest] = [:]
     /// The number of conflicts beyond `maximumConflicts`.
     private(set) var excess = 0
     /// When this node publishes the report, unless another node does so first.
@@ -122,6 +146,23 @@ struct PartitionTracker: Sendable {
         conflicts.append(conflict)
     }
 
+    func contest(for field: String, of document: String) -> Contest? { contests[Key(field: field, of: document)] }
+
+    /// Records a contest. If the other side has gone on to write this side's value, their conflict is withdrawn.
+    mutating func note(_ contest: Contest, for field: String, of document: String) {
+        let key = Key(field: field, of: document)
+        let earlier = contests[key]
+        if earlier != nil || contests.count < Self.maximumConflicts { contests[key] = contest }
+        if let conflict = contest.conflict { return note(conflict) }
+        if let earlier, earlier.own.stamp == contest.own.stamp, let conflict = earlier.conflict { withdraw([conflict]) }
+    }
+
+    private mutating func withdraw(_ settled: [Conflict]) {
+        let keys = Set(settled.map(Key.init))
+        conflicts.removeAll { keys.contains(Key($0)) }
+        places = Dictionary(uniqueKeysWithValues: conflicts.enumerated().map { (Key($1), $0) })
+    }
+
     mutating func count(_ kind: Conflict.Kind) {
         counters.conflicts[Conflict.Kind.allCases.firstIndex(of: kind) ?? 0] += 1
     }
@@ -146,11 +187,9 @@ struct PartitionTracker: Sendable {
     mutating func reported(_ members: Set<ReplicaID>, listing listed: [Conflict]) {
         let told = returned
         guard !told.isEmpty, told.allSatisfy(members.contains) else { return }
-        let known = Set(listed.map(Key.init))
-        conflicts.removeAll { known.contains(Key($0)) }
+        withdraw(listed)
         // A full report has only counted its further conflicts, which may be these.
-        guard !conflicts.isEmpty, listed.count < Self.maximumConflicts else { return finish(told) }
-        places = Dictionary(uniqueKeysWithValues: conflicts.enumerated().map { (Key($1), $0) })
+        if conflicts.isEmpty || listed.count >= Self.maximumConflicts { finish(told) }
     }
 
     /// Stops tracking the returned members and returns the report; nil if there is nothing to report.
@@ -171,7 +210,7 @@ struct PartitionTracker: Sendable {
 
     private mutating func finish(_ told: [ReplicaID]) {
         for id in told { separations[id] = nil }
-        (conflicts, places, excess, due, isPartial) = ([], [:], 0, nil, false)
+        (conflicts, places, contests, excess, due, isPartial) = ([], [:], [:], 0, nil, false)
     }
 
     /// The conflicts that this node found after a partition healed.
