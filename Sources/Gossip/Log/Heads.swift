@@ -32,6 +32,12 @@ package struct Heads: Sendable {
     /// The writes that the state includes.
     package var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
 
+    /// The entries that the state includes.
+    package var included: VersionVector { VersionVector(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.sequence }) }
+
+    /// The entries below the sender's floors. A merge skips those that the receiver lacks.
+    package var evicted: VersionVector { VersionVector(logs.reduce(into: [:]) { $0[$1.replica] = $1.floor - 1 }) }
+
     /// Returns the causal context to use in a join with `other`. It omits logs that are forked: the other state may
     /// hold a different branch, whose writes this state has never applied even though their timestamps are lower.
     package func context(forJoinWith other: Heads) -> CausalContext {

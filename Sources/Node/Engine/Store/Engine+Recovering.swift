@@ -10,12 +10,23 @@ import Gossip
 /// of the roster.
 struct Recovering: Sendable {
     var blocked: [SnapshotPart]
-    /// The last blocked entry of each log.
+    /// The last entry of each log that is blocked, or included in a postponed merge.
     let ends: VersionVector
     /// Whether the disk is damaged and the operator has not passed `--accept-loss`.
     let needsPeer: Bool
     /// Without `needsPeer`, the node waits for absent members only until this time.
     let until: Instant
+    /// In disk order.
+    var postponed: [PostponedMerge] = []
+}
+
+/// A peer's snapshot on a damaged disk, whose merge would skip entries that the node has lost or cannot apply.
+///
+/// The snapshot omits the pinned events and the ids that the node had when it arrived. After the merge, the version
+/// vector would cover them, and no peer would send them again. So it is merged only if no peer can replace it.
+struct PostponedMerge: Sendable {
+    let parts: [SnapshotPart]
+    let heads: Heads
 }
 
 extension Engine {
@@ -40,8 +51,15 @@ extension Engine {
         else { return }
         // While still waiting, connect to all members, because a distant one may have entries that the neighbours lack.
         guard canStopWaitingForPeers(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
-        recovering = nil
         cluster.beginMerge()
+        let needed = waiting.postponed.filter { [log = cluster.log] in !log.hasRead($0.heads.included) }
+        if let next = needed.first {
+            recovering?.postponed = Array(needed.dropFirst())
+            // Journal it again, so that a restart repeats the merge at this point.
+            for part in next.parts { notePart(part) }
+            return startMerge(next.parts, next.heads, &reaction)
+        }
+        recovering = nil
         transfers.merge = Merge(own: waiting.blocked, gaps: .close)
     }
 }

@@ -28,8 +28,8 @@ package enum Record {
         /// One `SnapshotPart`. In a segment it is a part of a peer's snapshot, and takes effect only if a `merged`
         /// record follows.
         case part
-        /// Completes the snapshot whose parts precede it: a varint with the number of parts, then `Heads`. The log
-        /// entries that the snapshot covers (its history) follow.
+        /// Completes the snapshot whose parts precede it: a varint with the number of parts, then `Heads`. A node
+        /// that is recovering adds its version vector. The log entries that the snapshot covers (its history) follow.
         case merged
         /// Marks that the history of a snapshot is complete, and that any earlier damage was repaired or accepted.
         case settled = 7

@@ -55,6 +55,7 @@ struct Recovery: ~Copyable {
     /// Entries that could not be applied because a dependency was missing. Another copy of one may have been applied
     /// since.
     private var blocked: [(log: ReplicaID, sequence: UInt64, bytes: [UInt8])] = []
+    private var postponed: [PostponedMerge] = []
     private var remembered: [Member] = []
     /// The number of the last commit read.
     private var lastCommit: UInt64?
@@ -428,7 +429,18 @@ struct Recovery: ~Copyable {
         case .merged:
             // Merging a snapshot without one of its parts would delete the contents of that part.
             guard try cursor.varint(bytes) == UInt64(parts.count) else { throw .badValue(field: "number of parts") }
-            var merge = Merge(exchange(&parts, with: []), try Heads(&cursor, bytes), into: engine.cluster.log)
+            let heads = try Heads(&cursor, bytes)
+            // A snapshot that repaired this same damage is complete for the entries that have been applied.
+            var isRepair = false
+            if cursor.remaining > 0 {
+                let base = try VersionVector(&cursor, bytes)
+                isRepair = engine.cluster.log.hasRead(base)
+            }
+            let received = exchange(&parts, with: [])
+            guard damage.isEmpty || isRepair || engine.cluster.log.hasRead(heads.evicted) else {
+                return postponed.append(PostponedMerge(parts: received, heads: heads))
+            }
+            var merge = Merge(received, heads, into: engine.cluster.log)
             // Skip malformed parts, as the original merge did.
             while (try? engine.step(&merge, now: now) { $0.replayNewEntries() }) != true {}
         case .settled:
@@ -436,6 +448,9 @@ struct Recovery: ~Copyable {
             // now, they were damaged, so ignore the record. Accepting it would fill the gaps with placeholders that
             // exist only in memory, and a later start would not find them.
             guard isBeforeSnapshot || !engine.cluster.log.lacksHistory else { return }
+            // The same holds for the entries of a postponed merge.
+            postponed.removeAll { [log = engine.cluster.log] in log.hasRead($0.heads.included) }
+            guard postponed.isEmpty else { return }
             damage = []
             if !isBeforeSnapshot { engine.settleHistory() }
             engine.replayNewEntries()
@@ -516,10 +531,12 @@ struct Recovery: ~Copyable {
         let needsPeer = isDamaged && !opening.acceptsLoss
         if isDamaged || engine.cluster.log.lacksHistory {
             let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryRepairDelays
-            let ends = VersionVector(blocked.reduce(into: [:]) { $0[$1.log] = max($0[$1.log] ?? 0, $1.sequence) })
+            var ends = VersionVector(blocked.reduce(into: [:]) { $0[$1.log] = max($0[$1.log] ?? 0, $1.sequence) })
+            for merge in postponed { ends.merge(merge.heads.included) }
             engine.recovering = Recovering(
                 blocked: blockedParts(), ends: ends, needsPeer: needsPeer,
-                until: now.advanced(milliseconds: engine.settings.profile.repairDelayMs * delays))
+                until: now.advanced(milliseconds: engine.settings.profile.repairDelayMs * delays),
+                postponed: exchange(&postponed, with: []))
         } else {
             engine.settleHistory()
         }

@@ -196,12 +196,17 @@ extension Engine {
         // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
         if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
+        notePart(part)
+        transfers.incoming?.parts.append(part)
+    }
+
+    /// Journals a part of a peer's snapshot. Its entries are journaled later, when they are appended.
+    mutating func notePart(_ part: SnapshotPart) {
         if part.kind == .unserved {
             journal?.note(.part, sealedBy: &store.recordSeal) { part.encode(into: &$0) }
         } else if part.kind != .entries {
             journal?.note(.part) { part.encode(into: &$0) }
         }
-        transfers.incoming?.parts.append(part)
     }
 
     /// Starts merging a received snapshot. `heads`, its causal context, is the last part to arrive.
@@ -211,13 +216,20 @@ extension Engine {
         else {
             return cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         }
+        startMerge(parts, heads, &reaction)
+        transfers.isMergingIntoState = !isFirst && recovering == nil
+    }
+
+    /// Starts merging a snapshot whose parts are in the journal.
+    mutating func startMerge(_ parts: [SnapshotPart], _ heads: Heads, _ reaction: inout Reaction) {
         applyNewEntries(&reaction)
+        let base: VersionVector? = recovering == nil ? nil : cluster.log.vector
         journal?.note(.merged) { out in
             out.append(varint: UInt64(parts.count { $0.kind != .entries }))
             heads.encode(into: &out)
+            base?.encode(into: &out)
         }
         transfers.merge = Merge(parts, heads, into: cluster.log)
-        transfers.isMergingIntoState = !isFirst && recovering == nil
     }
 
     /// Handles a repair that timed out. Only closing the link stops a snapshot that may still be in transit.
