@@ -215,18 +215,19 @@ extension Cluster {
     }
 
     /// Lists the events of a node that has just started, in stamp order, without changing its state. Returns nil if the
-    /// node does not serve reads yet.
+    /// node does not serve reads yet. An event may be listed twice.
     func recoveredEvents(_ node: Node) -> [(place: Int, observed: ObservedEvent)]? {
         guard node.isRunning else { return nil }
         let clock = node.clock(at: now)
         var recovered: [(place: Int, observed: ObservedEvent)] = []
         var before: String?
-        var topics = clientPool.usedTopics[...]
+        var busLists = clientPool.usedTopics.map { Request.get("/api/events/topic/\($0)?limit=100000") }
+        // A node may begin an execution during its start or just before it stops, on a topic that no client has seen.
+        busLists.append(Request.get("/api/events?limit=100000", query: ["topic": "hypha.executions.>"]))
         while true {
             let page = Request.get("/api/events?limit=500", query: ["before": before])
-            let topic = topics.popFirst()
-            let list = topic.map { Request.get("/api/events/topic/\($0)?limit=100000") } ?? page
-            let response = node.core!.look(list, now: clock)
+            let busList = busLists.isEmpty ? nil : busLists.removeFirst()
+            let response = node.core!.look(busList ?? page, now: clock)
             guard response.status == 200 else { return nil }
             let events = (try? JSONReader.parse(response.body))?.array ?? []
             for event in events {
@@ -238,7 +239,7 @@ extension Cluster {
                 }
                 recovered.append((place, observed))
             }
-            if topic != nil { continue }
+            if busList != nil { continue }
             guard let last = events.last?["id"]?.text, last != before else { break }
             before = last
         }
