@@ -71,6 +71,12 @@ extension Cluster {
         }
     }
 
+    /// Whether this node has the member table of a linked peer that was not joining. That of a joining peer may list
+    /// only the two of them.
+    package var hasTableOfMember: Bool {
+        replication.links.contains { $0.hello.member.admission.hasState && tableSenders.contains($0.peer) }
+    }
+
     /// Whether a linked peer already had the cluster's state when its link opened.
     package var isLinkedToMember: Bool { replication.links.contains { $0.hello.member.admission.hasState } }
 

@@ -39,7 +39,7 @@ extension Engine {
         guard cluster.log.lacksHistory || !cluster.log.hasRead(recovering.ends) else {
             return isLinked || !recovering.needsPeer
         }
-        guard !recovering.needsPeer || cluster.reachesRoster else { return false }
+        guard !recovering.needsPeer || knowsRoster(at: now) && cluster.reachesRoster else { return false }
         return now >= recovering.until || isLinked && cluster.isLinkedToAll
     }
 

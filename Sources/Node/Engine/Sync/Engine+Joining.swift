@@ -126,7 +126,11 @@ extension Engine {
         let now = reaction.now
         switch admission {
         case .founding, .joining:
-            guard transfers.merge == nil, recovering == nil else { return admission }
+            guard transfers.merge == nil else { return admission }
+            guard recovering == nil else {
+                redialNewMember(&reaction)
+                return admission
+            }
             if cluster.isLinkedToMember { joining.aloneAt = nil }
             if let aloneAt = joining.aloneAt { return now < aloneAt ? .founding : .voter }
             if cluster.hasMergedWithMember {
@@ -135,13 +139,7 @@ extension Engine {
                 history.archive?.copying.restart()
                 return .copying(percent: 0)
             }
-            if !cluster.isLinkedToMember, let link = cluster.linkToNewMember {
-                // Dial again at once. After the usual delay, this node would serve for a while without that link.
-                let address = cluster.mesh.peer(on: link).flatMap { cluster.membership.member($0)?.gossip }
-                close(link, &reaction)
-                cluster.call(address.map { [$0] } ?? [], now: now, into: &clusterEffects, &reaction.bytes)
-                flushCluster(RawSpan(), &reaction)
-            }
+            redialNewMember(&reaction)
             if now >= settledAt, !cluster.isLinkedToMember, !exchange(&joining.hasWarned, with: true) {
                 reaction.log(.warning, joiningProblem.reason)
             }
@@ -162,6 +160,22 @@ extension Engine {
         case .pending: return needsNoAdmission || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
         case .voter: return .voter
         }
+    }
+
+    /// Renews the link to a peer that has received the state since its handshake, if no link leads to a member.
+    private mutating func redialNewMember(_ reaction: inout Reaction) {
+        guard !cluster.isLinkedToMember, let link = cluster.linkToNewMember else { return }
+        // Dial again at once. After the usual delay, this node would serve for a while without that link.
+        let address = cluster.mesh.peer(on: link).flatMap { cluster.membership.member($0)?.gossip }
+        close(link, &reaction)
+        cluster.call(address.map { [$0] } ?? [], now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        flushCluster(RawSpan(), &reaction)
+    }
+
+    /// Whether this node's roster can show that no member has an entry. A joining node, such as a restored one, learns
+    /// the roster only from a peer that has the state, unless it is about to found the cluster.
+    func knowsRoster(at now: Instant) -> Bool {
+        admission != .joining || cluster.hasTableOfMember || isReadyToFound(at: now)
     }
 
     /// Whether this core has its host's vote, or an operator has removed every member that could admit it.
