@@ -459,9 +459,8 @@ package struct Cluster: Sendable {
         for effect in memberEffects.list {
             switch effect {
             case .datagram(let to, let range):
-                let (datagram, start) = (Array(memberEffects.bytes[range]), out.count)
-                append(datagram: datagram.span.bytes, to: to, now: now, into: &out)
-                effects.append(.datagram(to: to, start..<out.count))
+                let datagram = Array(memberEffects.bytes[range])
+                sendDatagram(datagram.span.bytes, to: to, now: now, into: &effects, &out)
             case .pingOverLink(let peer):
                 guard let link = mesh.link(to: peer) else { break }
                 effects.append(.write(link, Self.emptyFrame(.ping, into: &out)))

@@ -247,11 +247,19 @@ extension Cluster {
         }
     }
 
-    /// Appends a datagram in its wire form. It is encrypted, unless keys are optional and the receiver has none.
-    mutating func append(datagram: RawSpan, to address: Address, now: Instant, into out: inout [UInt8]) {
+    /// Sends a datagram in its wire form. It is encrypted, unless keys are optional and the receiver has none.
+    mutating func sendDatagram(
+        _ datagram: RawSpan, to address: Address, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
         let isOpen = secrets?.isOptional == true && !hasKeys(at: address)
-        guard seal != nil, !isOpen else { return out.append(copying: datagram) }
-        seal!.seal(datagram, to: address, isAway: !membership.isPresent(at: address), now: now, into: &out)
+        guard seal != nil, !isOpen else {
+            let start = out.count
+            out.append(copying: datagram)
+            return effects.append(.datagram(to: address, start..<out.count))
+        }
+        let isAway = !membership.isPresent(at: address)
+        let copies = seal!.seal(datagram, to: address, isAway: isAway, now: now, into: &out)
+        for copy in copies { effects.append(.datagram(to: address, copy)) }
     }
 
     /// Whether the member at an address has reported its keys.

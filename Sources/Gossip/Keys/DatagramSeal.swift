@@ -164,16 +164,25 @@ package struct DatagramSeal: Sendable {
 
     // MARK: - Sealing
 
-    /// Appends an encrypted datagram. With `isAway`, the receiver has been down and may have missed a key rotation, so
-    /// one of the valid keys is chosen pseudo-randomly instead of the current one.
-    mutating func seal(_ text: RawSpan, to address: Address, isAway: Bool, now: Instant, into out: inout [UInt8]) {
-        var key = sealing
+    /// Appends an encrypted datagram, and returns the range of each copy. With `isAway`, the receiver has been down and
+    /// may have missed a key rotation, so there is one copy for each valid key.
+    @discardableResult
+    mutating func seal(
+        _ text: RawSpan, to address: Address, isAway: Bool, now: Instant, into out: inout [UInt8]
+    ) -> [Range<Int>] {
+        var ids = [sealing]
         if let responding, responding.to == address {
-            key = responding.under
+            ids = [responding.under]
         } else if isAway {
-            key = keys[Int(XXH64.avalanche(salt.first &+ sealed) % UInt64(keys.count))].id
+            ids = keys.map(\.id)
         }
-        seal(.datagram, text, under: key, now: now, into: &out)
+        var copies: [Range<Int>] = []
+        for id in ids {
+            let start = out.count
+            seal(.datagram, text, under: id, now: now, into: &out)
+            copies.append(start..<out.count)
+        }
+        return copies
     }
 
     private mutating func seal(

@@ -199,6 +199,23 @@ struct DatagramSealTests {
         #expect(answer[1] == UInt8(truncatingIfNeeded: Ends.key.id.rawValue))
     }
 
+    @Test("A node that was away can read every datagram, whichever valid key it has")
+    func away() throws {
+        let ends = try Ends()
+        var sender = ends.seal([Ends.other, Ends.key])
+        for key in [Ends.key, Ends.other] {
+            var (receiver, bytes) = (ends.seal([key]), [UInt8]())
+            receiver.introduce(sender.salt, after: 0, now: ends.now)
+            let text: [UInt8] = [1]
+            let copies = sender.seal(text.span.bytes, to: Ends.address(2), isAway: true, now: ends.now, into: &bytes)
+            var received: [[UInt8]] = []
+            for copy in copies {
+                if let read = ends.read(Array(bytes[copy]), &receiver, answeredBy: &sender) { received.append(read) }
+            }
+            #expect(received == [text])
+        }
+    }
+
     @Test("A flood of unknown salts is dropped unread, and known peers are served meanwhile")
     func flood() throws {
         let ends = try Ends()
