@@ -228,8 +228,12 @@ extension Cluster {
     }
 
     /// Whether nodes may report an entry as lost although `holder` has it: an operator has removed the holder, or it may
-    /// share its id with a clone.
-    func isOffRoster(_ holder: Node) -> Bool { removedByOperator.contains(holder.replica) || statistics[.clones] > 0 }
+    /// share its id with a clone. A node that starts from the backup of a removed member counts as removed until it has
+    /// joined, because the members need not know that it exists.
+    func isOffRoster(_ holder: Node) -> Bool {
+        if removedByOperator.contains(holder.replica) || statistics[.clones] > 0 { return true }
+        return holder.idsSinceMembership.contains { operatorState.unrefusedRemovals.contains($0) }
+    }
 
     /// Whether an entry may arrive after a node was right to give it up: from a removed member, or from a copy of a disk.
     var mayRegainLostEntries: Bool { !removedByOperator.isEmpty || startedImages || statistics[.restoredDisks] > 0 }

@@ -19,6 +19,8 @@ struct OperatorState {
     var formerNames: Set<String> = []
     /// The members whose removal the operator has requested.
     var removed: Set<ReplicaID> = []
+    /// The member of each such request that was not refused. A removal takes effect before its response arrives.
+    var unrefusedRemovals: [ReplicaID] = []
     /// The time of the last request to remove a member, and whether it was refused.
     var lastRemoval = (at: UInt64(0), wasRefused: false)
     /// The machines that are still to be replaced, one after the other.
@@ -158,12 +160,16 @@ extension Cluster {
         let force = isCalm && operatorState.lastRemoval.wasRefused
         operatorState.lastRemoval = (now, false)
         operatorState.removed.insert(member.replica)
+        operatorState.unrefusedRemovals.append(member.replica)
         trace.line(at: now, "the operator removes \(member.name) at n\(node.index)\(force ? " by force" : "")")
         let request = Request.delete(
             "/api/cluster/members/\(member.replica.description)", query: ["force": force ? "true" : nil])
         send(request, by: node.operatorClaim, to: node) { [unowned self] response in
             operatorState.lastRemoval.wasRefused = response.status == 409
             if response.isSuccess { statistics.add(.removals) }
+            if response.status == 409, let place = operatorState.unrefusedRemovals.firstIndex(of: member.replica) {
+                operatorState.unrefusedRemovals.remove(at: place)
+            }
         }
     }
 

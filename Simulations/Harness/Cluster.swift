@@ -249,6 +249,7 @@ final class Cluster {
         guard node.core != nil else { return }
         if replica != node.replica { rename(node, as: replica) }
         if !node.isMember { checkJoining(node) }
+        node.noteID()
         if node.disk != nil { inputTaken(input, node) }
     }
 

@@ -66,6 +66,8 @@ final class Node {
     var startedAt: UInt64 = 0
     /// The node's member id.
     var replica = ReplicaID(0)
+    /// The id under which the machine was last a member, followed by those of its later nodes that have not joined.
+    private(set) var idsSinceMembership: [ReplicaID] = []
     /// The logs that the current process has written, with the current log last.
     var logs: [UInt64] = []
     /// The number of snapshots that the current process has merged.
@@ -173,6 +175,12 @@ final class Node {
 
     /// Gives the machine a new name and address. No peer knows them, so it needs all peers as seeds.
     func move(at now: UInt64) { (moves, movedAt, seeding) = (moves + 1, now, .all) }
+
+    /// Updates `idsSinceMembership`. Call it after each input.
+    func noteID() {
+        if idsSinceMembership.last != replica { idsSinceMembership.append(replica) }
+        if isMember, idsSinceMembership.count > 1 { idsSinceMembership = [replica] }
+    }
 
     var isRunning: Bool { core != nil }
     /// The log in which this node has accepted an event: the event's log if the current process wrote it, or otherwise
