@@ -137,7 +137,13 @@ def test_the_successor_of_a_wiped_voter_does_not_cancel_a_forced_removal(world):
 
     c.start()
     poll(lambda: c.get("/health").json()["status"] == "removed", 20, "it learns of its removal")
-    settle([a, b, c])
+
+    def own_entries(node):
+        cluster = node.get("/api/cluster").json()
+        return next(member["read"] for member in cluster["members"] if member["replica"] == cluster["replica"])
+
+    # `settle` would wait for the removed node to be healthy.
+    poll(lambda: own_entries(a) == own_entries(b) == own_entries(c), 20, "any veto has arrived")
     assert roles(a) == {"a": "voter", "b": "voter", "c": "none"}
     assert c.post("/api/events", bus("jobs")).status_code == 503
 
