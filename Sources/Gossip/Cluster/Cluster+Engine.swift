@@ -107,6 +107,16 @@ extension Cluster {
         return isCurrent
     }
 
+    /// Notes that a request waits for entries that a linked peer has. In a large cluster, they are fetched from that
+    /// peer unless they arrive soon.
+    package mutating func hurry(
+        _ wanted: VersionVector, from peer: ReplicaID, now: Instant, into effects: inout [Effect]
+    ) {
+        guard !mesh.isFull, let i = replication.links.firstIndex(where: { $0.peer == peer }) else { return }
+        replication.hurry(wanted, over: i, now: now)
+        schedule(into: &effects)
+    }
+
     /// Cancels all requests made with `requestConfirmation`.
     package mutating func cancelConfirmations() { replication.cancelConfirmations() }
 

@@ -77,6 +77,41 @@ extension Replication {
         }
     }
 
+    /// Entries that a peer has and a request waits for.
+    struct Urgent: Sendable {
+        /// The entries to fetch if they have not arrived by `due`.
+        let first: VersionVector
+        let due: Instant
+        /// The entries of the most recent request. Their delay starts when `first` has arrived.
+        var latest: VersionVector
+    }
+
+    /// Entries that a request waits for are fetched after `Profile.repairDelayMs` divided by this.
+    static let urgentDivisor: UInt64 = 10
+
+    /// Notes that a request waits for entries that a peer has. A broken tree is noticed only when it fails to deliver,
+    /// and the usual repair takes longer than a request may wait.
+    mutating func hurry(_ wanted: VersionVector, over i: Int, now: Instant) {
+        guard isRelaying, !log.hasRead(wanted) else { return }
+        if let urgent = links[i].urgent, !log.hasRead(urgent.first) {
+            links[i].urgent?.latest = wanted
+        } else {
+            let due = now.advanced(milliseconds: max(1, profile.repairDelayMs / Self.urgentDivisor))
+            links[i].urgent = Urgent(first: wanted, due: due, latest: wanted)
+        }
+    }
+
+    /// Requests the entries that a request waits for, if the tree has not delivered them in time.
+    mutating func fetchUrgent(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard canRequestRepair, let urgent = links[i].urgent, urgent.due <= now else { return }
+        links[i].urgent = nil
+        if log.hasRead(urgent.first) {
+            hurry(urgent.latest, over: i, now: now)
+        } else {
+            want(i, now: now, into: &effects, &out)
+        }
+    }
+
     /// Switches between relaying all logs and pushing only this node's own.
     mutating func setRelaying(_ isRelaying: Bool) {
         guard isRelaying != self.isRelaying else { return }

@@ -106,6 +106,8 @@ package struct Replication: Sendable {
         var compared: UInt64 = 0
         /// Entries that the peer wants acknowledged as soon as this node has applied them.
         var toConfirm = VersionVector()
+        /// Entries of the peer that a request waits for, in a partial mesh.
+        var urgent: Urgent?
         /// When this node sent its outstanding request for the peer's current version vector. `completedPoll` is when
         /// it sent the last such request that got a response.
         var openPoll: Instant?
@@ -131,7 +133,7 @@ package struct Replication: Sendable {
         /// Whether nothing is pending for this link. Checked for every link at every input, so it must not copy large
         /// fields.
         var isQuiet: Bool {
-            guard case .none = ahead, !phase.needsSnapshot else { return false }
+            guard case .none = ahead, case .none = urgent, !phase.needsSnapshot else { return false }
             return stateDue == nil
         }
         var hasConfirmRequest: Bool { !toConfirm.entries.isEmpty }
@@ -292,6 +294,7 @@ package struct Replication: Sendable {
         if log.end > 0 { consider(nextMaintenance) }
         if let progress = incoming.progress { consider(progress.advanced(milliseconds: repairTimeoutMs)) }
         for i in links.indices where !links[i].isQuiet {
+            if canRequestRepair, let due = links[i].urgent?.due { consider(due) }
             if canRequestRepair, let since = links[i].ahead?.since {
                 consider(since.advanced(milliseconds: profile.repairDelayMs))
             }
@@ -442,7 +445,9 @@ package struct Replication: Sendable {
                 links[i].vector.merge(try VersionVector(&cursor, bytes))
                 reportCount &+= 1
                 if case .entries(id, _) = incoming { incoming = .idle }
-            case .confirm: try receiveConfirm(&cursor, bytes, of: i)
+            case .confirm:
+                try receiveConfirm(&cursor, bytes, of: i)
+                hurry(links[i].toConfirm, over: i, now: now)
             case .heads:
                 let heads = try Heads(&cursor, bytes)
                 guard case .snapshot(id, _) = incoming else { return }
@@ -515,6 +520,7 @@ package struct Replication: Sendable {
         for i in links.indices where !links[i].isQuiet {
             advanceSnapshot(i, now: now, into: &effects)
             if canRequestRepair, let due = links[i].stateDue, due <= now { want(i, now: now, into: &effects, &out) }
+            fetchUrgent(i, now: now, into: &effects, &out)
             guard let ahead = links[i].ahead else { continue }
             if !lacks(ahead.vector) {
                 links[i].ahead = nil

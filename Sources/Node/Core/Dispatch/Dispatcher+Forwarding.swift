@@ -146,6 +146,11 @@ extension Dispatcher {
     private mutating func conclude(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
         let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
+        if !hasRead, let head {
+            var written = VersionVector()
+            written.advance(head.log, to: head.sequence)
+            engine.hurry(written, from: entry.coordinator.node, &reaction)
+        }
         guard decision.isProposal else {
             // Wait until this node has applied the coordinator's writes, but at the deadline respond anyway, because
             // the decision is final. The response's `Hypha-Clock` covers those writes, so the client can still wait for
@@ -268,6 +273,7 @@ extension Dispatcher {
             }
         }
         guard let decision else {
+            engine.hurry(request.read, from: peer, &reaction)
             counters.turnedAway += 1
             return .notNow(number)
         }

@@ -65,6 +65,13 @@ extension Engine {
         stopRequestingIfIdle()
     }
 
+    /// Notes that a request waits for entries that a peer has (`Cluster.hurry`).
+    package mutating func hurry(_ entries: VersionVector, from peer: ReplicaID, _ reaction: inout Reaction) {
+        guard !cluster.mesh.isFull else { return }
+        cluster.hurry(entries, from: peer, now: reaction.now, into: &clusterEffects)
+        flushCluster(RawSpan(), &reaction)
+    }
+
     /// Ends the requests for immediate reports once no write waits for them.
     mutating func stopRequestingIfIdle() {
         if acks.isEmpty, lease.copies.awaited.isEmpty { cluster.cancelConfirmations() }
