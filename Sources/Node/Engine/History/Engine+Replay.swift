@@ -9,8 +9,10 @@ struct ArchiveReplay: Sendable {
     /// The entries to read.
     let entries: EntrySet
     /// The positions of matching events in memory that the archive may lack, because they are pending beyond the limits of their
-    /// policy. The oldest is last.
+    /// policy, or among `unarchived`. The oldest is last.
     var inMemory: [StampOrder.Key]
+    /// Those of `entries` that the archive lacked when it read the last page.
+    var unarchived = EntrySet()
     /// The stamp after which the next read starts.
     var next: HybridTimestamp?
     /// The unfinished read, or the time to repeat a failed one.
@@ -81,9 +83,11 @@ extension Engine {
         return true
     }
 
-    /// Finds the events for `ArchiveReplay.inMemory`, newest first. Only an event whose policy has limits can be in memory
-    /// and missing from the archive.
-    private func possiblyUnarchivedEvents(among entries: EntrySet, _ filters: [Filter]) -> [StampOrder.Key] {
+    /// Finds the events for `ArchiveReplay.inMemory`, newest first. They are those whose policy has limits, and those
+    /// that the archive is known to lack.
+    private func possiblyUnarchivedEvents(
+        among entries: EntrySet, _ filters: [Filter], unarchived: EntrySet = EntrySet()
+    ) -> [StampOrder.Key] {
         var cache = AddressCache<Bool>()
         let positions = index.positions(from: 0, wanting: filters)
         meter.charge(steps: positions.count)
@@ -91,10 +95,22 @@ extension Engine {
             let hasLimits = withAddress(at: position) { kind, address in
                 cache.value(kind, address) { history.rules.all[history.rules.index(kind, address)].policy.hasLimits }
             }
-            guard hasLimits == true else { return false }
+            guard let hasLimits, hasLimits || !unarchived.isEmpty else { return false }
             let name = entryName(at: position)
-            return entries.contains(name.log, name.sequence)
+            return (hasLimits ? entries : unarchived).contains(name.log, name.sequence)
         }.map { StampOrder.Key(stamp: cluster.log.stamp(at: $0), position: $0) }.sorted(by: >)
+    }
+
+    /// Has a replay take from memory what the archive has lost since it began, to damage or to the size limit. Such
+    /// entries are neither copied nor reported as a gap while the log has them.
+    private func noteUnarchived(in replay: inout ArchiveReplay, _ filters: [Filter]) {
+        let unarchived = replay.entries.subtracting(history.archive?.contents?.intact ?? EntrySet())
+        let hasGrown = !unarchived.subtracting(replay.unarchived).isEmpty
+        replay.unarchived = unarchived
+        guard hasGrown else { return }
+        var keys = possiblyUnarchivedEvents(among: replay.entries, filters, unarchived: unarchived)
+        if let next = replay.next { keys.removeAll { $0.stamp <= next } }
+        replay.inMemory = keys
     }
 
     /// Adds the events of `replay.inMemory` that belong on a page. If they are many, the page ends earlier.
@@ -150,7 +166,9 @@ extension Engine {
             replay.retryAt = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
             return resume.replay = replay
         }
-        complete(&page, from: &replay, Array(state.filters ?? [.everySEMPEvent]))
+        let filters: [Filter] = Array(state.filters ?? [.everySEMPEvent])
+        noteUnarchived(in: &replay, filters)
+        complete(&page, from: &replay, filters)
         (replay.unsent, replay.next) = (page.events[...], page.next)
         resume.replay = replay
     }
