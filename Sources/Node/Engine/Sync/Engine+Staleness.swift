@@ -53,7 +53,7 @@ extension Engine {
         if let heldUntil = staleness.heldUntil, reaction.now < heldUntil { return }
         staleness.heldUntil = nil
         let wasStale = staleness.isStale
-        if wasStale { extendSearch(now: reaction.now) }
+        if wasStale { extendSearch() }
         let isExtended = staleness.extendedUntil.map { reaction.now < $0 } ?? false
         let isSearching = isExtended || staleness.until.map { reaction.now < $0 } ?? false
         if let hasRead = cluster.replication.hasReadHandshakes {
@@ -67,15 +67,16 @@ extension Engine {
         if wasStale, !staleness.isStale { notifications.occurrences.append(.membersChanged) }
     }
 
-    private mutating func extendSearch(now: Instant) {
+    private mutating func extendSearch() {
         guard let until = staleness.until else { return }
         let (links, peers) = (cluster.mesh.linkIDs.count, cluster.mesh.linkedPeers.count)
         guard links > peers, peers < cluster.roster.members.count - 1 else {
             if peers > 0 { staleness.extendedUntil = nil }
             return
         }
-        // A handshake that times out is followed by another dial, which comes within `settlingMs`.
-        let limit = until.advanced(milliseconds: Handover.responseLimitMs - min(settlingMs, Handover.responseLimitMs))
-        staleness.extendedUntil = min(limit, now.advanced(milliseconds: settlingMs))
+        // The extension outlasts the connection. If the handshake times out, the peer may declare this node dead, and
+        // dials again only when it has found it anew.
+        let extraMs = Handover.responseLimitMs - min(settlingMs, Handover.responseLimitMs)
+        staleness.extendedUntil = until.advanced(milliseconds: extraMs)
     }
 }
