@@ -213,6 +213,10 @@ extension Engine {
             if let vector { read.merge(vector) }
             if !member.isImpaired, vector != nil { linked += 1 }
         }
+        // A member that has left stays linked while it hands over its last entries, so those may still arrive.
+        for member in cluster.membership.members where member.state == .left {
+            if let vector = cluster.replication.vector(of: member.replica) { read.merge(vector) }
+        }
         // Without a full mesh, the neighbours may be as far behind as this node. Only a completed survey of all members
         // shows that this node knows every log.
         let knowsAllMembers =
