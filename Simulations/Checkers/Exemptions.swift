@@ -227,6 +227,13 @@ extension Cluster {
         return hadWrongClocks || copies > 0 || hadHoles
     }
 
+    /// Whether a node may have compacted the history of signals past a time: by its clock, with a margin for the clocks
+    /// of its peers, that time is older than the compaction window.
+    func mayHaveCompactedSignals(at timeMs: UInt64, on node: Node) -> Bool {
+        let ageMs = Int64(clamping: wallMs) - Int64(clamping: timeMs)
+        return ageMs + max(node.skewMs, 0) + 2_000 > Int64(clamping: options.operationsMs)
+    }
+
     /// Whether nodes may report an entry as lost although `holder` has it: an operator has removed the holder, or it may
     /// share its id with a clone. A node that starts from the backup of a removed member counts as removed until it has
     /// joined, because the members need not know that it exists.

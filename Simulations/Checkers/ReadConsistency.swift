@@ -110,9 +110,14 @@ extension Cluster {
             for place in places(in: list.count) {
                 let (scope, pattern) = (list[place]["scope"]?.text ?? "", list[place]["pattern"]?.text ?? "")
                 let (status, body) = try ask(node, .get("/api/signals/\(scope)/\(pattern)", query: ["at": at]))
+                // Compaction may have passed this time since the list was read. The list must then be gone too.
+                if status == 410, mayHaveCompactedSignals(at: at, on: node) {
+                    if try ask(node, .get("/api/signals", query: ["at": at])).status == 410 { break }
+                }
                 if status != 200 || (try? JSONReader.parse(body)) != list[place] {
                     throw Violation(
-                        "a single signal matches the list", "\(scope)/\(pattern) at node \(node.index)")
+                        "a single signal matches the list",
+                        "\(status) for \(scope)/\(pattern) at node \(node.index) for \(at)")
                 }
             }
         }
