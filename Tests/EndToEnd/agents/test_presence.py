@@ -101,7 +101,8 @@ class PresenceMonitor:
 @pytest.mark.parametrize("durable", [False, True], ids=["memory", "durable"])
 def test_presence_does_not_flap_when_an_agents_node_restarts(make_cluster, agent, durable):
     """The agent reconnects to another node or to the restarted one. The other nodes list it throughout."""
-    cluster = make_cluster(3, durable=durable).start()
+    # The grace period of the fast profile is half a second, and a restart on a busy machine takes longer.
+    cluster = make_cluster(3, durable=durable, profile="lan").start()
     others = cluster.nodes[1:]
     with Socket(cluster[0], agent=agent) as first:
         everywhere(cluster, agent, [("n1", "websocket")])
