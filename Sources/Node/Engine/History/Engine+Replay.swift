@@ -101,8 +101,8 @@ extension Engine {
         }.map { StampOrder.Key(stamp: cluster.log.stamp(at: $0), position: $0) }.sorted(by: >)
     }
 
-    /// Has a replay take from memory what the archive has lost since it began, to damage or to the size limit. Such
-    /// entries are neither copied nor reported as a gap while the log has them.
+    /// Damage or the size limit may remove entries from the archive during a replay. The replay then reads them from
+    /// memory, because entries that the log still has are neither copied nor reported as a gap.
     private func noteUnarchived(in replay: inout ArchiveReplay, _ filters: [Filter]) {
         let unarchived = replay.entries.subtracting(history.archive?.contents?.intact ?? EntrySet())
         let hasGrown = !unarchived.subtracting(replay.unarchived).isEmpty

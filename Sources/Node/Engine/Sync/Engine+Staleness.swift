@@ -75,7 +75,7 @@ extension Engine {
             return
         }
         // The extension outlasts the connection. If the handshake times out, the peer may declare this node dead, and
-        // dials again only when it has found it anew.
+        // dials again only after it has rediscovered this node.
         let extraMs = Handover.responseLimitMs - min(settlingMs, Handover.responseLimitMs)
         staleness.extendedUntil = until.advanced(milliseconds: extraMs)
     }
