@@ -115,7 +115,6 @@ def test_the_key_is_typed_without_being_shown(machines, lan_hosts, tmp_path):
         shown = b""
         while b"cluster key: " not in shown:
             shown += os.read(terminal, 4_096)
-        time.sleep(0.2)
         os.write(terminal, key.encode() + b"\n")
         poll(lambda: set(first.members()) == {"m0", "m1"}, 20, "the typed key lets it in")
         shown += os.read(terminal, 65_536)

@@ -31,7 +31,7 @@ These act by themselves, in place of something that the text tells the reader to
 | directive | meaning |
 |---|---|
 | `cluster [FLAGS]` | Starts `hypha cluster` in the terminal `cluster`, and waits until it is ready. |
-| `type NAME TEXT` | Types into a terminal. `\\n` is Enter, and variables are expanded. |
+| `type NAME TEXT` | Types into a terminal, once its command reads keys. `\\n` is Enter, and variables are expanded. |
 | `stop NAME` | Presses Ctrl-C in a terminal, and waits for the command's end. |
 | `run COMMAND` | Runs a command that the page does not show. It can follow `on`, `retry` and `background`. |
 """  # noqa: E501 (a row of a table cannot be wrapped)

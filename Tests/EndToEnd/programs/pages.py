@@ -196,6 +196,11 @@ class Terminal:
         poll(lambda: check_output(expected, self.output()), 60, "the expected output", every=0.05)
 
     def type(self, text: str):
+        """Types once the command waits for keys, which it shows by turning the echo off. Earlier input is discarded."""
+        poll(lambda: not termios.tcgetattr(self.keyboard)[3] & termios.ECHO, 60, "the command reads keys", every=0.05)
+        self.press(text)
+
+    def press(self, text: str):
         os.write(self.keyboard, text.encode())
 
 
@@ -260,7 +265,7 @@ class Reader:
             self.terminals[name].type(text.replace("\\n", "\n"))
         elif step.kind == "stop":
             terminal = self.terminals.pop(step.text)
-            terminal.type("\x03")
+            terminal.press("\x03")
             terminal.process.wait(60)
         else:
             assert step.kind == "mermaid", "no test runs this block"

@@ -33,8 +33,9 @@ package struct Keyboard {
         guard tcgetattr(STDIN_FILENO, &before) == 0 else { throw missing }
         var silent = before
         silent.c_lflag &= ~tcflag_t(ECHO)
-        writeAll(Array(prompt.utf8), to: STDERR_FILENO)
+        // This discards earlier input. It comes before the prompt, so that a quick answer is neither lost nor shown.
         tcsetattr(STDIN_FILENO, TCSAFLUSH, &silent)
+        writeAll(Array(prompt.utf8), to: STDERR_FILENO)
         defer {
             tcsetattr(STDIN_FILENO, TCSAFLUSH, &before)
             writeAll([UInt8(ascii: "\n")], to: STDERR_FILENO)
