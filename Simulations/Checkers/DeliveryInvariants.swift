@@ -136,7 +136,7 @@ struct DeliveryInvariants {
 
     /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,
     /// when the session was already closed, and retention has dropped it since.
-    private func wasDropped(_ place: Int, _ observer: Session) -> Bool {
+    func wasDropped(_ place: Int, _ observer: Session) -> Bool {
         observer.place[place] == nil
             && copies[place]?.contains { $0.sequence <= observer.readBefore[$0.replica] ?? 0 } ?? false
     }

@@ -112,11 +112,22 @@ extension Cluster {
                 return "node \(first.index) has read \(expected), node \(node.index) \(own.read)"
             }
         }
-        let sawAll = running.allSatisfy { !$0.observer.missesHistory }
-        for node in running.dropFirst() where sawAll && node.observer.fingerprint != first.observer.fingerprint {
-            let odd = Set(first.observer.shown).symmetricDifference(node.observer.shown).min()
-            return "node \(first.index) has shown \(first.observer.shown.count) events, node \(node.index) "
-                + "\(node.observer.shown.count), and only one of them \(odd.map { ledger[$0].key.text } ?? "none")"
+        return undeliveredEvent()
+    }
+
+    /// Describes an event that one running node has delivered and another has not. Returns nil if there is none, or if
+    /// the history of some observer is incomplete.
+    private func undeliveredEvent() -> String? {
+        let observers = running.map { $0.observer }
+        guard observers.allSatisfy({ !$0.missesHistory }), Set(observers.map { $0.fingerprint }).count > 1 else {
+            return nil
+        }
+        let all = Set(observers.flatMap { $0.shown }).sorted()
+        for observer in observers {
+            for place in all where observer.place[place] == nil && !deliveries.wasDropped(place, observer) {
+                return "node \(observer.node) has shown \(observer.shown.count) of \(all.count) events, and not "
+                    + ledger[place].key.text
+            }
         }
         return nil
     }

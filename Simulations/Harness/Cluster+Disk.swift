@@ -276,7 +276,8 @@ extension Cluster {
             deliveries.note(EntryName(replica: observed.replica, sequence: observed.sequence), of: place)
         }
         node.observer.recover(recovered ?? [], after: isComplete ? previous : nil)
-        if options.keptEntries > 0 { node.observer.readBefore = readPositions(node) }
+        // Keep the inherited positions of logs that were retired since, and are in no version vector.
+        if options.keptEntries > 0 { node.observer.readBefore.merge(readPositions(node)) { _, current in current } }
         node.missesHistory = !isComplete || recovered == nil || (previous?.missesHistory ?? diskDamage.wasEverDamaged)
         node.observer.missesHistory = node.missesHistory
         // Assume recovered state after any restart, even if no events were recovered: the node may have recovered only

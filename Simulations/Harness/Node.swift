@@ -318,7 +318,7 @@ final class Session {
         if let previous {
             (shown, place, fingerprint) = (previous.shown, previous.place, previous.fingerprint)
             (lastSequence, youngest, firstStamp) = (previous.lastSequence, previous.youngest, previous.firstStamp)
-            (verified, unordered) = (previous.verified, previous.unordered)
+            (verified, unordered, readBefore) = (previous.verified, previous.unordered, previous.readBefore)
         }
         for (place, observed) in recovered where self.place[place] == nil {
             add(place, observed)
