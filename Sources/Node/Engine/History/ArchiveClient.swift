@@ -44,6 +44,8 @@ struct ArchiveClient: Sendable {
     var jobs: [UInt64: Purpose] = [:]
     var lastTicket: UInt64 = 0
     var isStoring = false
+    /// Whether a repair has removed entries since the last store was submitted.
+    var isStoreOutdated = false
     /// When a failed store is retried.
     var storeDue: Instant?
     /// Nil while a maintenance step runs.
@@ -162,6 +164,7 @@ extension Engine {
         }
         guard !entries.isEmpty else { return history.archive!.storedThrough = max(stored, position) }
         history.archive?.isStoring = true
+        history.archive?.isStoreOutdated = false
         submit(
             .store(entries, events: events),
             for: .store(
@@ -187,7 +190,7 @@ extension Engine {
                 history.archive?.storeDue = retry
                 reaction.log(
                     .error, "cannot write history to the disk (\(failure)); the events stay in memory until it works")
-            } else if damaged == history.archive?.contents?.damagedSegments {
+            } else if damaged == history.archive?.contents?.damagedSegments, history.archive?.isStoreOutdated == false {
                 history.archive?.storedThrough = position
                 let rest = history.archive?.dropped.subtracting(dropped)
                 history.archive?.dropped = rest ?? EntrySet()
@@ -230,6 +233,7 @@ extension Engine {
         guard old.map({ !$0.covered.subtracting(contents.covered).isEmpty }) ?? true else { return }
         // Entries were lost to damage. Some may still be in memory, and peers may have the others.
         history.archive?.storedThrough = 0
+        history.archive?.isStoreOutdated = true
         history.archive?.copying.restart()
     }
 
