@@ -172,6 +172,21 @@ struct ArchiveTests {
         }
     }
 
+    @Test("Storing events again replaces their damaged copies")
+    func storeOverDamage() throws {
+        var intact = ArchiveWorld()
+        intact.store(Array(1...4), of: ReplicaID(1), bytes: 10)
+        let (number, bytes) = try #require(intact.files.contents.first)
+        for at in bytes.indices {
+            var world = intact
+            world.files.contents[number]?[at] ^= 0x10
+            world.archive = Archive()
+            world.store(Array(1...4), of: ReplicaID(1), bytes: 10)
+            let numbers = world.replay()
+            #expect(numbers == [1, 2, 3, 4], "byte \(at)")
+        }
+    }
+
     @Test("A set of entries behaves like a set of numbers", arguments: UInt64(1)...5)
     func entrySet(seed: UInt64) {
         var (rng, set, model, log) = (SeededRandom(seed: seed), EntrySet(), Set<UInt64>(), ReplicaID(1))

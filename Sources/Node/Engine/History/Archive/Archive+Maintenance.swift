@@ -45,6 +45,22 @@ extension Archive {
         }
     }
 
+    /// Verifies the segments that account for any of these entries, and rewrites the damaged ones. A store can then
+    /// skip the entries that are still accounted for.
+    mutating func repair(covering entries: EntrySet, _ files: inout some ArchiveFiles) throws(Failure) {
+        let suspects = segments.filter { ($0.isDamaged || !$0.isVerified) && $0.covered.intersects(entries) }
+        for number in suspects.map(\.number) {
+            guard let at = segments.firstIndex(where: { $0.number == number }) else { continue }
+            do throws(Failure) {
+                try verify(at, &files)
+                segments[at].isVerified = true
+            } catch {
+                guard case .damaged = error else { throw error }
+            }
+            if segments[at].isDamaged { try rewrite([at], &files) }
+        }
+    }
+
     // MARK: - Retention
 
     /// Rewrites a segment that holds an event that was purged, erased, deleted by a replaced policy, or found to be a duplicate.

@@ -88,6 +88,7 @@ package struct Archive: Sendable {
         switch work {
         case .store(let entries, let dropped, let events):
             try removeDropped(&files)
+            try repair(covering: entries, &files)
             try store(entries, dropped: dropped, events, &files)
             return .stored
         case .search(let query): return .page(try search(query, &files))
@@ -341,6 +342,7 @@ package struct Archive: Sendable {
         }
         let bytes = segment.build(kept, &seal)
         do { try files.write(segment.number, bytes) } catch { throw .files(error) }
+        segment.isVerified = true
         for number in old { files.remove(number) }
         segments.removeAll { old.contains($0.number) }
         segments.insert(segment, at: segments.partitionPoint { Self.isOrdered(segment, $0) })

@@ -67,6 +67,8 @@ struct ArchiveSegment: Sendable {
     var size = 0
     var bodyOffset = 0
     var isDamaged = false
+    /// Whether this process has written the file, or has verified it for a store.
+    var isVerified = false
     /// The events that no group holds, by rule; nil until they were counted under the current policies and holds.
     var tallies: [Int: TopicTally]?
     /// By group.
