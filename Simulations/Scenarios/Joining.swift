@@ -102,6 +102,35 @@ struct SourceGoesDown: Scenario {
     }
 }
 
+/// A voter is down while its only peer archives events. It returns, and the peer is lost as soon as `/health` allows.
+/// With even seeds, the voter also restarts while it copies.
+struct ReturningVoter: Scenario {
+    static let name = "returning-voter"
+    static let invariant = "A voter that returns is not healthy until it has the archived events that it has missed."
+
+    func options(_ rng: inout SeededRandom) -> Options { .slowHistory(size: 2, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.awaitVoters(withinMs: 30_000)
+        let voter = cluster.nodes[1]
+        cluster.crash(1)
+        let events = try cluster.fillArchives()
+        cluster.start(1)
+        if cluster.seed % 2 == 0 {
+            try cluster.awaitMoment("a voter that returns catches up") {
+                voter.takesClients && voter.core!.engine.cluster.replication.hasReadHandshakes == true
+            }
+            try check(cluster, "a voter keeps its vote while it copies") { $0.role(of: voter) == "voter" }
+            cluster.crash(1)
+            cluster.start(1)
+        }
+        try cluster.awaitMoment("a voter that returns becomes healthy") { cluster.isHealthy(voter) }
+        cluster.crash(0)
+        try cluster.expectHistory(events, at: 1, Self.invariant)
+    }
+}
+
 /// A machine is replaced three times. Each successor loses power in another stage of its admission, and restarts while
 /// it is cut off.
 struct RestartsWhileJoining: Scenario {

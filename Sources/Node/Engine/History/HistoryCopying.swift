@@ -35,6 +35,13 @@ struct HistoryCopying: Sendable {
     fileprivate var announced = 0
     /// The peers that have nothing more in this round.
     fileprivate var exhausted: Set<ReplicaID> = []
+    /// The entries that were missing at the last step; nil if more may be missing since.
+    fileprivate var wanted: EntrySet?
+    /// The entries of the last request.
+    fileprivate var requested = EntrySet()
+    /// The missing entries that each peer cannot supply. They outlast rounds and links, so that a gap which nobody can
+    /// fill does not affect the node's health again.
+    fileprivate var unavailable: [ReplicaID: EntrySet] = [:]
     /// The peer that was asked last, until it has responded.
     fileprivate var peer: ReplicaID?
     fileprivate var isStoring = false
@@ -47,8 +54,12 @@ struct HistoryCopying: Sendable {
     /// Begins a new round, because more entries may be missing or another peer is reachable.
     mutating func restart() {
         (exhausted, failures, pauseMs, isActive, isComplete) = ([], 0, Self.pausesMs.lowerBound, true, false)
+        wanted = nil
         if peer == nil, !isStoring { due = Instant(microseconds: 0) }
     }
+
+    /// Stops waiting for a response that can no longer arrive.
+    mutating func unlinked(_ lost: ReplicaID) { if peer == lost { due = Instant(microseconds: 0) } }
 
     fileprivate mutating func noteLatePage() { timeoutMs = min(2 * timeoutMs, Self.timeoutsMs.upperBound) }
 }
@@ -58,6 +69,42 @@ extension Engine {
     var missingHistory: EntrySet {
         EntrySet(cluster.log.gaps(behind: VersionVector())).subtracting(
             history.archive?.contents?.covered ?? EntrySet())
+    }
+
+    /// Whether a reachable peer may have archived history that this node lacks. A snapshot counts, because it leaves
+    /// out the archive. A member that is down does not: this node then serves as it would in a partition.
+    var isBehindArchives: Bool {
+        guard let copying = history.archive?.copying else { return false }
+        if transfers.merge != nil || transfers.incoming != nil && cluster.replication.isBehindPeer { return true }
+        return hasSource(for: copying.wanted ?? missingHistory, copying)
+    }
+
+    /// Whether a reachable member with a disk has not denied that it has some of these entries.
+    private func hasSource(for entries: EntrySet, _ copying: HistoryCopying) -> Bool {
+        guard !entries.isEmpty else { return false }
+        // In a full mesh, a link that has closed opens again while its peer is present.
+        let earlier: [ReplicaID] = cluster.mesh.isFull ? Array(copying.unavailable.keys) : []
+        return (cluster.mesh.linkedPeers + earlier).contains { peer in
+            guard let member = cluster.membership.member(peer), member.isPresent, member.isDurable,
+                member.admission.hasState
+            else { return false }
+            return !entries.subtracting(copying.unavailable[peer] ?? EntrySet()).isEmpty
+        }
+    }
+
+    /// Begins a round for a new link. A new member, or a new neighbour in a large cluster, is presumed to lack the
+    /// entries that other peers lack, until it sends some. Otherwise it would make its peers unhealthy for a moment.
+    mutating func restartCopying(linkedTo peer: ReplicaID) {
+        guard var copying = history.archive?.copying else { return }
+        copying.restart()
+        let isNew = !cluster.mesh.isFull || cluster.membership.member(peer)?.admission.isComplete != true
+        if isNew, copying.unavailable[peer] == nil, !copying.unavailable.isEmpty {
+            var denied = EntrySet()
+            for entries in copying.unavailable.values { denied.formUnion(entries) }
+            copying.unavailable[peer] = denied
+        }
+        copying.unavailable = copying.unavailable.filter { cluster.membership.member($0.key) != nil }
+        history.archive?.copying = copying
     }
 
     /// Requests the next page, or ends the round.
@@ -78,9 +125,11 @@ extension Engine {
         else { return }
         let missing = missingHistory
         copying.missing = missing.count
+        copying.wanted = missing
         copying.isComplete = missing.isEmpty || !awaitsHistory(besides: copying.exhausted)
         if missing.isEmpty {
             copying.timeoutMs = HistoryCopying.timeoutsMs.lowerBound
+            copying.unavailable = [:]
         }
         guard !missing.isEmpty else { return (copying.due, copying.isActive) = (nil, false) }
         let peers = cluster.mesh.linkedPeers.filter {
@@ -93,6 +142,8 @@ extension Engine {
                     .warning, "the history on the disk lacks \(missing.count) old entries, and no linked peer has them")
             }
             (copying.exhausted, copying.failures, copying.isActive) = ([], 0, false)
+            // The node is unhealthy until every peer has responded, so it tries again soon.
+            if hasSource(for: missing, copying) { copying.pauseMs = HistoryCopying.pausesMs.lowerBound }
             copying.due = now.advanced(milliseconds: copying.pauseMs)
             // A new node cannot vote until it is done, so it does not slow down.
             guard admission.isComplete else { return }
@@ -100,6 +151,7 @@ extension Engine {
         }
         let peer = peers[copying.failures % peers.count]
         copying.request += 1
+        copying.requested = missing
         (copying.peer, copying.due) = (peer, now.advanced(milliseconds: copying.timeoutMs))
         sendHistory(.request, copying.request, missing, to: peer, &reaction)
     }
@@ -144,6 +196,11 @@ extension Engine {
         var offered = entries
         offered.formUnion(spilled)
         let new = offered.intersection(missingHistory)
+        if kind == .lastPage, !isLate {
+            history.archive?.copying.unavailable[peer] = copying.requested.subtracting(new)
+        } else if !new.isEmpty {
+            history.archive?.copying.unavailable[peer] = EntrySet()
+        }
         if isLate {
             // On a slow link, every page may be late, so it is used. But it does not show that the peer has nothing more,
             // because it responds to an older set of missing entries.

@@ -11,14 +11,18 @@ package enum HealthProblem: String, Sendable {
     case withoutCluster, joining, copying, syncing
     case copyingTenant = "copying a tenant"
     case catchingUp = "catching up"
-    case returning
+    case returning, comparing, copyingMissed
     case diskFull = "read-only"
     case diskStuck = "disk stuck"
     case farBehind = "far behind"
     case notReplicating = "not replicating"
 
     /// The value of `status` in `/health`.
-    var status: String { (self == .withoutCluster ? .joining : self).rawValue }
+    var status: String {
+        if self == .withoutCluster { return Self.joining.rawValue }
+        if self == .comparing { return Self.returning.rawValue }
+        return self == .copyingMissed ? Self.copying.rawValue : rawValue
+    }
 
     /// The cause and its remedy, for `/health` and error messages.
     package var reason: String {
@@ -50,6 +54,12 @@ package enum HealthProblem: String, Sendable {
         case .catchingUp: "this node is reading a peer's state, and will serve requests when it has finished"
         case .returning:
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"
+        case .comparing:
+            "this node has just started or resumed, and does not know yet which events it has missed; stop no other "
+                + "node yet"
+        case .copyingMissed:
+            "this node is copying archived events that it lacks from its peers, so stop no other node yet; the metric "
+                + "hypha_archive_missing_entries shows the progress"
         case .diskFull: "the disk of this node is full; free some space there"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node is far behind its peers in applying entries; check its disk and its network"
@@ -61,7 +71,9 @@ package enum HealthProblem: String, Sendable {
 
     /// Whether this problem should make other nodes take over as coordinators from this node. Brief conditions, such as
     /// leaving or catching up, do not.
-    fileprivate var impairs: Bool { ![.leaving, .catchingUp, .syncing, .returning].contains(self) }
+    fileprivate var impairs: Bool {
+        ![.leaving, .catchingUp, .syncing, .returning, .comparing, .copyingMissed].contains(self)
+    }
 }
 
 /// Detects a disk write that never completes. Failure detection would not notice, because the node still responds to
@@ -88,7 +100,18 @@ struct DiskWatch: Sendable {
 /// The health of this node, and its place on the roster.
 extension Engine {
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
-    package var problem: HealthProblem? {
+    package var problem: HealthProblem? { serviceProblem ?? historyProblem }
+
+    /// Whether this node may lack archived events of which a peer has the only copy. An operator who sees it healthy
+    /// may replace that peer. The node still serves, votes and coordinates.
+    private var historyProblem: HealthProblem? {
+        guard history.archive != nil else { return nil }
+        if isBehindArchives { return .copyingMissed }
+        let isComparing = staleness.isStale && cluster.replication.hasReadHandshakes != true
+        return isComparing && lag.state != .lastResort ? .comparing : nil
+    }
+
+    private var serviceProblem: HealthProblem? {
         if isIn(.leaving) { return .leaving }
         if isIn(.removed) { return .removed }
         if isIn(.lockedOut) { return .lockedOut }
@@ -112,7 +135,7 @@ extension Engine {
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)
         advanceAdmission(&reaction)
-        let (me, problem) = (cluster.membership.me, problem)
+        let (me, problem) = (cluster.membership.me, serviceProblem)
         // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would
         // end leases and deadlines early. It stays impaired until it has applied the decisions that others made in its
         // place.

@@ -13,7 +13,7 @@ extension Engine {
         let presence = presence
         introduce(.presence, to: peer, &reaction) { presence.whole() }
         requestLease(from: peer, &reaction)
-        history.archive?.copying.restart()
+        restartCopying(linkedTo: peer)
         noteArchive(of: peer)
         notifications.occurrences.append(.linked(peer, nonce: nonce))
     }
@@ -22,6 +22,7 @@ extension Engine {
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
         handover.unlinked(peer)
+        history.archive?.copying.unlinked(peer)
         notifications.occurrences.append(.unlinked(peer))
     }
 
