@@ -262,6 +262,35 @@ struct GroupTests {
         #expect(it.group(0)["dead_lettered"] as? Int == 1)
     }
 
+    @Test("recognizes an evicted dead letter, but not another event with its id", arguments: [true, false])
+    func evictedDeadLetter(isLetter: Bool) throws {
+        var it = GroupWorld(nodes: 1, replication: .init(retention: .init(entries: 40)))
+        it.consume(1, at: 0, options: ",\"max_attempts\":1,\"ack_deadline_ms\":600000")
+        it.silent = [1]
+        it.post(1, at: 0)
+        // The test writes the letter that a node on the other side of a partition would have written.
+        let seed = Array("g\0\(id(1))".utf8)
+        let letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
+        let topic = isLetter ? "hypha.dead_letters.g" : "other"
+        let letter =
+            #"{"id":"\#(letterID.text)","topic":"\#(topic)","type":"dead_letter","source":"s","#
+            + #""correlation_id":"\#(id(1))","data":{}}"#
+        #expect(it.world.post(0, letter).status == 201)
+        let known = try #require(it.world.nodes[0].engine.index.positions(of: letterID).first)
+        for number in 2...2_000 where it.world.nodes[0].engine.holds(known) {
+            it.post(number, at: 0, topic: "filler")
+            it.run(10)
+        }
+        let isHeld = it.world.nodes[0].engine.holds(known)
+        try #require(!isHeld)
+
+        it.acknowledge(id(1), session: 1, at: 0, nack: 0)
+        it.run(200)
+        let letters = it.world.send(0, .get("/api/events/topic/hypha.dead_letters.g?limit=10")).list
+        #expect(letters.count == (isLetter ? 0 : 1))
+        #expect(it.group(0)["dead_lettered"] as? Int == 1)
+    }
+
     @Test("accepts acknowledgements at any node")
     func answersAnywhere() {
         var it = GroupWorld(nodes: 3)

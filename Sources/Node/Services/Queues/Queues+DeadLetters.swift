@@ -21,9 +21,11 @@ extension Queues {
         var isDone = Self.isDeadLetter(failed, on: nil, tx)
         if !isDone, let known = tx.events.position(of: letterID) {
             // An event with the dead letter's id exists. Either another node published the letter first, or a client
-            // used that id for its own event, in which case the letter needs a new id.
-            isDone = Self.isDeadLetter(FoundEvent(at: known, tx.events), on: topic, tx)
-            if !isDone { letterID = tx.newID() }
+            // used that id for its own event, in which case the letter needs a new id. If this node cannot tell, it
+            // writes a copy under the same id, which consumers can recognize.
+            let isLetter = Self.isLetter(at: known, for: id, stamp: failed.stamp, on: topic, tx)
+            isDone = isLetter == true
+            if isLetter == false { letterID = tx.newID() }
         }
         if !isDone {
             /// Returns the error if the letter was not written.
@@ -55,6 +57,20 @@ extension Queues {
         }
         groups[name]?.decider.counters.deadLettered += 1
         decide(name, .void(key), &tx)
+    }
+
+    /// Whether the event at a position is the dead letter of the failed event with this id and stamp. Nil if this node
+    /// knows nothing but its id.
+    private static func isLetter(
+        at position: Int, for id: UUID, stamp: HybridTimestamp, on topic: [UInt8], _ tx: borrowing Transaction
+    ) -> Bool? {
+        if tx.events.holds(position) { return isDeadLetter(FoundEvent(at: position, tx.events), on: topic, tx) }
+        // A letter from before the event's oldest copy belongs to an earlier event with the same id.
+        var oldest = stamp
+        if let canonical = tx.events.position(of: id) { oldest = tx.events.stamp(at: canonical) }
+        if tx.events.stamp(at: position) < oldest { return false }
+        let correlation = Array(id.text.utf8)
+        return tx.events.index.matches(position, topic: topic.span.bytes, correlation: correlation.span.bytes)
     }
 
     /// Whether an event is a dead letter. `topic` is canonical text, or nil for any topic.

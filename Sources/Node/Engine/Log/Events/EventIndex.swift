@@ -427,6 +427,15 @@ package struct EventIndex: Sendable {
             && record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
     }
 
+    /// Whether the remembered hashes of an event are those of a bus event with this topic and correlation id. Nil if
+    /// the id is known only from a snapshot, which has no hashes.
+    package func matches(_ position: Int, topic: RawSpan, correlation: RawSpan) -> Bool? {
+        let record = self[position]
+        guard record.isEvent else { return nil }
+        return record.kind == .bus && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(.bus, topic))
+            && record.traceHash == Self.hash(correlation)
+    }
+
     /// Whether the event at a position is the canonical copy of its id.
     package func isCanonical(_ position: Int) -> Bool { self[position].isCanonical }
 
