@@ -16,6 +16,13 @@ extension Cluster {
     /// A leaving node waits this long for its peers to apply its last entries, in milliseconds.
     private static let leaveGraceMs: UInt64 = 4_000
 
+    /// The time until which members that have left without a disk may still hand entries to their peers; nil if there
+    /// is no such member. It counts from when this node heard of the leave, and allows for entries in flight.
+    package var drainingUntil: Instant? {
+        let lastLeave = membership.members.filter { $0.state == .left && !$0.isDurable }.map(\.since).max()
+        return lastLeave?.advanced(milliseconds: Self.leaveGraceMs + membership.profile.repairDelayMs)
+    }
+
     /// Handles `Input.leave`. A repeated request restarts the grace period if the leave messages are still being sent.
     mutating func beginLeaving(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         switch phase {

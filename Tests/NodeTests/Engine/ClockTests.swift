@@ -232,6 +232,31 @@ struct ClockTests {
         #expect(world.responses(0).map(\.status) == [503])
     }
 
+    @Test("declares no entry lost while a leaving node without a link may hand it to another one")
+    func unlinkedLeaver() throws {
+        var world = NodeWorld(clocksAheadMs: [])
+        world.hasNetwork = true
+        for _ in 0..<3 { world.add(profile: .fast, clockWaitMs: 500) }
+        world.run(milliseconds: 3_000)
+        // Node 2 has a backlog, and only its datagrams arrive.
+        world.silent = [2]
+        let posted = world.post(2, "test", "{}")
+        let written = try #require(clock(posted.clock))
+        world.feed(.leave, [], to: 2)
+        world.run(milliseconds: 100)
+        world.unlink(0, 2)
+        #expect(world.send(0, as: 8, after: written) == nil)
+        world.run(milliseconds: 600)
+        #expect(world.responses(0, to: 8).map(\.status) == [503])
+
+        // The wait ends with the grace period.
+        world.cutOff = [2]
+        world.run(milliseconds: 4_000)
+        #expect(world.send(0, as: 9, after: written) == nil)
+        world.run(milliseconds: 600)
+        #expect(world.responses(0, to: 9).map(\.lost).compactMap(clock) == [written])
+    }
+
     @Test("declares no entry lost while a linked peer has it, a peer is ahead, or none is linked")
     func notLost() {
         var world = NodeWorld(clocksAheadMs: [0, 0])

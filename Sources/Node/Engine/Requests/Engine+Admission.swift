@@ -33,6 +33,8 @@ extension Engine {
         let haveAllReported: Bool
         /// Whether this node knows the roster, and all members on it are present.
         fileprivate let isRosterPresent: Bool
+        /// Whether a member that has left the roster may still be handing entries to some node.
+        fileprivate let isDraining: Bool
 
         /// Whether peers are ahead of this node. Their vectors may then omit logs that only they know to be retired.
         let isBehind: Bool
@@ -41,7 +43,7 @@ extension Engine {
         func isUnknownEverywhere(of entry: CompactVector.Entry) -> Bool { haveLost(entry) && !entry.isNamed(in: read) }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
-            let isSure = isRosterPresent && haveAllReported
+            let isSure = isRosterPresent && !isDraining && haveAllReported
             return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
     }
@@ -160,9 +162,15 @@ extension Engine {
         _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
     ) -> (lost: CompactVector, behind: CompactVector) {
         let (lost, behind) = missing.split(peerKnowledge(now: reaction.now).haveLost)
-        guard lost.isEmpty || cluster.poll(since: since, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        else { return (CompactVector(), missing) }
+        guard lost.isEmpty || confirmLoss(since: since, &reaction) else { return (CompactVector(), missing) }
         return (lost, behind)
+    }
+
+    /// Polls the linked peers for entries that seem lost, and returns whether all have answered a poll from `since` or
+    /// later. An answer does not count if a leaving member may have handed entries over after it.
+    mutating func confirmLoss(since: Instant, _ reaction: inout Reaction) -> Bool {
+        let since = max(since, cluster.drainingUntil ?? since)
+        return cluster.poll(since: since, now: reaction.now, into: &clusterEffects, &reaction.bytes)
     }
 
     private func tooEarly(_ behind: CompactVector) -> NodeError {
@@ -226,6 +234,7 @@ extension Engine {
             present: cluster.replication.logs(of: present), read: read,
             haveAllReported: others == linked || !cluster.mesh.isFull && linked > 0 && knowsAllMembers,
             isRosterPresent: !isAwaitingJoin && awayMembers.isEmpty,
+            isDraining: cluster.drainingUntil.map { now < $0 } ?? false,
             isBehind: !cluster.log.hasRead(read))
     }
 

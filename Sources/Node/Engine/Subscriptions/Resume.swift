@@ -161,9 +161,7 @@ extension Engine {
         let seemsLost =
             !lost.isEmpty || !resume.seen.missing(from: cluster.log.everKnown).isEmpty && !isAhead(resume, now: now)
         resume.seemsLostSince = seemsLost ? resume.seemsLostSince ?? now : nil
-        guard let since = resume.seemsLostSince,
-            cluster.poll(since: since, now: now, into: &clusterEffects, &reaction.bytes)
-        else { return }
+        guard let since = resume.seemsLostSince, confirmLoss(since: since, &reaction) else { return }
         resume.seemsLostSince = nil
         guard !lost.isEmpty else { return }
         resume.lost += lost
