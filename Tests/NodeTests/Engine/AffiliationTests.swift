@@ -53,6 +53,16 @@ struct AffiliationTests {
         #expect(start { ($0.isDamaged, $0.admission) = (true, .joining) }.admission == .joining)
     }
 
+    @Test("A damaged node that has lost the records of its peers joins", arguments: [Admission?.none, .some(.voter)])
+    func lostRoster(admission: Admission?) {
+        func damage(_ stored: inout Affiliation.Stored) {
+            (stored.isDamaged, stored.hasPeers, stored.admission) = (true, false, admission)
+        }
+        #expect(start(settings(joins: true), damage) == Affiliation(old, .joining, keepsRoster: true))
+        #expect(start(settings(size: 3), damage) == Affiliation(old, .joining, keepsRoster: true))
+        #expect(start(settings(), damage) == Affiliation(old, .voter, isProvisional: true), "it stands alone")
+    }
+
     @Test("The backup of a lone node serves, unless the settings name peers")
     func lone() {
         func restore(_ stored: inout Affiliation.Stored) { (stored.source, stored.hasPeers) = (.restored, false) }

@@ -78,7 +78,7 @@ struct Affiliation: Equatable, Sendable {
         case .outdatedTenant: self.init(sharedID, .joining)
         // The members in a backup may have been replaced by another generation, so --join goes before them.
         case .backup: self.init(stored.id, .joining, keepsRoster: !settings.joins)
-        case .interruptedJoin: self.init(stored.id, .joining, keepsRoster: true)
+        case .interruptedJoin, .lostRoster: self.init(stored.id, .joining, keepsRoster: true)
         case .damaged: self.init(stored.id, stored.stage == .voter ? .pending : stored.stage, keepsRoster: true)
         case .restart: self.init(stored.id, stored.stage, keepsRoster: true)
         }
@@ -98,6 +98,9 @@ struct Affiliation: Equatable, Sendable {
         case outdatedTenant
         case backup
         case interruptedJoin
+        /// Damage may have destroyed the records of its peers. With only itself on the roster, it would take any empty
+        /// node for the rest of the cluster.
+        case lostRoster
         /// The node takes a new id, which a majority has yet to admit.
         case damaged
         case restart
@@ -129,7 +132,8 @@ struct Affiliation: Equatable, Sendable {
         private static func amongPeers(_ stored: Stored) -> Start {
             if stored.source == .restored { return .backup }
             guard stored.id != nil, stored.stage.hasState else { return .interruptedJoin }
-            return stored.isDamaged ? .damaged : .restart
+            guard stored.isDamaged else { return .restart }
+            return stored.hasPeers ? .damaged : .lostRoster
         }
     }
 }
