@@ -64,18 +64,17 @@ extension Cluster {
         flush(now: now, into: &effects, &out)
     }
 
-    /// Whether this node has the member table of a peer that was not joining, and all entries that it had then.
-    package var hasMergedWithMember: Bool {
-        replication.links.contains {
-            $0.hello.member.admission.hasState && tableSenders.contains($0.peer) && log.hasRead($0.hello.vector)
-        }
+    /// The hellos of the linked peers that were not joining, and whose member table this node has. The table of a
+    /// joining peer may list only the two of them.
+    private var hellosOfMembers: [Hello] {
+        replication.links.filter { $0.hello.member.admission.hasState && tableSenders.contains($0.peer) }.map(\.hello)
     }
 
-    /// Whether this node has the member table of a linked peer that was not joining. That of a joining peer may list
-    /// only the two of them.
-    package var hasTableOfMember: Bool {
-        replication.links.contains { $0.hello.member.admission.hasState && tableSenders.contains($0.peer) }
-    }
+    /// Whether this node has the member table of a peer that was not joining.
+    package var hasTableOfMember: Bool { !hellosOfMembers.isEmpty }
+
+    /// Whether this node also has all entries that such a peer had when its link opened.
+    package var hasMergedWithMember: Bool { hellosOfMembers.contains { log.hasRead($0.vector) } }
 
     /// Whether a linked peer already had the cluster's state when its link opened.
     package var isLinkedToMember: Bool { replication.links.contains { $0.hello.member.admission.hasState } }

@@ -120,13 +120,9 @@ extension Cluster {
         effects.append(.replaced)
     }
 
-    /// Encodes the members that a durable node stores for its next start. Replaced members come first, if there are any,
-    /// after two zero bytes, with which no rumor begins.
+    /// Encodes the members that a durable node stores for its next start: the replaced ones, and then the roster.
     package func encodeStoredMembers(into out: inout [UInt8]) {
-        if !replaced.isEmpty {
-            out.append(littleEndian: UInt16(0))
-            replaced.encode(into: &out)
-        }
+        replaced.encode(into: &out)
         membership.encodeRemembered(into: &out)
     }
 
@@ -134,9 +130,6 @@ extension Cluster {
     /// `Settings.remembered`. Throws if it is malformed.
     package mutating func restoreMembers(_ bytes: RawSpan) throws(DecodeError) -> [Member] {
         var cursor = ByteCursor(bytes)
-        guard cursor.remaining >= 2 else { return try Membership.remembered(bytes) }
-        let marker = try cursor.u16(bytes)
-        guard marker == 0 else { return try Membership.remembered(bytes) }
         try replaced.merge(&cursor, bytes)
         return try Membership.remembered(bytes.extracting(cursor.offset..<cursor.end))
     }

@@ -39,7 +39,7 @@ package enum Record {
         case renewed
         /// The node continues in a later epoch: a varint.
         case epoch
-        /// The known durable members, encoded as rumors.
+        /// The replaced members and the roster: `Cluster.encodeStoredMembers`.
         case members
         /// Ends a snapshot: a varint of how many records came before it.
         case snapshotEnd
@@ -49,7 +49,7 @@ package enum Record {
         case cluster
     }
 
-    package static let version: UInt32 = 4
+    package static let version: UInt32 = 5
     static let preambleBytes = 16
     package static let headBytes = 12
     /// The size limit of a record. The largest item that is stored in one record is a peer's frame.
