@@ -131,6 +131,37 @@ struct ReturningVoter: Scenario {
     }
 }
 
+/// Both sides of a partition archive events, and copy from each other after the heal. One node is lost as soon as both
+/// are healthy.
+struct CopyingOnBothSides: Scenario {
+    static let name = "copying-on-both-sides"
+    static let invariant = "While nodes copy from each other, one is healthy. All are healthy only when they are done."
+
+    func options(_ rng: inout SeededRandom) -> Options { .slowHistory(size: 2, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.awaitVoters(withinMs: 30_000)
+        cluster.inject(.partition([0]))
+        let events = try cluster.fillArchives(at: [0, 1], jobs: 900)
+        cluster.inject(.heal)
+        func healthy() -> Int { cluster.nodes.count { cluster.isHealthy($0) } }
+        try cluster.awaitMoment("the nodes notice that they lack history") { healthy() == 0 }
+        var samples: [Int] = []
+        while samples.last != 2, samples.count < 3_000 {
+            try cluster.run(milliseconds: 20)
+            samples.append(healthy())
+        }
+        let outage = samples.count { $0 == 0 }
+        guard samples.last == 2, 2 * outage < samples.count else {
+            throw Violation(Self.invariant, "no node was healthy in \(outage) of \(samples.count) samples")
+        }
+        let survivor = Int(cluster.seed % 2)
+        cluster.crash(1 - survivor)
+        try cluster.expectHistory(events, at: survivor, Self.invariant)
+    }
+}
+
 /// A machine is replaced three times. Each successor loses power in another stage of its admission, and restarts while
 /// it is cut off.
 struct RestartsWhileJoining: Scenario {
@@ -186,13 +217,13 @@ struct StartWithoutDisk: Scenario {
 
 extension Cluster {
     /// Publishes many more jobs than the logs keep, and then slows the archives down. Returns the ids.
-    fileprivate func fillArchives() throws(Violation) -> [String] {
+    fileprivate func fillArchives(at publishers: [Int] = [0], jobs: Int = 300) throws(Violation) -> [String] {
         var ids: [String] = []
-        for _ in 0..<300 {
-            ids.append(publishJob(at: 0))
+        for job in 0..<jobs {
+            ids.append(publishJob(at: publishers[job % publishers.count]))
             try run(milliseconds: 20)
         }
-        try settle()
+        if network.cuts.isEmpty { try settle() }
         for node in nodes { inject(.flakyArchive(percent: 0, ms: 600_000), node) }
         return ids
     }

@@ -63,7 +63,7 @@ enum Scenarios {
             [
                 FoundingBySize.self, FoundingAtTheCut.self, LastMemberLost.self, ClustersStayApart.self, LossOfAll.self,
                 EmptyNodeWaits.self, FirstNodeEmpty.self, ReplacedInTurn.self, SourceGoesDown.self,
-                RestartsWhileJoining.self, StartWithoutDisk.self, ReturningVoter.self,
+                RestartsWhileJoining.self, StartWithoutDisk.self, ReturningVoter.self, CopyingOnBothSides.self,
             ]),
         Group(
             "Health",

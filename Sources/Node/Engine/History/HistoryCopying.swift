@@ -42,6 +42,8 @@ struct HistoryCopying: Sendable {
     /// The missing entries that each peer cannot supply. They outlast rounds and links, so that a gap which nobody can
     /// fill does not affect the node's health again.
     fileprivate var unavailable: [ReplicaID: EntrySet] = [:]
+    /// When a peer with a greater id last got a page of this node's history; nil once it has had the last one.
+    fileprivate var suppliedAt: Instant?
     /// The peer that was asked last, until it has responded.
     fileprivate var peer: ReplicaID?
     fileprivate var isStoring = false
@@ -59,7 +61,10 @@ struct HistoryCopying: Sendable {
     }
 
     /// Stops waiting for a response that can no longer arrive.
-    mutating func unlinked(_ lost: ReplicaID) { if peer == lost { due = Instant(microseconds: 0) } }
+    mutating func unlinked(_ lost: ReplicaID) {
+        suppliedAt = nil
+        if peer == lost { due = Instant(microseconds: 0) }
+    }
 
     fileprivate mutating func noteLatePage() { timeoutMs = min(2 * timeoutMs, Self.timeoutsMs.upperBound) }
 }
@@ -76,7 +81,9 @@ extension Engine {
     var isBehindArchives: Bool {
         guard let copying = history.archive?.copying else { return false }
         if transfers.merge != nil || transfers.incoming != nil && cluster.replication.isBehindPeer { return true }
-        return hasSource(for: copying.wanted ?? missingHistory, copying)
+        // After a partition, all nodes may copy from each other. A load balancer needs one healthy node, and an operator
+        // one unhealthy node. So a node leaves the report to a peer with a greater id while it supplies that peer.
+        return copying.suppliedAt == nil && hasSource(for: copying.wanted ?? missingHistory, copying)
     }
 
     /// Whether a reachable member with a disk has not denied that it has some of these entries.
@@ -119,6 +126,7 @@ extension Engine {
         }
         let now = reaction.now
         if copying.peer.take() != nil { copying.failures += 1 }
+        if let at = copying.suppliedAt, now.milliseconds(since: at) > copying.timeoutMs { copying.suppliedAt = nil }
         copying.due = now.advanced(milliseconds: 100)
         guard allows(.read), history.archive?.contents?.needsRepair == false,
             history.archive?.storedThrough ?? 0 >= cluster.log.unorderedEnd
@@ -240,9 +248,11 @@ extension Engine {
         }
         let awaitsStore = history.archive.map { $0.requestedThrough > $0.storedThrough } ?? false
         guard !awaitsStore || !entries.isEmpty else { return sendHistory(.busy, request, to: peer, &reaction) }
-        sendHistory(
-            hasMore || awaitsStore ? .page : .lastPage, request, entries, dropped: dropped, events: events, to: peer,
-            &reaction)
+        let kind: HistoryCopying.Kind = hasMore || awaitsStore ? .page : .lastPage
+        if peer > cluster.membership.me.replica {
+            history.archive?.copying.suppliedAt = kind == .page ? reaction.now : nil
+        }
+        sendHistory(kind, request, entries, dropped: dropped, events: events, to: peer, &reaction)
     }
 
     /// Continues after a page was stored. `entries` is nil if that has failed.
