@@ -142,11 +142,24 @@ extension Transaction {
         return try engine.archived(query, &reaction)
     }
 
+    /// The stamp under which lists show an event whose id the index has at a position.
+    ///
+    /// After an eviction, the index may remember one copy of the event while the archive lists another. A page that
+    /// continued at the remembered stamp would then repeat or skip events.
+    package func listedStamp(of id: UUID, at position: Int) throws(NodeError) -> HybridTimestamp {
+        let remembered = events.stamp(at: position)
+        if events.holds(position) { return remembered }
+        let page = try archived(ArchiveQuery(.ids([id]), before: nil, most: 1))
+        guard let stored = page.events.first?.stamp else { return remembered }
+        // An event from before the deduplication window is an earlier use of the id.
+        return stored.milliseconds + EventIndex.sameEventMs < remembered.milliseconds ? remembered : stored
+    }
+
     /// Resolves the query parameter `before`, which may be an event id, a stamp or a time, to a stamp.
     package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? {
         guard let text else { return nil }
         if let id = UUID(text) {
-            if let position = events.position(of: id) { return events.stamp(at: position) }
+            if let position = events.position(of: id) { return try listedStamp(of: id, at: position) }
             guard let event = try event(id) else {
                 throw .badQuery("before", "no event \(text) is stored at this node; use its stamp or timestamp instead")
             }

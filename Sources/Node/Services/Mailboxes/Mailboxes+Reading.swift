@@ -92,7 +92,7 @@ extension Mailboxes {
     private static func stamp(of text: String, _ tx: borrowing Transaction) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
             if let position = tx.events.position(of: id), tx.events.index.kind(at: position) == .message {
-                return tx.events.stamp(at: position)
+                return try tx.listedStamp(of: id, at: position)
             }
             let archived = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events
             guard let message = archived.first, message.view.kind == .message else {
