@@ -140,6 +140,24 @@ struct ArchiveTests {
         #expect(page.events.map(\.time) == expected)
     }
 
+    @Test("A search omits a copy whose original is beyond the page, and a copy does not extend the window")
+    func copiesBeyondPage() {
+        let step: UInt64 = (EventIndex.sameEventMs * 3 / 4) << 16
+        var world = ArchiveWorld()
+        world.store([10, 20, 30, 40], of: ReplicaID(1), bytes: 70_000)
+        world.store([10], of: ReplicaID(2), bytes: 10, delay: step)
+        world.store([10], of: ReplicaID(3), bytes: 10, delay: 2 * step)
+        let expected: [UInt64] = [2 * step + 10, 40, 30, 20, 10]
+        for most in 1...5 {
+            let query = ArchiveQuery(.address(.bus, Array("jobs".utf8)), before: nil, most: most)
+            guard case .page(let page) = world.perform(.search(query)) else {
+                Issue.record("the search has failed")
+                return
+            }
+            #expect(page.events.map(\.time) == Array(expected.prefix(most)))
+        }
+    }
+
     @Test(
         "A replay lists a copy outside the requested entries, unless the id was used again", arguments: [false, true])
     func replayedCopies(isReused: Bool) {

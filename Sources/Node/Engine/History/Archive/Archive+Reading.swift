@@ -14,17 +14,15 @@ extension Archive {
         var readBytes: Int
     }
 
-    /// Two copies of an event are both canonical here if no node remembered both ids when they met. The page has the older one, and
-    /// does not count the other.
+    /// Two copies of an event are both canonical here if no node remembered both ids when they met. A search returns
+    /// only the older one, and does not count the other.
     mutating func search(_ query: ArchiveQuery, _ files: inout some ArchiveFiles) throws(Failure) -> ArchivePage {
         var count = query.most
         while true {
             var page = try search(query, atLeast: count, &files)
-            let (found, all) = (page.events.count, query.isAscending ? page.events : page.events.reversed())
-            var seen = SeenEvents()
-            let distinct = all.filter { seen.insert($0.view.id, $0.stamp) }
-            page.events = query.isAscending ? distinct : distinct.reversed()
-            guard distinct.count < query.most else {
+            let found = page.events.count
+            page.events = try originals(among: page.events, &files)
+            guard page.events.count < query.most else {
                 page.events.removeSubrange(query.most...)
                 page.next = page.events.last?.stamp
                 return page
@@ -32,6 +30,31 @@ extension Archive {
             guard found >= count, page.next != nil else { return page }
             count = 2 * found
         }
+    }
+
+    /// Omits the events that have an older copy anywhere in the archive. Comparing them only with each other would make
+    /// a list depend on its key and its page size.
+    private mutating func originals(among found: [ArchivedEvent], _ files: inout some ArchiveFiles) throws(Failure)
+        -> [ArchivedEvent]
+    {
+        var (all, unchecked) = (found, found)
+        var names = Set(found.map { $0.name })
+        // An older copy may itself be a duplicate, and then does not extend the deduplication window.
+        while !unchecked.isEmpty {
+            let copies = try otherCopies(of: unchecked, &files)
+            var older: [ArchivedEvent] = []
+            for (place, other) in copies where other.isCanonical && other.stamp < unchecked[place].stamp {
+                if names.insert(other.name).inserted { older.append(other) }
+            }
+            all += older
+            unchecked = older
+        }
+        var seen = SeenEvents()
+        all.sort { ArchivedEvent.isOrdered($0, $1) }
+        for event in all {
+            if !seen.insert(event.view.id, event.stamp) { names.remove(event.name) }
+        }
+        return found.filter { names.contains($0.name) }
     }
 
     private mutating func search(_ query: ArchiveQuery, atLeast count: Int, _ files: inout some ArchiveFiles)
@@ -101,10 +124,22 @@ extension Archive {
     /// peers has never had their ids in memory.
     private mutating func listCopies(of found: inout [ArchivedEvent], _ files: inout some ArchiveFiles) throws(Failure)
     {
+        let copies = try otherCopies(of: found, &files)
+        for (place, other) in copies { found[place].add(copy: other.name) }
+    }
+
+    /// Looks up the copies that events have in other logs. Each comes with the place of its event in `found`.
+    private mutating func otherCopies(of found: [ArchivedEvent], _ files: inout some ArchiveFiles) throws(Failure)
+        -> [(place: Int, event: ArchivedEvent)]
+    {
+        var copies: [(place: Int, event: ArchivedEvent)] = []
         let lookups = found.map {
             ArchiveSegment.Lookup(hash: ArchiveSegment.hash($0.view.id), times: $0.timesOfCopies)
         }
-        for at in segments.indices {
+        guard let first = lookups.map({ $0.times.lowerBound }).min(),
+            let last = lookups.map({ $0.times.upperBound }).max()
+        else { return [] }
+        for at in segments.indices where segments[at].times.overlaps(first...last) {
             let logs = Set(segments[at].covered.list.map { $0.replica })
             // By block: the places in `found` of the events whose ids it may have.
             var candidates: [Int: [UUID: [Int]]] = [:]
@@ -119,11 +154,12 @@ extension Archive {
                 for other in others {
                     for place in places[other.view.id] ?? [] where other.name.log != found[place].name.log {
                         guard lookups[place].times.contains(other.time), !isDeleted(other) else { continue }
-                        found[place].add(copy: other.name)
+                        copies.append((place: place, event: other))
                     }
                 }
             }
         }
+        return copies
     }
 
     /// Reads the oldest of the entries that a peer lacks. Each copy starts at the beginning, because this archive may
