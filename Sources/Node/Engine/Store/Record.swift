@@ -31,7 +31,8 @@ package enum Record {
         /// Completes the snapshot whose parts precede it: a varint with the number of parts, then `Heads`. A node
         /// that is recovering adds its version vector. The log entries that the snapshot covers (its history) follow.
         case merged
-        /// Marks that the history of a snapshot is complete, and that any earlier damage was repaired or accepted.
+        /// Marks that the history of a snapshot is complete, and that any damage that the node had found at its
+        /// start was repaired or accepted.
         case settled = 7
         /// A log is forked: 8 bytes of its id.
         case forked

@@ -62,6 +62,8 @@ struct Recovery: ~Copyable {
     /// One sentence for each loss.
     package private(set) var damage: [String] = []
     private var damagedFiles: Set<DataFile> = []
+    /// The id under which the last damaged commit was written, unless the snapshot includes that commit.
+    private var damagedNode: ReplicaID?
     /// Findings about files that involve no loss.
     package private(set) var notes: [(file: DataFile, text: String)] = []
     /// Decrypts sealed records; nil for a cluster without a key.
@@ -358,6 +360,7 @@ struct Recovery: ~Copyable {
         }
         if let offset = batch.damagedAt {
             lose("\(file) is damaged at offset \(offset), within commit \(commit.number)", file)
+            if !isBeforeSnapshot { damagedNode = node }
         }
         lastCommit = commit.number
         engine.cluster.observe(commit.lastTime, now: now)
@@ -451,7 +454,10 @@ struct Recovery: ~Copyable {
             // The same holds for the entries of a postponed merge.
             postponed.removeAll { [log = engine.cluster.log] in log.hasRead($0.heads.included) }
             guard postponed.isEmpty else { return }
-            damage = []
+            // An ordinary merge ends with this record too, and may be older than the damage. A node that has found
+            // damage takes a new id, and applies all blocked entries before it writes the record.
+            blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
+            if isBeforeSnapshot || node != damagedNode && blocked.isEmpty { damage = [] }
             if !isBeforeSnapshot { engine.settleHistory() }
             engine.replayNewEntries()
         case .forked: engine.cluster.restoreFork(of: try cursor.replica(bytes))
