@@ -205,6 +205,19 @@ struct ArchiveTests {
         }
     }
 
+    @Test("After a restart, entries count as verified only once a store has checked their segment")
+    func verifiedAfterRestart() {
+        var world = ArchiveWorld()
+        world.store(Array(1...4), of: ReplicaID(1), bytes: 10)
+        #expect(world.archive.contents.verified.count == 4)
+        world.archive = Archive()
+        _ = world.perform(.maintain(scrubs: false))
+        #expect(world.archive.contents.covered.count == 4)
+        #expect(world.archive.contents.verified.isEmpty)
+        world.store(Array(1...4), of: ReplicaID(1), bytes: 10)
+        #expect(world.archive.contents.verified.count == 4)
+    }
+
     @Test("A set of entries behaves like a set of numbers", arguments: UInt64(1)...5)
     func entrySet(seed: UInt64) {
         var (rng, set, model, log) = (SeededRandom(seed: seed), EntrySet(), Set<UInt64>(), ReplicaID(1))

@@ -35,8 +35,6 @@ struct ArchiveClient: Sendable {
 
     /// Nil until the archive has opened.
     var contents: ArchiveContents?
-    /// Whether the node has started from a damaged data directory, so that its segments may be damaged too.
-    var isSuspect = false
     /// The log's entries before this position are in the archive.
     var storedThrough = 0
     /// Peers that copy history have requested entries before this position, so those are stored ahead of their eviction.
@@ -145,15 +143,14 @@ extension Engine {
         let end = min(index.end, max(needed, log.start + (log.end - log.start) / 2))
         // The size limit drops whole segments, so they must be small compared to it.
         let size = min(ArchiveSegment.targetBytes, settings.archiveBytes / 8 + 1)
-        // On a damaged disk, the log may have the last intact copy of an archived entry. The archive then gets those
-        // entries too, and verifies its own copies.
-        let isSuspect = history.archive?.isSuspect == true || contents.damagedSegments > 0
         var (position, entries, events) = (log.nextStored(from: stored), EntrySet(), [UInt8]())
         while position < end, events.count < size {
             defer { position = log.nextStored(from: position + 1) }
             guard log.holds(position) else { continue }
             let name = entryName(at: position)
-            guard isSuspect || !contents.covered.contains(name.log, name.sequence),
+            // The log may have the last intact copy of an entry that was archived before the start. The archive gets
+            // such entries too, and verifies its own copies.
+            guard !contents.verified.contains(name.log, name.sequence),
                 index.jsonOffset(at: position) != nil || head(of: position).kind != .lost
             else { continue }
             if events.isEmpty { events.reserveCapacity(min(size, log.heldBytes) * 9 / 8) }

@@ -534,7 +534,6 @@ struct Recovery: ~Copyable {
             ?? min(max(engine.settings.replication.retention.bytes / 8, Self.leastSegmentBytes), limits.segmentBytes)
         limits.snapshotEveryBytes = limits.segmentBytes
         engine.store.leftovers = damagedFiles.filter { $0.kind == .snapshot }.sorted()
-        engine.history.archive?.isSuspect = isDamaged
         let needsPeer = isDamaged && !opening.acceptsLoss
         if isDamaged || engine.cluster.log.lacksHistory {
             let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryRepairDelays

@@ -54,6 +54,7 @@ extension Archive {
             do throws(Failure) {
                 try verify(at, &files)
                 segments[at].isVerified = true
+                hasChanged = true
             } catch {
                 guard case .damaged = error else { throw error }
             }

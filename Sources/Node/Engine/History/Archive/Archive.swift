@@ -109,6 +109,7 @@ package struct Archive: Sendable {
         var dropped = EntrySet()
         for segment in segments {
             found.covered.formUnion(segment.covered)
+            if segment.isVerified, !segment.isDamaged { found.verified.formUnion(segment.covered) }
             dropped.formUnion(segment.dropped)
             if segment.eventCount > 0 { found.newestTime = max(found.newestTime ?? 0, segment.times.upperBound) }
             found.bytes += segment.size

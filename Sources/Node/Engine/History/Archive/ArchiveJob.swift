@@ -141,6 +141,8 @@ package struct ArchiveContents: Sendable {
     package var covered = EntrySet()
     /// The covered entries, except those that the size limit has dropped.
     package var intact = EntrySet()
+    /// The covered entries whose segment this process has written or verified, and has not found damaged since.
+    var verified = EntrySet()
     /// The highest hybrid time of an event; nil if there is none.
     var newestTime: UInt64?
     package var bytes = 0, segments = 0, events = 0
