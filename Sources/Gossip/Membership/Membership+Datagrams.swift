@@ -145,7 +145,9 @@ extension Membership {
             if isAuthenticated || datagram.sender == me.replica {
                 act(on: datagram, from: from, now: now, into: &effects)
             } else {
-                let isLinked = isSameStart && sender?.cookie ?? 0 != 0
+                // A process takes a new cookie when it enters a cluster, and only a link reveals that. The mesh dials
+                // only present members, so the cookie of any other member may be outdated.
+                let isLinked = isSameStart && isPresent(datagram.sender) && sender?.cookie ?? 0 != 0
                 handleUnauthenticated(datagram, from: from, isLinked: isLinked, now: now, into: &effects)
             }
         case .foreignVersion(let sender, let protocols):

@@ -216,9 +216,9 @@ package struct Membership: Sendable {
     package internal(set) var counters = Counters()
 
     let clusterHash: UInt64
-    /// A per-process secret that authenticates datagrams. Peers receive it over their links, and a datagram can change
-    /// the member table only if it carries this value. With 0, every datagram is trusted, which is how `SWIM` runs
-    /// without links.
+    /// A secret that authenticates datagrams. Peers receive it over their links, and a datagram can change the member
+    /// table only if it carries this value. With 0, every datagram is trusted, which is how `SWIM` runs without links.
+    /// A node takes a new one when it starts, and when it enters a cluster.
     package let cookie: UInt64
     /// The value that this node puts in a datagram when it does not know the receiver's secret token (`cookie`). If the
     /// datagram loops back, this node recognises it by this value. It is a hash of this node's own token, which is thus
