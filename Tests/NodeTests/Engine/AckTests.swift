@@ -66,6 +66,23 @@ struct AckTests {
         #expect(world.responses(0, to: 10).map(\.status) == [201])
     }
 
+    @Test("keep a waiting write in the log, so that a snapshot cannot skip it")
+    func eviction() {
+        var world = NodeWorld(clocksAheadMs: [0, 0], logBytes: 16 << 10)
+        world.link(0, 1)
+        world.silent = [1]
+        #expect(world.write(0, as: 8, "mem:2") == nil)
+        let (log, sequence) = (world.nodes[0].engine.cluster.log.me, world.written(0))
+        for _ in 0..<400 { _ = world.send(0, .postEvent, anyEvent) }
+        world.tick(0, afterMs: 100)
+        let whileWaiting = world.nodes[0].engine.cluster.log.heldPosition(of: log, sequence)
+        #expect(whileWaiting != nil)
+        world.tick(0, afterMs: 5_000)
+        world.tick(0, afterMs: 100)
+        let afterTimeout = world.nodes[0].engine.cluster.log.heldPosition(of: log, sequence)
+        #expect(afterTimeout == nil)
+    }
+
     @Test("that the known members cannot reach are refused at once, and nothing is written")
     func unreachable() {
         var world = NodeWorld.linked(3, durable: [1])

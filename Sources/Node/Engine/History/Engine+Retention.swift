@@ -41,10 +41,11 @@ extension Engine {
 
     // MARK: - Evicting
 
-    /// The positions of the block that the log must evict now; nil if there is none, or it is not archived yet.
+    /// The positions of the block that the log must evict now; nil if there is none, it is not archived yet, or one
+    /// of its writes waits for its ack level.
     var evictableBlock: Range<Int>? {
         guard let block = cluster.log.overdueBlock, allows(.read), block.upperBound <= index.end,
-            block.upperBound <= history.archive?.storedThrough ?? .max
+            block.upperBound <= history.archive?.storedThrough ?? .max, !acks.hasWaiter(in: block)
         else { return nil }
         return block
     }

@@ -47,10 +47,14 @@ package struct AckWaits: Sendable {
         package let deadline: Instant
         /// For a post of a burst: the place of its reply in `PipelinedReplies`.
         let place: Int?
+        /// The position of the write in the local log; nil if the waiter needs several logs, or its entry is gone.
+        let position: Int?
 
         var heldBytes: Int {
             body.count + tokens.count + entries.entries.count * MemoryLayout<VersionVector.Entry>.stride
         }
+
+        func isIn(_ block: Range<Int>) -> Bool { position.map { block.contains($0) } ?? false }
     }
 
     /// Waiters that reach their goal in arrival order, because they share a goal and wait for ascending entries of one
@@ -134,6 +138,16 @@ package struct AckWaits: Sendable {
     /// Forgets the writes of a session that is gone.
     package mutating func remove(_ session: SessionID) {
         remove { if case .session(session, _, _) = $0.client { true } else { false } }
+    }
+
+    /// Whether a write in a block of the log is waiting.
+    func hasWaiter(in block: Range<Int>) -> Bool {
+        lanes.contains { lane in lane.waiters[lane.taken...].contains { $0.isIn(block) } }
+    }
+
+    /// Removes and returns the waiters whose writes are in a block of the log.
+    mutating func takeWaiters(in block: Range<Int>) -> [Waiter] {
+        remove { $0.isIn(block) }
     }
 
     /// Whether the report count has changed since the last call.

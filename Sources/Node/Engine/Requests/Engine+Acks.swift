@@ -12,13 +12,20 @@ import Gossip
 /// Peers must confirm the new entry or, for a repeated event id, the stored copy, whichever node wrote it. Any other
 /// write that changes nothing relies on earlier entries. It waits for this node's whole version vector, which a new
 /// entry would have depended on.
+///
+/// The log does not evict a write that is waiting. A peer would otherwise catch up from a snapshot without the entry,
+/// and its version vector would confirm an event that it has never received.
 extension Engine {
     /// The reason for responding before a write has reached its level.
     enum AckRelease {
         case timeout
         case leaving
         case renamed
+        case logFull
     }
+
+    /// How far waiting writes may make the log exceed its size limit.
+    private static let maximumLogExcessBytes = 16 << 20
 
     // MARK: - Bursts
 
@@ -165,10 +172,16 @@ extension Engine {
         counters.ackWaits += 1
         var place: Int?
         if ackBurst != nil, case .request(let id, _) = client { place = pipelinedReplies.reserve(id) }
+        // The entries of one request share a block, so the position of the last one stands for all.
+        var position: Int?
+        if entries.entries.count == 1, let entry = entries.entries.first {
+            position = cluster.log.heldPosition(of: entry.replica, entry.sequence)
+        }
         acks.add(
             AckWaits.Waiter(
                 client: client, body: body, tokens: tokens, entries: entries, goal: goal, since: reaction.now,
-                deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place))
+                deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place,
+                position: position))
         guard ackBurst != nil else { return requestConfirmation(for: entries, goal, &reaction) }
         for entry in entries.entries { ackBurst?.wanted.advance(entry.replica, to: entry.sequence) }
     }
@@ -203,6 +216,15 @@ extension Engine {
             counters.ackTimeouts += 1
             counters.ackWait.observe(from: waiter.since, to: reaction.now)
             release(waiter, .timeout, &reaction)
+        }
+        if let block = cluster.log.overdueBlock,
+            cluster.log.heldBytes - cluster.log.retention.bytes > Self.maximumLogExcessBytes
+        {
+            for waiter in acks.takeWaiters(in: block) {
+                counters.ackTimeouts += 1
+                counters.ackWait.observe(from: waiter.since, to: reaction.now)
+                release(waiter, .logFull, &reaction)
+            }
         }
         stopRequestingIfIdle()
     }
@@ -364,6 +386,9 @@ extension Engine {
         case .renamed:
             return "written, but not acknowledged by ack=\(goal.level): this node has taken a new id, and \(reached) "
                 + "until then. The write will still be replicated: do not send it again under another id"
+        case .logFull:
+            return "written, but not acknowledged by ack=\(goal.level): \(reached) when the log had to evict it. Do "
+                + "not send it again under another id. Raise --log-bytes, so that writes can wait longer"
         }
     }
 
