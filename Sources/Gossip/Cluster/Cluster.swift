@@ -393,12 +393,13 @@ package struct Cluster: Sendable {
         guard mesh.isOpen(link) else { return }
         do throws(DecodeError) {
             var (type, cursor) = try Frame.open(bytes)
-            guard let peer = mesh.peer(on: link) else {
+            guard let sender = mesh.otherEnd(of: link) else {
                 guard type == .hello else { throw .badValue(field: "first frame") }
                 let hello = try Hello(&cursor, bytes, speaking: membership.me.protocols)
                 return greet(hello, on: link, now: now)
             }
-            forwardToMembership(.frame(from: peer), bytes, now: now, into: &effects, &out)
+            let peer = sender.replica
+            forwardToMembership(.frame(from: peer, nonce: sender.nonce), bytes, now: now, into: &effects, &out)
             switch type {
             case .hello: throw .badValue(field: "second hello")
             case .table:

@@ -296,7 +296,7 @@ extension Membership {
         // Verify the address only if the table lists this very process. It may list a clone instead, whose address
         // could now belong to another member.
         if member(peer.replica)?.nonce == peer.nonce { verify(claim.replica, now: now, into: &effects) }
-        if probe?.target == peer.replica { completeProbe(viaLink: true, now: now, into: &effects) }
+        if isProbing(peer.replica, nonce: peer.nonce) { completeProbe(viaLink: true, now: now, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
         announce(to: records[at].member.gossip, now: now, into: &effects)
     }

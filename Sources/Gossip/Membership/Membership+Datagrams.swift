@@ -234,8 +234,8 @@ extension Membership {
         case .ack(let theirs, let of, let table, let summary):
             receiveAck(
                 theirs, of: of, table: table, summary, from: from, sender: sender, now: now, into: &effects)
-        case .pingRequest(let theirs, let target, _):
-            receivePingRequest(theirs, target: target, requester: from, now: now, into: &effects)
+        case .pingRequest(let theirs, let target, let address):
+            receivePingRequest(theirs, target: target, at: address, requester: from, now: now, into: &effects)
         case .nack(let theirs):
             receiveNack(theirs, from: sender)
         case .announce(let you, let wantsTable, _):

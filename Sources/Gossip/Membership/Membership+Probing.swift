@@ -174,6 +174,12 @@ extension Membership {
         isProbe(sequence, of: replica) ? probe.map { now.milliseconds(since: $0.sentAt) } : nil
     }
 
+    /// Whether the current probe is meant for this very process. Another process with the same id must not respond in
+    /// its place: a clone that has stopped would stay alive in the table, and hide the original for good.
+    func isProbing(_ replica: ReplicaID, nonce: UInt64) -> Bool {
+        probe?.target == replica && member(replica)?.nonce == nonce
+    }
+
     func isProbe(_ sequence: UInt32, of replica: ReplicaID) -> Bool {
         probe?.sequence == sequence && probe?.target == replica
     }
@@ -227,7 +233,7 @@ extension Membership {
     }
 
     mutating func receivePingRequest(
-        _ theirs: UInt32, target: ReplicaID, requester: Address, now: Instant,
+        _ theirs: UInt32, target: ReplicaID, at address: Address, requester: Address, now: Instant,
         into effects: inout Effects
     ) {
         guard target != me.replica else {
@@ -237,6 +243,8 @@ extension Membership {
         // Ping the address in the table, not the one in the request, so that requests cannot direct traffic at third
         // parties.
         guard relays.count < limits.relays, let known = member(target)?.gossip else { return counters.refused += 1 }
+        // The requester means another process with that id, such as a clone, about which an ack would prove nothing.
+        guard known == address else { return send(.nack(sequence: theirs), to: requester, now: now, into: &effects) }
         let sequence = nextSequence()
         // The nack must arrive before the requester's probe interval ends. Like HashiCorp's memberlist, send it after
         // 80 % of the probe timeout.

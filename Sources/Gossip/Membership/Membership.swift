@@ -30,8 +30,8 @@ package struct Membership: Sendable {
         /// A datagram has arrived. The bytes are the datagram.
         case datagram(from: Address)
         /// Some frame has arrived over this peer's link. It counts as a response to a probe, but does not refute a
-        /// suspicion.
-        case frame(from: ReplicaID)
+        /// suspicion. `nonce` identifies the process at the other end (`Member.nonce`).
+        case frame(from: ReplicaID, nonce: UInt64)
         /// A member table has arrived over a link, in the format of `encodeTable`.
         case table
         /// Reports the local address of a link, at which peers can evidently reach this node.
@@ -327,9 +327,9 @@ package struct Membership: Sendable {
             requestedWake = nil
         case .datagram(let from):
             receive(bytes, from: from, now: now, into: &effects)
-        case .frame(from: let replica):
+        case .frame(let replica, let nonce):
             // Hot path: this runs for every frame on every link, and few frames end a probe.
-            guard probe?.target == replica else { return }
+            guard isProbing(replica, nonce: nonce) else { return }
             completeProbe(viaLink: true, now: now, into: &effects)
         case .table:
             learnTable(bytes, now: now, into: &effects)

@@ -175,6 +175,9 @@ package struct Mesh: Sendable {
     /// The peer at the other end of a link; nil until its hello has arrived.
     package func peer(on link: LinkID) -> ReplicaID? { links.first { $0.id == link }?.peer }
 
+    /// The process at the other end of a link; nil until its hello has arrived.
+    func otherEnd(of link: LinkID) -> Peer? { links.first { $0.id == link }?.established }
+
     /// The protocol version on a link, the highest that both sides support; nil until the peer's hello has arrived.
     package func version(on link: LinkID) -> UInt8? { links.first { $0.id == link }?.established?.version }
 

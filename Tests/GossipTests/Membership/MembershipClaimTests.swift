@@ -155,7 +155,7 @@ struct MembershipClaimTests {
             })
         #expect(one.swim.member(target)?.state == .alive)
         var heard = one
-        heard.give(.frame(from: target))
+        heard.give(.frame(from: target, nonce: one.swim.member(target)!.nonce))
         #expect(heard.swim.probe == nil, "a frame over the link ends the probe")
         var nacked = one
         nacked.receive(.nack(sequence: one.swim.probe!.sequence), from: helper)
@@ -166,6 +166,31 @@ struct MembershipClaimTests {
             #expect(one.swim.member(target)?.state == .suspect)
             #expect(one.swim.localHealth.multiplier == expected, "a nack keeps local health from worsening")
         }
+    }
+
+    @Test("The original's link does not keep a clone alive that has stopped")
+    func stoppedClone() {
+        var one = OneNode()
+        var clone = claim(ada, .alive, epoch: 2)
+        (clone.nonce, clone.gossip) = (77, bob.gossip)
+        one.learn(clone)
+        while one.swim.probe == nil { _ = one.pass(milliseconds: 10) }
+        one.give(.linked(ada))
+        #expect(one.swim.probe != nil)
+        one.give(.frame(from: ada.replica, nonce: ada.nonce))
+        #expect(one.swim.probe != nil)
+        one.give(.frame(from: ada.replica, nonce: clone.nonce))
+        #expect(one.swim.probe == nil)
+    }
+
+    @Test("An indirect probe of a member at another address gets a nack")
+    func relayToClone() {
+        var one = OneNode()
+        one.learn(ada)
+        one.learn(bob)
+        one.receive(.pingRequest(sequence: 5, target: bob.replica, at: peer(3).gossip), from: ada)
+        #expect(one.sent.contains { $0.to == ada.gossip && $0.datagram.message == .nack(sequence: 5) })
+        #expect(one.swim.relays.isEmpty)
     }
 
     @Test("After a stall, a node extends its probes and suspicions by the duration of the stall")

@@ -35,7 +35,7 @@ struct MembershipWorld {
         let to: Int
         let bytes: [UInt8]
         /// If set, this is a frame over that peer's link instead of a datagram.
-        var linkedPeer: ReplicaID?
+        var linkedPeer: Member?
     }
 
     var nodes: [Node] = []
@@ -146,7 +146,7 @@ struct MembershipWorld {
                             at: node.stalledUntil, order: packet.order, from: packet.from, to: packet.to,
                             bytes: packet.bytes, linkedPeer: packet.linkedPeer))
                 } else if let peer = packet.linkedPeer {
-                    give(.frame(from: peer), [], to: packet.to)
+                    give(.frame(from: peer.replica, nonce: peer.nonce), [], to: packet.to)
                 } else {
                     give(.datagram(from: packet.from), packet.bytes, to: packet.to)
                 }
@@ -201,8 +201,8 @@ struct MembershipWorld {
         nextOrder += 1
         pushPacket(
             Packet(
-                at: nowUs + 2_000, order: nextOrder, from: nodes[target].address, to: from, bytes: [], linkedPeer: peer)
-        )
+                at: nowUs + 2_000, order: nextOrder, from: nodes[target].address, to: from, bytes: [],
+                linkedPeer: nodes[target].membership.me))
     }
 
     /// Cuts everything between the two sides, both ways.
