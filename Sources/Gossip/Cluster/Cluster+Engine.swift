@@ -117,6 +117,15 @@ extension Cluster {
         schedule(into: &effects)
     }
 
+    /// Declares that this node has an archive, and the last entry of each log that is neither there nor in the log.
+    package mutating func noteMissingHistory(through ends: VersionVector) {
+        replication.log.skipped.hasArchive = true
+        guard ends != replication.log.skipped.through else { return }
+        replication.log.skipped.through = ends
+        replication.isReportDue = true
+        replication.reportCount &+= 1
+    }
+
     /// Cancels all requests made with `requestConfirmation`.
     package mutating func cancelConfirmations() { replication.cancelConfirmations() }
 

@@ -424,7 +424,7 @@ package struct Cluster: Sendable {
             case .noticeCounts: try receiveNoticeCounts(cursor, bytes, on: link, into: &effects, &out)
             case .ping: effects.append(.write(link, Self.emptyFrame(.pong, into: &out)))
             case .pong: break
-            case .entries, .have, .want, .done, .heads, .confirm, .prune, .answers:
+            case .entries, .have, .want, .done, .heads, .confirm, .skipped, .prune, .answers:
                 replication.receive(
                     type, cursor, bytes, on: link, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
             case .snapshot, .stateHashes:

@@ -132,6 +132,8 @@ import CRDT
     var ended: [ReplicaID: Tip] = [:]
     /// How far a merged snapshot includes each log. These entries are in the state, but may not have been appended yet.
     var covered: [ReplicaID: Tip] = [:]
+    /// The entries that count as applied only because of a snapshot, from a peer or from the disk.
+    package internal(set) var skipped = SkippedEntries()
     /// Maps each log to the node that wrote it, if their ids differ.
     var nodes: [ReplicaID: ReplicaID] = [:]
     /// How far each log's timestamps run ahead of wall time.
@@ -444,6 +446,10 @@ import CRDT
     /// running hash just before `floor`. Does nothing if the log has already reached `floor`.
     mutating func skip(slot: Int, to floor: UInt64, hash: UInt64) {
         guard logs[slot].head < floor else { return }
+        if logs[slot].head < floor - 1 {
+            let replica = logs[slot].replica
+            skipped.through.advance(replica, to: floor - 1)
+        }
         let hash = logs[slot].hash == RunningHash.forked ? RunningHash.forked : hash
         for sequence in logs[slot].positions.start..<logs[slot].positions.end {
             let name = VersionVector.Entry(replica: logs[slot].replica, sequence: UInt64(sequence))

@@ -145,6 +145,7 @@ extension Replication {
             let last = log.head(of: retired)
             for i in links.indices where links[i].vector[retired] <= last {
                 links[i].vector.remove(retired)
+                links[i].confirmed.vector.remove(retired)
                 links[i].reported.remove(retired)
                 links[i].ahead?.vector.remove(retired)
             }

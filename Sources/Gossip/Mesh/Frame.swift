@@ -66,6 +66,8 @@ package enum Frame {
         package static let noticeCounts = FrameType(rawValue: 68)
         /// The members that other nodes have replaced (`ReplacedMembers`).
         package static let replaced = FrameType(rawValue: 69)
+        /// The sender's `SkippedEntries`. It precedes any report that covers them.
+        package static let skipped = FrameType(rawValue: 70)
     }
 
     /// The protocol versions of this build, on links and in datagrams.
@@ -141,6 +143,8 @@ package struct Hello: Sendable {
     package var vector = VersionVector()
     /// The running hash of each log in `vector`, in the same order.
     package var hashes: [UInt64] = []
+    /// Whether `vector` covers entries that the sender has skipped. A `skipped` frame then follows.
+    var hasSkipped = false
 
     package var protocols: Versions {
         get { member.protocols }
@@ -157,7 +161,8 @@ package struct Hello: Sendable {
         out.append(varint: UInt64(member.incarnation.counter))
         out.append(littleEndian: member.nonce)
         out.append(littleEndian: cookie)
-        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0))
+        let skippedFlag: UInt8 = hasSkipped ? 4 : 0
+        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | skippedFlag)
         out.append(member.admission.byte)
         out.append(text: member.name)
         out.append(text: member.http)
@@ -200,6 +205,7 @@ package struct Hello: Sendable {
             incarnation: Incarnation(epoch: epoch, counter: counter), isDurable: flags & 1 != 0, nonce: nonce,
             protocols: protocols)
         (member.admission, member.isImpaired) = (admission, flags & 2 != 0)
+        hasSkipped = flags & 4 != 0
         clockMs = try cursor.u64(bytes)
         lastTime = try cursor.u64(bytes)
         startedMs = try cursor.u64(bytes)
@@ -224,6 +230,7 @@ package struct Hello: Sendable {
         members = greeting.members
         head = log.head(of: log.mine)
         vector = log.vector
+        hasSkipped = !log.skipped.through.entries.isEmpty
         for entry in vector.entries {
             hashes.append(log.knownSlot(of: entry.replica).map { log.hash(of: $0) } ?? 0)
         }

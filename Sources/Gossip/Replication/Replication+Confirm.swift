@@ -9,12 +9,24 @@ import CRDT
 ///
 /// Only reports over a link count. A durable node sends frames only after syncing its disk, so its report implies
 /// durability. Because of causal delivery, a report also covers all dependencies of the entry.
+///
+/// A report also covers the entries that its sender has skipped by merging a snapshot. The sender lists those first.
 extension Replication {
     /// A peer that has reported an entry as applied.
     package struct Reader: Equatable, Sendable {
         package let peer: ReplicaID
         /// Whether the peer has the entry on its disk.
         package let isDurable: Bool
+        /// The entries of which the peer may have only the effects.
+        package var skipped = SkippedEntries()
+    }
+
+    /// A peer's progress according to its hello and its reports. A probe's digest is left out: it can overtake the
+    /// frame that lists the skipped entries.
+    struct Confirmed: Sendable {
+        var vector: VersionVector
+        /// Nil until the frame that the hello has announced arrives.
+        var skipped: SkippedEntries?
     }
 
     /// The entries for which this node awaits confirmation. They are also requested over links that open later.
@@ -56,7 +68,7 @@ extension Replication {
         _ i: Int, for wanted: VersionVector, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         var lacking = VersionVector()
-        for entry in wanted.entries where log.head(of: entry.replica, in: links[i].vector) < entry.sequence {
+        for entry in wanted.entries where log.head(of: entry.replica, in: links[i].confirmed.vector) < entry.sequence {
             lacking.advance(entry.replica, to: entry.sequence)
         }
         guard !lacking.entries.isEmpty else { return }
@@ -92,6 +104,15 @@ extension Replication {
         }
     }
 
+    /// Sends the skipped entries to a peer, if they have changed since it last got them.
+    mutating func reportSkipped(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard links[i].reportedSkipped != log.skipped.through else { return }
+        links[i].reportedSkipped = log.skipped.through
+        let start = Frame.begin(.skipped, into: &out)
+        log.skipped.encode(into: &out)
+        finish(start, i, into: &effects, &out)
+    }
+
     // MARK: - Reports of peers
 
     /// The peers that have reported that they have applied all of these entries, sorted by id.
@@ -112,10 +133,13 @@ extension Replication {
     /// because the entries are on its disk.
     private func eachReport(_ body: (Reader, VersionVector) -> Void) {
         for link in links {
-            body(Reader(peer: link.peer, isDurable: link.hello.member.isDurable), link.vector)
+            guard let skipped = link.confirmed.skipped else { continue }
+            let reader = Reader(peer: link.peer, isDurable: link.hello.member.isDurable, skipped: skipped)
+            body(reader, link.confirmed.vector)
         }
-        for (peer, vector) in lastReported where !links.contains(where: { $0.peer == peer }) {
-            body(Reader(peer: peer, isDurable: true), vector)
+        for (peer, confirmed) in lastReported where !links.contains(where: { $0.peer == peer }) {
+            guard let skipped = confirmed.skipped else { continue }
+            body(Reader(peer: peer, isDurable: true, skipped: skipped), confirmed.vector)
         }
     }
 
@@ -124,7 +148,7 @@ extension Replication {
         reportCount &+= 1
         lastSeen[links[i].peer] = links[i].vector
         guard links[i].hello.member.isDurable else { return }
-        lastReported[links[i].peer] = links[i].vector
+        lastReported[links[i].peer] = links[i].confirmed
     }
 
     /// The version vector that a peer last reported; nil if it was never linked.

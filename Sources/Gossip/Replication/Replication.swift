@@ -83,8 +83,10 @@ package struct Replication: Sendable {
     struct Link: Sendable {
         let id: LinkID
         let peer: ReplicaID
-        /// The peer's version vector, according to its reports.
+        /// The peer's version vector, according to its reports and probes.
         var vector: VersionVector
+        /// What the peer has confirmed over this link.
+        var confirmed: Confirmed
         /// The sequence number up to which this node's own log has been pushed to the peer, or was skipped and left to
         /// anti-entropy.
         var pushed: UInt64
@@ -95,6 +97,8 @@ package struct Replication: Sendable {
         var lazy = SlotSet()
         /// The vector that this node last reported to the peer.
         var reported: VersionVector
+        /// The skipped entries that this node last reported to the peer; nil if its hello has announced a report.
+        var reportedSkipped: VersionVector?
         /// Bytes that the transport has not sent yet.
         var unsentBytes = 0
         var phase = LinkPhase.streaming
@@ -128,6 +132,8 @@ package struct Replication: Sendable {
             vector = hello.vector
             pushed = sent.head
             reported = sent.vector
+            confirmed = Confirmed(vector: hello.vector, skipped: hello.hasSkipped ? nil : SkippedEntries())
+            reportedSkipped = sent.hasSkipped ? nil : VersionVector()
         }
 
         /// Whether nothing is pending for this link. Checked for every link at every input, so it must not copy large
@@ -194,8 +200,8 @@ package struct Replication: Sendable {
     /// Whether any peer has an outstanding confirmation request.
     var hasConfirmRequests = false
     var awaited = Awaited()
-    /// The version vector that each disconnected peer with a disk last reported.
-    var lastReported: [ReplicaID: VersionVector] = [:]
+    /// What each disconnected peer with a disk last confirmed.
+    var lastReported: [ReplicaID: Confirmed] = [:]
     /// The version vector that each disconnected peer last reported, with or without a disk.
     var lastSeen: [ReplicaID: VersionVector] = [:]
     /// Increases when a peer reports newly applied entries, and when a link opens or closes.
@@ -330,6 +336,7 @@ package struct Replication: Sendable {
         reportCount &+= 1
         checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
         claim(links[i].peer, hello.vector, time: clampedFloor(hello.lastTime, clockMs: clockMs))
+        reportSkipped(i, into: &effects, &out)
         push(i, into: &effects, &out)
         repeatConfirmRequests(i, into: &effects, &out)
         if canRequestRepair, lacks(hello.vector) { want(i, now: now, into: &effects, &out) }
@@ -431,6 +438,7 @@ package struct Replication: Sendable {
                     checkHoles(news, of: i, now: now)
                 }
                 links[i].vector.merge(news)
+                links[i].confirmed.vector.merge(news)
                 reportCount &+= 1
                 claim(links[i].peer, links[i].vector, time: clampedFloor(time, clockMs: clockMs))
                 if flags.contains(.answer), let sent = links[i].openPoll.take() { links[i].completedPoll = sent }
@@ -448,6 +456,9 @@ package struct Replication: Sendable {
             case .confirm:
                 try receiveConfirm(&cursor, bytes, of: i)
                 hurry(links[i].toConfirm, over: i, now: now)
+            case .skipped:
+                links[i].confirmed.skipped = try SkippedEntries(&cursor, bytes)
+                reportCount &+= 1
             case .heads:
                 let heads = try Heads(&cursor, bytes)
                 guard case .snapshot(id, _) = incoming else { return }
@@ -610,6 +621,7 @@ package struct Replication: Sendable {
         into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
+        reportSkipped(i, into: &effects, &out)
         var news = VersionVector()
         let vector = log.vector
         for entry in vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {

@@ -83,6 +83,56 @@ struct AckTests {
         #expect(afterTimeout == nil)
     }
 
+    @Test("do not count a peer that has skipped the event by merging a third node's snapshot")
+    func skipped() {
+        var world = NodeWorld()
+        world.add(replication: .init(retention: .init(bytes: 16 << 10)))
+        world.add()
+        for (a, b) in [(0, 1), (0, 2), (1, 2)] { world.link(a, b) }
+        world.unlink(0, 2)
+        world.unlink(1, 2)
+        #expect(world.write(0, as: 8, "mem:3", event(1)) == nil)
+        let (log, sequence) = (world.nodes[0].engine.cluster.log.me, world.written(0))
+        for _ in 0..<400 { _ = world.send(0, .postEvent, anyEvent) }
+        world.run(milliseconds: 1_100)
+        world.link(1, 2)
+        world.run(milliseconds: 500)
+        world.link(0, 2)
+        let isCovered = world.nodes[2].engine.cluster.log.hasRead(log, sequence)
+        let position = world.nodes[2].engine.cluster.log.heldPosition(of: log, sequence)
+        #expect(isCovered && position == nil)
+        #expect(world.responses(0, to: 8).isEmpty)
+        // A later write does not wait behind it.
+        #expect(world.write(0, as: 9, "mem:3") == nil)
+        world.deliver()
+        #expect(world.responses(0, to: 9).map(\.ack) == ["mem:3"])
+        // A retry does not count that peer either.
+        #expect(world.write(0, as: 10, "mem:2", event(1))?.ack == "mem:2")
+        #expect(world.write(0, as: 11, .postEvent, "mem:2", "[\(event(1))]")?.ack == "mem:2")
+        world.tick(0, afterMs: 5_000)
+        #expect(world.responses(0, to: 8).map(\.status) == [504])
+    }
+
+    @Test("count a peer for a retry of an evicted event only if its archive, if any, has the event")
+    func evictedRetry() {
+        var world = NodeWorld(clocksAheadMs: [0, 0], logBytes: 16 << 10)
+        _ = world.send(0, .postEvent, event(1))
+        for _ in 0..<400 { _ = world.send(0, .postEvent, anyEvent) }
+        world.run(milliseconds: 1_100)
+        world.link(0, 1)
+        world.run(milliseconds: 1_500)
+        #expect(world.write(0, as: 8, "mem:2", event(1))?.ack == "mem:2", "neither node would still have it")
+        // Node 1 now reports as if it had an archive that lacks the event, and then as if it had copied it.
+        var missing = VersionVector()
+        missing.advance(world.nodes[0].engine.cluster.log.me, to: 2)
+        world.tamper(1) { $0.engine.cluster.noteMissingHistory(through: missing) }
+        world.run(milliseconds: 2_100)
+        #expect(world.write(0, as: 9, "mem:2", event(1)) == nil)
+        world.tamper(1) { $0.engine.cluster.noteMissingHistory(through: VersionVector()) }
+        world.run(milliseconds: 2_100)
+        #expect(world.responses(0, to: 9).map(\.status) == [200])
+    }
+
     @Test("that the known members cannot reach are refused at once, and nothing is written")
     func unreachable() {
         var world = NodeWorld.linked(3, durable: [1])

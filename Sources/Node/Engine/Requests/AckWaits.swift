@@ -23,7 +23,7 @@ package struct AckWaits: Sendable {
 
         /// The level that corresponds to this number of nodes.
         package func reached(_ nodes: Int) -> AckLevel {
-            countsDisks ? (nodes == 0 ? .local : .disks(nodes)) : .memory(nodes)
+            nodes == 0 ? .local : (countsDisks ? .disks(nodes) : .memory(nodes))
         }
     }
 
@@ -42,6 +42,7 @@ package struct AckWaits: Sendable {
         package let tokens: [UInt8]
         /// The entries that peers must confirm.
         package let entries: VersionVector
+        let events: RequiredEvents
         package let goal: Goal
         package let since: Instant
         package let deadline: Instant
@@ -58,7 +59,8 @@ package struct AckWaits: Sendable {
     }
 
     /// Waiters that reach their goal in arrival order, because they share a goal and wait for ascending entries of one
-    /// log. Checking a peer's report can therefore stop at the first waiter that is not satisfied.
+    /// log. Checking a peer's report can therefore stop at the first waiter that is not satisfied, unless a node has
+    /// skipped its event.
     private struct Lane: Sendable {
         /// The log whose entries these waiters wait for. Nil if the waiters are in no particular order, so that all of
         /// them must be checked.
@@ -104,6 +106,8 @@ package struct AckWaits: Sendable {
     private(set) var heldBytes = 0
     /// The count of replication reports and membership changes at the last call of `hasChanged`.
     private var looked: UInt64?
+    /// The stored events that the current request has posted again. Only valid if it has a goal.
+    var repeats: [RequiredEvents.Repeat] = []
 
     package var isEmpty: Bool { count == 0 }
     package var hasCapacity: Bool { count < Self.maximumWaiters && heldBytes < Self.maximumBytes }
@@ -156,20 +160,25 @@ package struct AckWaits: Sendable {
         return looked != reportCount
     }
 
-    /// Removes and returns the waiters that have reached their goal. `nodes` counts the nodes that have a write.
-    mutating func takeReached(_ nodes: (Waiter) -> Int) -> [(waiter: Waiter, nodes: Int)] {
+    /// Removes and returns the waiters that have reached their goal. `nodes` counts the nodes that have a write, and
+    /// tells whether one may have skipped it. That node can still count for later writes.
+    mutating func takeReached(
+        _ nodes: (Waiter) -> (count: Int, maySkip: Bool)
+    ) -> [(waiter: Waiter, nodes: Int)] {
         var reached: [(waiter: Waiter, nodes: Int)] = []
         for i in lanes.indices {
-            guard lanes[i].log == nil else {
-                while let first = lanes[i].first {
-                    let found = nodes(first)
-                    guard found >= first.goal.needed else { break }
-                    reached.append((lanes[i].removeFirst(), found))
+            var isOrdered = lanes[i].log != nil
+            while isOrdered, let first = lanes[i].first {
+                let found = nodes(first)
+                guard found.count >= first.goal.needed else {
+                    isOrdered = !found.maySkip
+                    break
                 }
-                continue
+                reached.append((lanes[i].removeFirst(), found.count))
             }
+            if isOrdered { continue }
             lanes[i].remove { waiter in
-                let found = nodes(waiter)
+                let found = nodes(waiter).count
                 guard found >= waiter.goal.needed else { return false }
                 reached.append((waiter, found))
                 return true

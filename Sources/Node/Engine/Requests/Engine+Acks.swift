@@ -13,8 +13,8 @@ import Gossip
 /// write that changes nothing relies on earlier entries. It waits for this node's whole version vector, which a new
 /// entry would have depended on.
 ///
-/// The log does not evict a write that is waiting. A peer would otherwise catch up from a snapshot without the entry,
-/// and its version vector would confirm an event that it has never received.
+/// A node that has skipped the write by merging a snapshot does not count (`RequiredEvents`). The log does not evict a
+/// write that is waiting, so that this node's own snapshots include it.
 extension Engine {
     /// The reason for responding before a write has reached its level.
     enum AckRelease {
@@ -71,9 +71,10 @@ extension Engine {
     var heldReplyBytes: Int { acks.heldBytes + pipelinedReplies.heldBytes }
 
     /// Resolves a level against the current roster; nil for `.local`. Throws if the level is unreachable or too many
-    /// writes are waiting.
+    /// writes are waiting. Call it directly before the write.
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
+        if !acks.repeats.isEmpty { acks.repeats = [] }
         var goal: AckWaits.Goal? = ackBurst?.goal
         if goal?.level != level {
             goal = try reachableGoal(of: level)
@@ -131,17 +132,17 @@ extension Engine {
 
     /// Holds back the most recent reply until enough nodes have `entries`.
     mutating func holdReply(
-        _ goal: AckWaits.Goal, _ entries: VersionVector, _ reaction: inout Reaction
+        _ goal: AckWaits.Goal, _ entries: VersionVector, _ events: RequiredEvents, _ reaction: inout Reaction
     ) {
         guard case .reply(let id, var reply, let body)? = reaction.effects.last, reply.status < 300 else { return }
         reaction.effects.removeLast()
-        let nodes = countCopies(of: entries, goal)
+        let nodes = countCopies(of: entries, events, goal)
         guard nodes < goal.needed else {
             reply.ack = goal.reached(nodes)
             return reaction.effects.append(.reply(id, reply, body: body))
         }
         let (text, tokens) = (Array(reaction.bytes[body]), Array(reaction.bytes[reply.tokens.range]))
-        hold(.request(id, reply), text, tokens: tokens, goal, entries, &reaction)
+        hold(.request(id, reply), text, tokens: tokens, goal, entries, events, &reaction)
     }
 
     /// Confirms a publish to its session, immediately or once enough nodes have the event.
@@ -151,23 +152,26 @@ extension Engine {
         guard let goal else { return sendPublished(session, ref: ref, event, nil, &reaction) }
         var entries = VersionVector()
         if let found = entry(of: event) { entries.advance(found.log, to: found.sequence) }
-        let nodes = countCopies(of: entries, goal)
+        let events = RequiredEvents(isNew: acks.repeats.isEmpty, repeats: acks.repeats)
+        let nodes = countCopies(of: entries, events, goal)
         guard nodes < goal.needed else {
             return sendPublished(session, ref: ref, event, goal.reached(nodes), &reaction)
         }
-        hold(.session(session, ref: ref, event: event), [], tokens: [], goal, entries, &reaction)
+        hold(.session(session, ref: ref, event: event), [], tokens: [], goal, entries, events, &reaction)
     }
 
-    private mutating func countCopies(of entries: VersionVector, _ goal: AckWaits.Goal) -> Int {
+    private mutating func countCopies(
+        of entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal
+    ) -> Int {
         var tally = ackBurst?.tally ?? Tally(cluster, settings.hosts)
-        let nodes = tally.count(entries, goal, in: cluster)
+        let nodes = tally.count(entries, events, goal, in: cluster).count
         ackBurst?.tally = tally
         return nodes
     }
 
     private mutating func hold(
         _ client: AckWaits.Client, _ body: [UInt8], tokens: [UInt8], _ goal: AckWaits.Goal, _ entries: VersionVector,
-        _ reaction: inout Reaction
+        _ events: RequiredEvents, _ reaction: inout Reaction
     ) {
         counters.ackWaits += 1
         var place: Int?
@@ -179,8 +183,8 @@ extension Engine {
         }
         acks.add(
             AckWaits.Waiter(
-                client: client, body: body, tokens: tokens, entries: entries, goal: goal, since: reaction.now,
-                deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place,
+                client: client, body: body, tokens: tokens, entries: entries, events: events, goal: goal,
+                since: reaction.now, deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place,
                 position: position))
         guard ackBurst != nil else { return requestConfirmation(for: entries, goal, &reaction) }
         for entry in entries.entries { ackBurst?.wanted.advance(entry.replica, to: entry.sequence) }
@@ -207,7 +211,7 @@ extension Engine {
         if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges)) {
             let cluster = cluster
             var tally = Tally(cluster, settings.hosts)
-            for (waiter, nodes) in acks.takeReached({ tally.count($0.entries, $0.goal, in: cluster) }) {
+            for (waiter, nodes) in acks.takeReached({ tally.count($0.entries, $0.events, $0.goal, in: cluster) }) {
                 counters.ackWait.observe(from: waiter.since, to: reaction.now)
                 confirm(waiter, waiter.goal.reached(nodes), &reaction)
             }
@@ -248,7 +252,15 @@ extension Engine {
         private let growing: Roster?
         /// In a tenant, both rosters if the host of some core is no voter; otherwise nil.
         private let differingRosters: (cores: Roster, hosts: HostRoster)?
-        private var heads: [ReplicaID: (disks: [UInt64], all: [UInt64])] = [:]
+        private var heads: [ReplicaID: LogHeads] = [:]
+
+        /// The last sequence number that each peer has confirmed for a log, in descending order: for durable peers
+        /// only, and for all peers. `skipped` is the last one that a peer or this node has skipped.
+        private struct LogHeads: Sendable {
+            let disks: [UInt64]
+            let all: [UInt64]
+            let skipped: UInt64
+        }
 
         init(_ cluster: Cluster, _ hosts: HostRoster?) {
             let roster = cluster.roster
@@ -260,14 +272,19 @@ extension Engine {
         }
 
         /// The nodes that have the entries: this node first if it counts, then the peers by ascending id.
-        func nodes(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> [ReplicaID] {
+        func nodes(
+            _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal, in cluster: Cluster
+        ) -> [ReplicaID] {
             let me = cluster.membership.me
-            let mine = !goal.countsDisks || me.isDurable ? [me.replica] : []
-            let holders =
-                mine
-                + cluster.replication.readers(of: entries).filter {
-                    (!goal.countsDisks || $0.isDurable) && expected.contains($0.peer)
-                }.map(\.peer)
+            var holders: [ReplicaID] = []
+            if !goal.countsDisks || me.isDurable, !events.isAffected(by: cluster.log.skipped, entries) {
+                holders.append(me.replica)
+            }
+            for reader in cluster.replication.readers(of: entries) where expected.contains(reader.peer) {
+                if !goal.countsDisks || reader.isDurable, !events.isAffected(by: reader.skipped, entries) {
+                    holders.append(reader.peer)
+                }
+            }
             guard goal.level == .majority else { return holders }
             let counted = growing?.countedCopies(at: holders) ?? holders
             guard let (cores, hosts) = differingRosters else { return counted }
@@ -275,25 +292,32 @@ extension Engine {
                 hosts.countedCopies(at: cores.members.filter { counted.contains($0.replica) }).contains)
         }
 
-        mutating func count(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> Int {
-            guard let entry = entries.entries.first, entries.entries.count == 1,
-                goal.level != .majority || growing == nil && differingRosters == nil
-            else {
-                return nodes(entries, goal, in: cluster).count
+        /// The number of nodes that have the entries, and whether a node may have skipped one of the events.
+        mutating func count(
+            _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal, in cluster: Cluster
+        ) -> (count: Int, maySkip: Bool) {
+            guard let entry = entries.entries.first, entries.entries.count == 1, events.repeats.isEmpty else {
+                return (nodes(entries, events, goal, in: cluster).count, true)
             }
             let cached = heads[entry.replica]
             let known = cached ?? readers(of: entry.replica, in: cluster)
             if cached == nil { heads[entry.replica] = known }
+            let maySkip = entry.sequence <= known.skipped
+            guard !maySkip, goal.level != .majority || growing == nil && differingRosters == nil else {
+                return (nodes(entries, events, goal, in: cluster).count, maySkip)
+            }
             let mine = !goal.countsDisks || cluster.membership.me.isDurable ? 1 : 0
-            return mine + (goal.countsDisks ? known.disks : known.all).prefix { $0 >= entry.sequence }.count
+            let peers: Int = (goal.countsDisks ? known.disks : known.all).prefix { $0 >= entry.sequence }.count
+            return (mine + peers, false)
         }
 
-        /// The last sequence number that each peer has confirmed for a log, in descending order: for durable peers
-        /// only, and for all peers.
-        private func readers(of replica: ReplicaID, in cluster: Cluster) -> (disks: [UInt64], all: [UInt64]) {
+        private func readers(of replica: ReplicaID, in cluster: Cluster) -> LogHeads {
             let heads = cluster.replication.heads(of: replica).filter { expected.contains($0.reader.peer) }
                 .sorted { $0.head > $1.head }
-            return (heads.filter(\.reader.isDurable).map(\.head), heads.map(\.head))
+            var skipped = cluster.log.skipped.through[replica]
+            for (reader, _) in heads { skipped = max(skipped, reader.skipped.through[replica]) }
+            return LogHeads(
+                disks: heads.filter(\.reader.isDurable).map(\.head), all: heads.map(\.head), skipped: skipped)
         }
     }
 
@@ -326,7 +350,7 @@ extension Engine {
     /// Responds to a write that has not reached its level. The status is 504, because the write is not rolled back.
     private mutating func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
         let goal = waiter.goal
-        let have = Tally(cluster, settings.hosts).nodes(waiter.entries, goal, in: cluster)
+        let have = Tally(cluster, settings.hosts).nodes(waiter.entries, waiter.events, goal, in: cluster)
         let message = explanation(goal, have, why)
         switch waiter.client {
         case .request(let id, var reply):

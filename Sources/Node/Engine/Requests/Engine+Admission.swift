@@ -286,8 +286,9 @@ extension Engine {
         if let written {
             entries = VersionVector()
             entries.advance(written.log, to: written.sequence)
+            if head <= before { noteRepeat(written.log, written.sequence) }
         }
-        holdReply(goal, entries, &reaction)
+        holdReply(goal, entries, RequiredEvents(isNew: head > before, repeats: acks.repeats), &reaction)
     }
 
     /// The numbers of live and known members, for the `Hypha-Reachable` header.

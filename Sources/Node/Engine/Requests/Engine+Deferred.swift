@@ -12,6 +12,9 @@ extension Engine {
         let unmet: UnmetToken
         /// The entries that the request had written when its wait began.
         let written: VersionVector?
+        /// With a goal: the events that the request had repeated, and this node's version vector, at that time.
+        let repeats: [RequiredEvents.Repeat]
+        let applied: VersionVector
         let caller: Caller
     }
 
@@ -23,7 +26,9 @@ extension Engine {
             written = VersionVector()
             written?.advance(cluster.log.me, to: head)
         }
-        deferrals[id] = Deferral(goal: goal, unmet: unmet, written: written, caller: currentRequest.caller)
+        deferrals[id] = Deferral(
+            goal: goal, unmet: unmet, written: written, repeats: goal == nil ? [] : acks.repeats,
+            applied: goal == nil ? VersionVector() : cluster.log.vector, caller: currentRequest.caller)
     }
 
     /// The caller of a waiting request, or `Caller.nobody` after its response. A request is refused as soon as its
@@ -87,11 +92,14 @@ extension Engine {
         }
         guard let goal = deferral.goal else { return }
         var written = deferral.written ?? reading.vector
+        var events = RequiredEvents(isNew: deferral.written != nil, repeats: deferral.repeats)
         if let entry {
             written = VersionVector()
             written.advance(entry.log, to: entry.sequence)
+            // A coordinator names its last entry even if it has written nothing for this request.
+            if cluster.log.head(of: entry.log, in: deferral.applied) < entry.sequence { events.isNew = true }
         }
-        holdReply(goal, written, &reaction)
+        holdReply(goal, written, events, &reaction)
     }
 
     /// Completes the error response to a deferred request. The request has written nothing, so the response carries no

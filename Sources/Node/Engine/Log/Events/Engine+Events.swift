@@ -230,6 +230,7 @@ extension Engine {
                 "event \(id.text) already exists with different content; use a new id for a different event")
         }
         counters.repeated += 1
+        noteRepeat(stamp.replica, cluster.log.record(at: known).sequence)
         guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
         // The caller may not read the stored event, which can have fields that the comparison ignores, such as its
         // signals. Return the caller's own version instead.
