@@ -113,12 +113,13 @@ extension Cluster {
     @discardableResult
     func publish(
         _ key: EventKey, _ topic: String, _ type: String, about request: EventKey? = nil, wantsResponse: Bool = false,
-        by agent: String = "agent-0", at node: Int
+        by agent: String = "agent-0", padding: Int = 0, at node: Int
     ) -> Int {
         let correlation = request.map { ",\"correlation_id\":\"\($0.text)\"" } ?? ""
+        let data = padding == 0 ? "{}" : "{\"padding\":\"\(String(repeating: "x", count: padding))\"}"
         let body =
             "{\"id\":\"\(key.text)\",\"topic\":\"\(topic)\",\"type\":\"\(type)\",\"source\":\"\(agent)\"\(correlation)"
-            + (wantsResponse ? ",\"response_event\":\"done\"" : "") + ",\"data\":{}}"
+            + (wantsResponse ? ",\"response_event\":\"done\"" : "") + ",\"data\":\(data)}"
         let traits = Traits(topic, type, agent == "agent-0" ? 0 : .max)
         let place = ledger.add(PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: traits))
         statistics.add(.events)

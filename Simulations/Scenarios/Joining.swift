@@ -137,13 +137,22 @@ struct CopyingOnBothSides: Scenario {
     static let name = "copying-on-both-sides"
     static let invariant = "While nodes copy from each other, one is healthy. All are healthy only when they are done."
 
-    func options(_ rng: inout SeededRandom) -> Options { .slowHistory(size: 2, &rng) }
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.slowHistory(size: 2, &rng)
+        (options.archiveBytes, options.bytesPerMs) = (64 << 20, 1_000)
+        return options
+    }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         try cluster.awaitVoters(withinMs: 30_000)
         cluster.inject(.partition([0]))
-        let events = try cluster.fillArchives(at: [0, 1], jobs: 900)
+        // Each side archives 9 MB, so that a copy takes several pages.
+        let keys = (0..<900).map { _ in EventKey(&cluster.faults) }
+        for (number, key) in keys.enumerated() {
+            cluster.publish(key, "tasks.build", "started", padding: 20_000, at: number % 2)
+            try cluster.run(milliseconds: 20)
+        }
         cluster.inject(.heal)
         func healthy() -> Int { cluster.nodes.count { cluster.isHealthy($0) } }
         try cluster.awaitMoment("the nodes notice that they lack history") { healthy() == 0 }
@@ -158,7 +167,9 @@ struct CopyingOnBothSides: Scenario {
         }
         let survivor = Int(cluster.seed % 2)
         cluster.crash(1 - survivor)
-        try cluster.expectHistory(events, at: survivor, Self.invariant)
+        for key in keys where try cluster.readHistory(.get("/api/events/\(key.text)"), at: survivor).status != 200 {
+            throw Violation(Self.invariant, "node \(survivor) lacks \(key.text)")
+        }
     }
 }
 
@@ -217,13 +228,13 @@ struct StartWithoutDisk: Scenario {
 
 extension Cluster {
     /// Publishes many more jobs than the logs keep, and then slows the archives down. Returns the ids.
-    fileprivate func fillArchives(at publishers: [Int] = [0], jobs: Int = 300) throws(Violation) -> [String] {
+    fileprivate func fillArchives() throws(Violation) -> [String] {
         var ids: [String] = []
-        for job in 0..<jobs {
-            ids.append(publishJob(at: publishers[job % publishers.count]))
+        for _ in 0..<300 {
+            ids.append(publishJob(at: 0))
             try run(milliseconds: 20)
         }
-        if network.cuts.isEmpty { try settle() }
+        try settle()
         for node in nodes { inject(.flakyArchive(percent: 0, ms: 600_000), node) }
         return ids
     }
