@@ -159,12 +159,17 @@ extension Cluster {
         statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
     }
 
+    /// Records whether a majority of the disks has lost data by now. A machine that has not joined yet holds no copy,
+    /// and cannot undo the loss by joining later.
+    func noteLostMajority() {
+        let durable = nodes.filter { $0.hasEverJoined && options.hasDisk($0.index) }
+        if 2 * durable.count(where: \.diskDamage.wasEverDamaged) > durable.count { hasLostMajority = true }
+    }
+
     /// Whether the faults exceed the guarantee of strict leases: a node without a disk has stopped, a majority of the
     /// disks has lost data, or a clock was wrong.
     var mayBreakStrictLeases: Bool {
-        let durable = nodes.filter { options.hasDisk($0.index) }
-        let hasLostMajority = 2 * durable.count(where: \.diskDamage.wasEverDamaged) > durable.count
-        return losses.contains { !options.hasDisk($0.node) } || hasLostMajority || hadWrongClocks
+        losses.contains { !options.hasDisk($0.node) } || hasLostMajority || hadWrongClocks
     }
 
     /// The number of faults so far that can keep a coordinator's last write from its successor. Such a fault separates

@@ -14,6 +14,7 @@ final class RivalClaims {
     private unowned let cluster: Cluster
     private var random: SeededRandom
     private var isPosted = false
+    private var foundings = 0
     /// The end of each acknowledged lease, in milliseconds since the Unix epoch.
     private var leases: [(agent: String, untilMs: UInt64)] = []
 
@@ -30,6 +31,9 @@ final class RivalClaims {
             guard response.isSuccess, !cluster.mayBreakStrictLeases,
                 let untilMs = response.json["lease_expires_at"]?.text.flatMap(ISOTime.milliseconds)
             else { return }
+            // A cluster that was founded after the loss of all members need not know their leases.
+            if foundings != cluster.operatorState.foundings { leases = [] }
+            foundings = cluster.operatorState.foundings
             let slackMs = cluster.clockSpreadMs + 500
             for other in leases where other.agent != agent {
                 guard max(untilMs, other.untilMs) - min(untilMs, other.untilMs) + slackMs < Self.leaseMs else {

@@ -114,6 +114,7 @@ extension Cluster {
         node.diskDamage.isDamaged = true
         node.diskDamage.wasEverDamaged = true
         losses.append(Loss(at: now, node: node.index, life: node.life))
+        noteLostMajority()
     }
 
     /// Removes the capacity limit of a full disk.

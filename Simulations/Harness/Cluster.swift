@@ -71,6 +71,8 @@ final class Cluster {
     var faultFreeSince = UInt64.max
     var isFaultFree: Bool { now > faultFreeSince }
     var losses: [Loss] = []
+    /// Whether a majority of the members' disks had lost data at some time (see `noteLostMajority`).
+    var hasLostMajority = false
     /// The last time at which the files of some archive exceeded `Options.archiveBytes`.
     var archiveFullAt: UInt64?
     /// The datagrams that the attacker has recorded.

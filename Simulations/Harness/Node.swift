@@ -51,6 +51,8 @@ final class Node {
     var standing = Standing.newcomer(Newcomer())
     var isMember: Bool { if case .member = standing { true } else { false } }
     var newcomer: Newcomer? { if case .newcomer(let newcomer) = standing { newcomer } else { nil } }
+    /// Whether the machine was a member at any time in the run.
+    var hasEverJoined = false
     /// The value of `commitsRequested` when the current process joined; nil if it has not.
     var commitsAtJoin: Int?
     /// The cluster to which the machine's data belong.
