@@ -167,9 +167,15 @@ extension Cluster {
     }
 
     /// Whether the faults exceed the guarantee of strict leases: a node without a disk has stopped, a majority of the
-    /// disks has lost data, or a clock was wrong.
+    /// disks has lost data, a node votes from an image that lacks the grants that it has stored, or a clock was wrong.
     var mayBreakStrictLeases: Bool {
-        losses.contains { !options.hasDisk($0.node) } || hasLostMajority || hadWrongClocks
+        losses.contains { !options.hasDisk($0.node) } || hasLostMajority || startedImages || hadWrongClocks
+    }
+
+    /// Whether two sides of a partition may both have a majority: a voter was cloned, or a disk was set back to an
+    /// earlier roster and `--cluster-size` does not make up for that.
+    var mayHaveTwoMajorities: Bool {
+        statistics[.clones] > 0 || statistics[.staleDisks] > 0 && operatorState.clusterSize < nodes.count
     }
 
     /// The number of faults so far that can keep a coordinator's last write from its successor. Such a fault separates

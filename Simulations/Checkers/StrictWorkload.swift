@@ -78,7 +78,7 @@ final class StrictWorkload: Workload {
         let earlier = grants[subject, default: []].filter { $0.sentAt >= cut.since }
         grants[subject] = earlier + [(node, sentAt)]
         let side = side(of: node)
-        guard let other = earlier.first(where: { !side.contains($0.node) }), cluster.statistics[.clones] == 0
+        guard let other = earlier.first(where: { !side.contains($0.node) }), !cluster.mayHaveTwoMajorities
         else { return }
         throw Violation(
             "only one side of a partition grants strict requests",
