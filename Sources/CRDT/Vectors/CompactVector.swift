@@ -132,6 +132,17 @@ package struct CompactVector: Mergeable, Hashable, Sendable {
         return joined != entries
     }
 
+    /// Raises the sequence number of a log under the prefix that already names it. A new log gets the shortest prefix,
+    /// or its whole id if that prefix is taken. A node that does not know a log would take two prefixes for two logs.
+    package mutating func advance(_ replica: ReplicaID, to sequence: UInt64) {
+        let shortest = Entry(replica, bytes: Self.prefixLengths.lowerBound, sequence: sequence)
+        let isTaken = entries.contains { shortest.matches(ReplicaID($0.prefix)) }
+        let named = entries.last { $0.matches(replica) }
+        let bytes = named?.prefixBytes ?? (isTaken ? Self.prefixLengths.upperBound : shortest.prefixBytes)
+        let raised: [Entry] = [Entry(replica, bytes: bytes, sequence: sequence)]
+        merge(CompactVector(raised))
+    }
+
     /// Returns the entries whose sequence numbers `vector` has not reached yet.
     package func missing(from vector: VersionVector) -> CompactVector {
         CompactVector(entries.filter { !$0.isRead(in: vector) })

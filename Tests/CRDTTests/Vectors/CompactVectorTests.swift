@@ -70,6 +70,23 @@ struct CompactVectorTests {
         }
     }
 
+    @Test("names a log only once when it advances")
+    func advancing() {
+        let (known, new): (UInt64, UInt64) = (0x1111_1111_aa00_0001, 0x2222_2222_0000_0002)
+        var it = CompactVector(vector([(known, 5)]))
+        it.advance(ReplicaID(known), to: 7)
+        it.advance(ReplicaID(known), to: 6)
+        it.advance(ReplicaID(new), to: 1)
+        #expect(it == CompactVector(vector([(known, 7), (new, 1)])))
+
+        // Logs that share four bytes stay apart.
+        var shared = CompactVector(vector([(known, 5), (0x1111_1111_bb00_0001, 2)]))
+        shared.advance(ReplicaID(known), to: 7)
+        shared.advance(ReplicaID(0x1111_1111_cc00_0001), to: 9)
+        #expect(shared.entries.map(\.prefixBytes) == [5, 5, 8])
+        #expect(shared.entries.map(\.sequence) == [7, 2, 9])
+    }
+
     @Test("distinguishes the logs of its vector by at least four bytes of their ids")
     func prefixes() {
         let ids: [UInt64] = [

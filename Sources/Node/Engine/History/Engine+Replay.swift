@@ -201,7 +201,7 @@ extension Engine {
                 resume.replay = replay
                 return event
             }
-            cursor.merge(CompactVector(event.name.log, sequence: event.name.sequence))
+            cursor.advance(event.name.log, to: event.name.sequence)
             var text: [UInt8] = []
             cursor.encode(into: &text)
             let start = reaction.bytes.count
