@@ -55,6 +55,10 @@ extension Cluster {
             node.core = NodeCore(settings, wallMilliseconds: wall, now: node.clock(at: now), rng: rng)
         } else {
             guard open(node, settings, rng) else { return }
+            // Damage can outlast a process. The next one then takes a new id again, and joins if it finds no peer's
+            // record.
+            let isStillDamaged = node.diskDamage.wasEverDamaged && node.replica != last
+            if node.isMember, isStillDamaged, !node.core!.engine.admission.hasState { node.standing = .unknown }
         }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
         beginRepair(by: node)
