@@ -58,7 +58,7 @@ extension Cluster {
         // tell that it is missing.
         let read = Dictionary(uniqueKeysWithValues: client.readAtConnect.map { (ReplicaID($0), $1) })
         let isSetBack =
-            client.session.map { nodes[$0.node].diskDamage.wasEverDamaged || nodes[$0.node].wasCloned } == true
+            client.session.map { mayMissRetirements(nodes[$0.node]) } == true
             && !client.resumedFrom.missing(from: VersionVector(read)).isEmpty
         if isLost || isSetBack || hadHoles, !client.resumedFrom.names(name) { return true }
         // A node that finds a log at no member still waits for as long as it would remember a dead one. It then omits
@@ -67,6 +67,12 @@ extension Cluster {
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)
         guard now - since >= rememberedUs || since < jumped.at else { return false }
         return client.readAtConnect[name.replica] ?? 0 < name.sequence || !client.resumedFrom.names(name)
+    }
+
+    /// Whether cursors may omit a log although this node lacks the entry that retires it. That includes a node that has
+    /// joined only one of a clone and its original, because the other does not wait for its confirmation.
+    private func mayMissRetirements(_ node: Node) -> Bool {
+        node.diskDamage.wasEverDamaged || node.wasCloned || statistics[.clones] > 0 && joinedAfterImage(node)
     }
 
     /// Describes why a delivery is a forbidden duplicate; nil if it is allowed.

@@ -20,6 +20,8 @@ struct DiskImage {
     /// Whether the original had damage that was not repaired yet.
     var isDamaged = false
     var clusterID: ClusterID?
+    /// The time of the copy, in microseconds; nil if it was not recorded.
+    var takenAt: UInt64?
 }
 
 /// The conditions under which checkers relax an invariant. Each must follow from the injected faults and the options,
@@ -49,6 +51,7 @@ extension Cluster {
     /// Copies a machine's disk, including any damage.
     func takeImage(of node: Node) -> DiskImage {
         var image = DiskImage(disk: node.disk!.image(), read: written(to: node), clusterID: node.clusterID)
+        image.takenAt = now
         for damage in damages where damage.node == node.index && !node.read.covers(damage.read) {
             image.read.merge(damage.read)
             image.isDamaged = true
@@ -65,6 +68,10 @@ extension Cluster {
     /// Whether a node was started from a copy of a disk without being told so. It may then spend credits that the
     /// original has already spent.
     var startedImages: Bool { statistics[.clones] + statistics[.staleDisks] > 0 }
+
+    /// Whether a node has joined after a disk was copied, and some node was started from that copy without being told
+    /// so. The roster in the copy may lack it. A node that starts from a copy counts as joining at that time.
+    func joinedAfterImage(_ node: Node) -> Bool { oldestStartedImageAt.map { node.joinedAt >= $0 } ?? false }
 
     /// The number of starts from an outdated disk whose node cannot tell that it is outdated: a copy of a disk, or a
     /// disk that has lost a file. After each such start, the node may spend its share of a budget a second time.

@@ -72,7 +72,7 @@ extension Cluster {
         trace.line(at: now, "n\(node.index) is a member of \(id?.description ?? "no cluster")")
         operatorState.clusterID = id
         (node.standing, node.commitsAtJoin) = (.member, node.commitsRequested)
-        node.hasEverJoined = true
+        (node.hasEverJoined, node.joinedAt) = (true, now)
         noteSources()
     }
 

@@ -75,7 +75,11 @@ extension Cluster {
         guard !isCalm, node.disk != nil, takeDown(node, downMs) else { return }
         statistics.add(isReported ? .restoredDisks : .staleDisks)
         install(images[image], on: node)
-        if isReported { markRestored(node, as: .restored) }
+        if isReported {
+            markRestored(node, as: .restored)
+        } else if let takenAt = images[image].takenAt {
+            oldestStartedImageAt = min(oldestStartedImageAt ?? takenAt, takenAt)
+        }
     }
 
     /// Empties the disk of a stopped machine.

@@ -80,6 +80,8 @@ final class Cluster {
     /// Hashes of the datagrams that each machine has accepted.
     var readDatagrams: [Set<UInt64>] = []
     var images: [DiskImage] = []
+    /// The time at which the oldest image was taken from which a node has started without being told so.
+    var oldestStartedImageAt: UInt64?
     /// The commits that must be synced before an event may be visible, by ledger index.
     var dues: [Int: [Due]] = [:]
     private var spare = Effects()

@@ -53,6 +53,8 @@ final class Node {
     var newcomer: Newcomer? { if case .newcomer(let newcomer) = standing { newcomer } else { nil } }
     /// Whether the machine was a member at any time in the run.
     var hasEverJoined = false
+    /// The last time at which the machine became a member, in microseconds.
+    var joinedAt: UInt64 = 0
     /// The value of `commitsRequested` when the current process joined; nil if it has not.
     var commitsAtJoin: Int?
     /// The cluster to which the machine's data belong.
