@@ -12,7 +12,7 @@ extension Cluster {
     func checkLostClock(_ reply: Reply, _ bytes: [UInt8], at node: Node) {
         let lost = (try? CompactVector(text: bytes.span.bytes.extracting(reply.tokens.lost))) ?? CompactVector()
         for entry in lost.entries {
-            guard let holder = holder(where: entry.isRead) else { continue }
+            guard let holder = holder(awaitedBy: node, where: entry.isRead) else { continue }
             return fail(
                 "a write is reported as lost only if every copy is destroyed",
                 "\(entry) at node \(node.index); node \(holder.index) has it")
@@ -21,7 +21,7 @@ extension Cluster {
 
     /// Checks a gap without an end. It begins after the last entry that the client's cursor names.
     func lostLogViolation(_ gap: Client.Gap, at node: Node) -> Violation? {
-        let holder = holder { read in
+        let holder = holder(awaitedBy: node) { read in
             read.entries.contains { gap.covers(EntryName(replica: $0.replica.rawValue, sequence: $0.sequence + 1)) }
         }
         return holder.map {
@@ -31,8 +31,12 @@ extension Cluster {
         }
     }
 
-    /// A machine for which nodes have to wait, and whose entries satisfy `hasCopy`.
-    private func holder(where hasCopy: (VersionVector) -> Bool) -> Node? {
-        nodes.first { hasCopy($0.read) && !isOffRoster($0) }
+    /// A machine for which a node has to wait, and whose entries satisfy `hasCopy`. A node that has its roster from a
+    /// disk image cannot wait for machines that have joined since the image was taken.
+    private func holder(awaitedBy node: Node, where hasCopy: (VersionVector) -> Bool) -> Node? {
+        nodes.first { other in
+            let mayBeUnknown = other !== node && joinedAfterImage(node) && joinedAfterImage(other)
+            return hasCopy(other.read) && !isOffRoster(other) && !mayBeUnknown
+        }
     }
 }
