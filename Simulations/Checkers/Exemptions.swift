@@ -260,8 +260,27 @@ extension Cluster {
         return holder.idsSinceMembership.contains { operatorState.unrefusedRemovals.contains($0) }
     }
 
-    /// Whether an entry may arrive after a node was right to give it up: from a removed member, or from a copy of a disk.
-    var mayRegainLostEntries: Bool { !removedByOperator.isEmpty || startedImages || statistics[.restoredDisks] > 0 }
+    /// The indices of the machines of which a node knows, or can learn by waiting for those that it knows. A machine is
+    /// missing if it has joined out of the node's reach, and all who could tell have lost their state or were removed.
+    func discoverableMachines(from node: Node) -> Set<Int> {
+        var found: Set<Int> = [node.index]
+        var witnesses = [node]
+        while let witness = witnesses.popLast() {
+            for other in nodes where witness.contacts.contains(other.address) && !found.contains(other.index) {
+                // The witness may have been set back to an image from before their contact.
+                if witness.diskDamage.wasEverDamaged, joinedAfterImage(witness), joinedAfterImage(other) { continue }
+                found.insert(other.index)
+                if !other.isRetired, !isOffRoster(other) { witnesses.append(other) }
+            }
+        }
+        return found
+    }
+
+    /// Whether an entry may arrive after a node was right to give it up: from a removed or unknown member, or from a
+    /// copy of a disk.
+    var mayRegainLostEntries: Bool {
+        !removedByOperator.isEmpty || hadUnknownHolder || startedImages || statistics[.restoredDisks] > 0
+    }
 
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
     var forgetsCopies: Bool { options.keptEntries > 0 && statistics[.twins] + statistics[.retries] > 0 }

@@ -6,7 +6,7 @@ import Gossip
 ///
 /// Such a report ends a guarantee, so the other checkers accept a stale read or a missing event after it. It is
 /// therefore allowed only if the faults have destroyed every copy of the entry. A copy on a machine that is stopped or
-/// cut off counts, however long that lasts.
+/// cut off counts, however long that lasts, provided that the reporting node can know of that machine.
 extension Cluster {
     /// Checks the `Hypha-Clock-Lost` header of a response that a node sends now.
     func checkLostClock(_ reply: Reply, _ bytes: [UInt8], at node: Node) {
@@ -21,10 +21,12 @@ extension Cluster {
 
     /// Checks a gap without an end. It begins after the last entry that the client's cursor names.
     func lostLogViolation(_ gap: Client.Gap, at node: Node) -> Violation? {
-        let holder = holder(awaitedBy: node) { read in
+        func hasLog(_ read: VersionVector) -> Bool {
             read.entries.contains { gap.covers(EntryName(replica: $0.replica.rawValue, sequence: $0.sequence + 1)) }
         }
-        return holder.map {
+        let discoverable = discoverableMachines(from: node)
+        if nodes.contains(where: { hasLog($0.read) && !discoverable.contains($0.index) }) { hadUnknownHolder = true }
+        return holder(awaitedBy: node, where: hasLog).map {
             Violation(
                 "a log is reported as lost only if every copy is destroyed",
                 "\(gap) at node \(node.index); node \($0.index) has it")
@@ -34,9 +36,10 @@ extension Cluster {
     /// A machine for which a node has to wait, and whose entries satisfy `hasCopy`. A node that has its roster from a
     /// disk image cannot wait for machines that have joined since the image was taken.
     private func holder(awaitedBy node: Node, where hasCopy: (VersionVector) -> Bool) -> Node? {
-        nodes.first { other in
+        let discoverable = discoverableMachines(from: node)
+        return nodes.first { other in
             let mayBeUnknown = other !== node && joinedAfterImage(node) && joinedAfterImage(other)
-            return hasCopy(other.read) && !isOffRoster(other) && !mayBeUnknown
+            return hasCopy(other.read) && !isOffRoster(other) && !mayBeUnknown && discoverable.contains(other.index)
         }
     }
 }

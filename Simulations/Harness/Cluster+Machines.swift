@@ -60,6 +60,7 @@ extension Cluster {
             let isStillDamaged = node.diskDamage.wasEverDamaged && node.replica != last
             if node.isMember, isStillDamaged, !node.core!.engine.admission.hasState { node.standing = .unknown }
         }
+        if node.replica != last { node.contacts = [] }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
         beginRepair(by: node)
         let diskDamage = node.diskDamage
@@ -195,6 +196,8 @@ extension Cluster {
         if node.disk == nil {
             losses.append(Loss(at: now, node: node.index, life: node.life))
             (node.standing, node.clusterID) = (.newcomer(Newcomer()), nil)
+            // A graceful stop takes a node without a disk off the roster.
+            if state == .left { for other in nodes { other.contacts.remove(node.address) } }
         } else {
             // Pending disk jobs end with the process, because one of its threads runs them.
             interruptArchive(node)

@@ -29,6 +29,7 @@ struct UnmountedDisk {
     fileprivate let clusterID: ClusterID?
     fileprivate let secrets: Gossip.Cluster.Secrets?
     fileprivate let read: VersionVector
+    fileprivate let contacts: Set<Address>
     fileprivate let lastObserver: Session?
 }
 
@@ -86,7 +87,7 @@ extension Cluster {
         crash(node.index)
         node.unmounted = UnmountedDisk(
             disk: node.disk!, history: node.history, standing: node.standing, clusterID: node.clusterID,
-            secrets: node.secrets, read: node.readAtEnd,
+            secrets: node.secrets, read: node.readAtEnd, contacts: node.contacts,
             lastObserver: node.commitsSynced > 1 ? node.sessions.first : node.lastObserver)
         statistics.add(.unmountedDisks)
         (node.disk, node.standing, node.clusterID) = (nil, .newcomer(Newcomer()), nil)
@@ -105,6 +106,7 @@ extension Cluster {
         // The end of a fault does not reach a disk that is not mounted.
         calm(node)
         start(node.index)
+        node.contacts = saved.contacts
     }
 
     // MARK: Repairs

@@ -139,6 +139,10 @@ extension Cluster {
         guard other.isOpen else {
             return eventQueue.add(.reset(wire: wire, side: side, tries: 0), at: now + network.latencyUs)
         }
+        let sender = nodes[wires[wire].ends[side].node]
+        if sender.life == wires[wire].ends[side].life, sender.isRunning {
+            nodes[other.node].contacts.insert(sender.address)
+        }
         feed(nodes[other.node], .linkFrame(linkID(wire, 1 - side)), frame)
     }
 

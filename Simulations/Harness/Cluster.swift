@@ -82,6 +82,8 @@ final class Cluster {
     var images: [DiskImage] = []
     /// The time at which the oldest image was taken from which a node has started without being told so.
     var oldestStartedImageAt: UInt64?
+    /// Whether a node has reported a log as lost while a machine of which it could not know had that log.
+    var hadUnknownHolder = false
     /// The commits that must be synced before an event may be visible, by ledger index.
     var dues: [Int: [Due]] = [:]
     private var spare = Effects()
