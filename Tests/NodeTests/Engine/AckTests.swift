@@ -172,6 +172,40 @@ struct AckTests {
         #expect(world.write(0, .get("/api/graph/nodes?limit=1"), "2", "")?.status == 200)
     }
 
+    @Test("get 503 at a joining node, which does not know the members yet", arguments: ["majority", "2", "mem:2"])
+    func whileJoining(level: String) throws {
+        var world = NodeWorld(clocksAheadMs: [], profile: .fast)
+        world.hasNetwork = true
+        for _ in 0..<2 { world.add(profile: .fast) }
+        try #require(world.nodes[1].engine.mode == .joining)
+        #expect(world.write(1, level)?.status == 503)
+        #expect(world.write(1, .post("/api/graph/nodes"), level, #"{"type":"x"}"#)?.status == 503)
+        #expect(world.write(1, level, after: CompactVector(ReplicaID(0xa1), sequence: 9))?.status == 503)
+        let (body, ack) = (Array(anyEvent.utf8), try #require(AckLevel(level)))
+        world.feed(.burst(.postEvent, by: .local, [(id: RequestID(9), body: 0..<body.count)], ack: ack), body, to: 1)
+        #expect(world.responses(1, to: 9).map(\.status) == [503])
+        #expect(world.send(1, .delete("/api/cluster/members/n7")).status == 503)
+        world.open(1, at: 1)
+        for command in [
+            #"{"type":"publish","ref":5,"ack":"\#(level)","event":\#(anyEvent)}"#,
+            #"{"type":"ack","ref":6,"group":"g","id":"\#(id(1))"}"#,
+        ] {
+            world.sendText(1, command, to: 1)
+            #expect(world.sent[1].last?.text.contains(#""code":"catching_up""#) == true)
+        }
+    }
+
+    @Test("that a pending node cannot reach get 503 while it has no link to a member")
+    func whilePending() {
+        var world = NodeWorld()
+        #expect(world.write(0, "mem:2")?.status == 409)
+        world.act(0) { core, reaction in
+            core.engine.receive(.declare(.pending, isImpaired: false), RawSpan(), &reaction)
+        }
+        let response = world.write(0, "mem:2")
+        #expect(response?.status == 503 && response?.message.contains("not a voter yet") == true)
+    }
+
     @Test("count dead members until they are removed, but not those that left")
     func members() {
         var world = NodeWorld(clocksAheadMs: [0], profile: .fast)

@@ -72,6 +72,9 @@ extension Engine {
 
     /// Resolves a level against the current roster; nil for `.local`. Throws if the level is unreachable or too many
     /// writes are waiting. Call it directly before the write.
+    ///
+    /// The mode's refusal takes precedence over both. It is not checked otherwise, because a few requests, such as a
+    /// revocation, work in a mode that refuses other writes.
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
         if !acks.repeats.isEmpty { acks.repeats = [] }
@@ -81,6 +84,7 @@ extension Engine {
             ackBurst?.goal = goal
         }
         guard acks.hasCapacity, heldReplyBytes < AckWaits.maximumBytes else {
+            try checkWritable()
             counters.ackRefused += 1
             throw NodeError(
                 .unavailable,
@@ -106,7 +110,14 @@ extension Engine {
         }
         let known = goal.countsDisks ? members.count(where: \.isDurable) : members.count
         guard goal.needed <= known else {
+            try checkWritable()
             counters.ackRefused += 1
+            // Clients take a 409 as final, and a new node that is cut off from the members may not know all of them.
+            guard admission == .voter || cluster.hasTableOfMember else {
+                throw .unavailable(
+                    "this node is not a voter yet, reaches no member, and knows too few nodes for ack=\(level); "
+                        + "nothing was written: retry later or at another node")
+            }
             throw .conflict(unreachable(goal, known: known, of: members.count, size: size))
         }
         return goal

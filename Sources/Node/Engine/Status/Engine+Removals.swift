@@ -39,6 +39,7 @@ extension Engine {
             throw .forbidden(
                 "the members of tenant \(tenant) are the cluster's; ask the cluster's operator to remove one")
         }
+        try checkWritable()
         let named = others(named: name)
         guard name != settings.name || !named.isEmpty else {
             throw .conflict("\(name.shown) is the node that received this request, and it is alive")

@@ -168,6 +168,8 @@ extension Queues {
     mutating func receiveCommand(
         _ events: EventIDs, of name: String, delayMs: UInt64?, _ tx: inout Transaction
     ) throws(NodeError) -> Response<NoContent> {
+        // Without the state, the group or its events would seem unknown. For a route, the core checks this.
+        if !tx.cluster.allows(.read) { try tx.cluster.checkReadable() }
         let result = try receive(events, of: name, delayMs: delayMs, &tx)
         if tx.call.ref != nil || !result.unknown.isEmpty {
             Self.confirm(
