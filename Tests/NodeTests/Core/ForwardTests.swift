@@ -84,6 +84,24 @@ struct ForwardTests {
         #expect(world.metric(0, "forwards_waiting") == 0)
     }
 
+    @Test(
+        "A report after the end of a strict claim waits for the majority's lease, also in safe mode",
+        arguments: ["complete", "fail"], [0, 1])
+    func lateStrictReport(verb: String, receiver: Int) throws {
+        var world = NodeWorld(clocksAheadMs: [], profile: .fast)
+        world.hasNetwork = true
+        for _ in 0..<3 { world.add(profile: .fast) }
+        world.run(milliseconds: 3_000)
+        for agent in ["boss", "ada"] { world.registerAgent(agent, at: 0) }
+        _ = world.postTask(0, #""strict":true,"lease_ms":2000"#)
+        let claimed = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
+        try #require(claimed.status == 200)
+        for i in 0..<3 { world.tamper(i) { $0.engine.settings.isSafeMode = true } }
+        world.run(milliseconds: 10_000)
+        for i in 0..<3 { #expect(world.nodes[i].engine.lease.lastUse == nil, "nothing renews the lease") }
+        #expect(world.taskResponse(receiver, .post("/api/tasks/t/\(verb)"), finish("ada", claimed)).status == 200)
+    }
+
     @Test("An invalid request is refused at once at any node")
     func refusedAtOnce() {
         var world = pair()

@@ -56,7 +56,7 @@ extension Dispatcher {
             if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) { entry.unanswered += 1 }
             return
         }
-        guard engine.allows(.coordinate), !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else {
+        guard engine.allows(.coordinate), !(entry.coordinator.needsLease && engine.awaitsLease(at: reaction.now)) else {
             return
         }
         entry.answer = (decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction), engine.lastOwnEntry)
@@ -298,7 +298,7 @@ extension Dispatcher {
             let job = try Job(source, call, body: body.span.bytes)
             try engine.check(job.needs)
             guard let coordinator = try locate(job, &engine, &reaction), coordinator.node == engine.replica,
-                !(coordinator.isStrict && engine.awaitsLease(at: reaction.now))
+                !(coordinator.needsLease && engine.awaitsLease(at: reaction.now))
             else { return nil }
             return decide(job, body, as: coordinator, &engine, &reaction)
         } catch {

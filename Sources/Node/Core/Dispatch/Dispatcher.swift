@@ -102,7 +102,7 @@ struct Dispatcher: Sendable {
             // Run the handler at once only if this node is the coordinator, is up to date, and needs no majority.
             // Otherwise put the request into the forwarding queue, where it waits until the coordinator, even if that
             // is this node, is ready.
-            guard coordinator.node == engine.replica, engine.allows(.coordinate), !coordinator.isStrict else {
+            guard coordinator.node == engine.replica, engine.allows(.coordinate), !coordinator.needsLease else {
                 try forward(job, body, to: coordinator, &engine, &reaction)
                 return nil
             }

@@ -169,6 +169,8 @@ package struct Coordinator: Sendable {
     /// Whether a majority of the members must have granted the coordinator a lease (`MajorityLease`) before it runs the
     /// handler.
     package var isStrict: Bool
+    /// Whether the handler checks that lease but grants nothing. Unlike a strict one, it also runs in safe mode.
+    package var checksLease = false
     /// Data that only the receiving node has. The handler gets it as `Call.attachment`.
     package var attachment: JSONValue?
     /// The log entries that the coordinator must have applied before it runs the handler. By default these are all
@@ -183,6 +185,9 @@ package struct Coordinator: Sendable {
     /// Whether the receiving node runs the handler itself if no decision arrives in time, as one side of a partition would. The
     /// handler's writes must then merge with the coordinator's. If it refuses the request, the client still gets 503.
     package var fallsBack = false
+
+    /// Whether the request waits for the majority's lease, which a node requests only once something needs it.
+    package var needsLease: Bool { isStrict || checksLease }
 
     package init(
         _ node: ReplicaID, of subject: String, isStrict: Bool = false, attachment: JSONValue? = nil,

@@ -384,8 +384,7 @@ struct TaskDecider: Sendable {
 
     /// Refuses a strict claim that the majority may have replaced. Without a majority, this node does not end it.
     private func checkIsCurrent(_ claim: TaskClaim) throws(NodeError) {
-        let isPastDeadline = state.terms.deadlineMs.map { $0 <= cluster.nowMs } ?? false
-        if isPastDeadline || !claim.holds(at: cluster.nowMs) { try checkMajority() }
+        if state.hasLapsed(claim, at: cluster.nowMs) { try checkMajority() }
     }
 
     private func refusal(of agent: Name, _ token: FencingToken) -> NodeError {

@@ -55,6 +55,18 @@ package struct TaskState: Equatable, Sendable {
     /// The claim whose agent should be working.
     var active: TaskClaim? { isCancelledBySource ? nil : record.claimed }
 
+    /// Whether the claim's lease or the task's deadline has passed, so that another node may have ended the claim.
+    func hasLapsed(_ claim: TaskClaim, at nowMs: UInt64) -> Bool {
+        let isPastDeadline = terms.deadlineMs.map { $0 <= nowMs } ?? false
+        return isPastDeadline || !claim.holds(at: nowMs)
+    }
+
+    /// Whether only a node with a majority may accept the report that ends the latest attempt.
+    func needsMajorityToEnd(at nowMs: UInt64) -> Bool {
+        guard terms.strict, result == nil, let highest else { return false }
+        return hasLapsed(highest, at: nowMs)
+    }
+
     var isCancelledBySource: Bool { if case .cancelled = demand { true } else { demand == .withdrawn } }
     /// Whether the source only waits for the end of the running attempt.
     var isDraining: Bool { if case .cancelled = demand { true } else { demand == .draining } }

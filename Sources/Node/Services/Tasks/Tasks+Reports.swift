@@ -97,13 +97,15 @@ extension Tasks {
 
         _ = try Self.reporter(report.agent, tx)
         var coordinator = try coordinator(of: task, tx)
-        let terms = try find(task, tx)?.terms
+        let found = try find(task, tx)
+        let (terms, nowMs) = (found?.terms, tx.nowMs)
         if case .remark = statement {
             // Waiting for other entries could change the order of the pieces.
             (coordinator.after, coordinator.fallsBack) = (VersionVector(), true)
             return coordinator
         }
         coordinator.isStrict = !statement.isFinal && terms?.strict == true
+        coordinator.checksLease = statement.isFinal && found?.needsMajorityToEnd(at: nowMs) == true
         // The end of an attempt must not be lost with an unreachable coordinator. But that may return a reward meanwhile.
         coordinator.fallsBack = statement.isFinal && terms?.strict == false && terms?.reward == 0
         if case .peer = tx.call.client { return coordinator }
