@@ -67,9 +67,15 @@ struct LateGroupTakeover: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         let jobs = try cluster.publishJobsOfUnknownGroup()
-        cluster.inject(DiskFault.flakyArchive(percent: 100, ms: 30_000), cluster.nodes[2])
-        try cluster.healAndConverge()
+        cluster.inject(DiskFault.flakyArchive(percent: 100, ms: 600_000), cluster.nodes[2])
+        // The peers are not healthy until they have copied the archive, so the nodes cannot converge.
+        cluster.heal()
+        try cluster.eventually("all running nodes see each other as alive", withinMs: 60_000) {
+            (cluster) throws(Violation) in try cluster.membershipMismatch()
+        }
+        try cluster.run(milliseconds: 10_000)
         cluster.crash(2)
+        cluster.nodes[2].archiveRunner.fault = (0, 0)
         try cluster.run(milliseconds: 30_000)
         let consumer = cluster.openConsumer(at: 0)
         var rest = Set(jobs)
@@ -78,7 +84,7 @@ struct LateGroupTakeover: Scenario {
             for job in consumer.takeJobs() where rest.remove(job.id) != nil { cluster.settleJob(job.id, by: consumer) }
         }
         try check(cluster, "newer jobs are delivered without the older ones") { _ in
-            !rest.contains(jobs[jobs.count - 1])
+            rest.contains(jobs[0]) && !rest.contains(jobs[jobs.count - 1])
         }
         cluster.closeSocket(consumer)
         cluster.start(2)
