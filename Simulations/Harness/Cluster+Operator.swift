@@ -23,6 +23,8 @@ struct OperatorState {
     var unrefusedRemovals: [ReplicaID] = []
     /// The time of the last request to remove a member, and whether it was refused.
     var lastRemoval = (at: UInt64(0), wasRefused: false)
+    /// The time of the last request to give up a replaced disk.
+    var lastGivenUpAt: UInt64 = 0
     /// The machines that are still to be replaced, one after the other.
     var replacements: [(node: Int, successor: Successor)] = []
 }
@@ -44,6 +46,7 @@ extension Cluster {
         if operatorState.isAutomatic {
             foundIfLost()
             removeFormerMember()
+            giveUpReplacedDisks()
             restoreRemovedNodes()
             continueReplacements()
         }
@@ -51,6 +54,8 @@ extension Cluster {
         if !operatorState.replacements.isEmpty {
             summonOperator(afterUs: 20_000)
         } else if !operatorState.formerNames.isEmpty || running.contains(where: { !$0.isMember || $0.repair != nil }) {
+            summonOperator(afterUs: 200_000)
+        } else if running.contains(where: { $0.disk != nil && $0.core?.engine.admission != .voter }) {
             summonOperator(afterUs: 200_000)
         }
     }
@@ -170,6 +175,20 @@ extension Cluster {
             if response.status == 409, let place = operatorState.unrefusedRemovals.firstIndex(of: member.replica) {
                 operatorState.unrefusedRemovals.remove(at: place)
             }
+        }
+    }
+
+    /// Gives up one replaced disk per second, while so many are gone that the other voters cannot admit the successors.
+    private func giveUpReplacedDisks() {
+        guard now >= operatorState.lastGivenUpAt + 1_000_000 else { return }
+        for node in nodes where node.takesClients && node.isMember && node.core!.engine.allows(.write) {
+            guard node.core!.engine.admission != .voter else { continue }
+            let roster = node.core!.engine.cluster.roster
+            guard roster.hasLostMajority, roster.successors.contains(node.replica) else { continue }
+            operatorState.lastGivenUpAt = now
+            trace.line(at: now, "the operator gives up the earlier disk of n\(node.index)")
+            let request = Request.delete("/api/cluster/members/\(node.replica.description)", query: ["force": "true"])
+            return send(request, by: node.operatorClaim, to: node)
         }
     }
 

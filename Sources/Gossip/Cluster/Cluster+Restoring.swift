@@ -135,7 +135,11 @@ extension Cluster {
             replication.linkDown(link, into: &effects)
         }
         let old = membership.me.replica
+        var kept = replaced
+        // Vacant seats belong to the roster, so they must not reach a new generation of the cluster.
+        if settings.remembered.isEmpty { kept.forgetVacancies() }
         (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, rng: rng)
+        replaced = kept
         replication.setRelaying(false)
         replication.node = settings.me.replica
         replication.log.expiresByAge = false

@@ -121,6 +121,8 @@ package struct Cluster: Sendable {
         package var searchesNetwork = false
         /// The largest cluster that uses a full mesh. In larger ones, each node has a few neighbours (`Mesh.Purpose`).
         package var meshLimit = 128
+        /// Whether the seat of a replaced voter counts until its successor votes (`Roster.successors`).
+        package var keepsSeats = true
 
         package init(
             me: Member, name: String, seeds: [Address], profile: Profile, replication: Replication.Settings = .init(),
@@ -174,7 +176,6 @@ package struct Cluster: Sendable {
     package var removed: Set<ReplicaID> = [] {
         didSet { if removed != oldValue { memberChanges += 1 } }
     }
-    var replaced = ReplacedMembers()
     /// Whether this process has already given up an id because it was replaced.
     var wasReplaced = false
     /// Frames ignored because this build does not know their type.
@@ -185,6 +186,7 @@ package struct Cluster: Sendable {
 
     let meshLimit: Int
     let joins: Bool
+    let keepsSeats: Bool
     /// Until this time, the node keeps a partial mesh even if it knows few members, because a peer has reported a large
     /// cluster.
     var expectsManyUntil = Instant(microseconds: 0)
@@ -225,7 +227,7 @@ package struct Cluster: Sendable {
                 secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing, profile: settings.profile)
         }
         maxSkewMs = settings.replication.maxSkewMs
-        (meshLimit, joins) = (settings.meshLimit, settings.joins)
+        (meshLimit, joins, keepsSeats) = (settings.meshLimit, settings.joins, settings.keepsSeats)
         clock = DisciplinedClock(wallMs: wallMs, monotonicMs: now.milliseconds, maxSkewMs: maxSkewMs)
         startedMs = clock.milliseconds(monotonicMs: now.milliseconds)
         membershipWake = now
@@ -498,7 +500,10 @@ package struct Cluster: Sendable {
             }
         }
         memberEffects.removeAll()
-        if hasNewMembers { followSize(now: now, into: &effects, &out) }
+        if hasNewMembers {
+            fillSeats()
+            followSize(now: now, into: &effects, &out)
+        }
         guard let roll else { return }
         receiveRoll(from: roll.peer, roster: roll.roster, isResponse: roll.isResponse, now: now, into: &effects, &out)
     }
@@ -560,7 +565,7 @@ package struct Cluster: Sendable {
                 // permitted skew. Only a peer's writes, not its handshake, may cause a larger jump.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 noteName(of: hello.member)
-                notePredecessors(of: hello.member)
+                if notePredecessors(of: hello.member) { fillSeats() }
                 sendReplaced(on: link, into: &effects, &out)
                 forwardToMembership(
                     .linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)

@@ -18,6 +18,9 @@ struct ReplacedMembers: Equatable, Sendable {
         /// A hash of the name and address. A clone that gives up its id replaces that id at its own address only, which
         /// must not affect the original.
         let place: UInt64
+        /// Whether a successor has become a voter, or an operator has given up the member's disk. Until then, its seat
+        /// is *vacant* (`Roster.successors`). It never becomes vacant again.
+        var isSettled = false
     }
 
     private var entries: [ReplicaID: Entry] = [:]
@@ -30,6 +33,31 @@ struct ReplacedMembers: Equatable, Sendable {
         guard let entry = entries[member.replica] else { return false }
         return entry.place == Self.place(of: member)
     }
+
+    /// Whether this member was replaced, and its seat is no longer vacant.
+    func isSettled(_ member: Member) -> Bool { entries[member.replica]?.isSettled == true && contains(member) }
+
+    var settledCount: Int { entries.values.count(where: \.isSettled) }
+
+    var hasVacancies: Bool { entries.values.contains { !$0.isSettled } }
+
+    /// The other members with this one's name and address whose seat is vacant, ordered by id.
+    func vacancies(at member: Member) -> [ReplicaID] {
+        guard hasVacancies else { return [] }
+        let place = Self.place(of: member)
+        return entries.filter { !$0.value.isSettled && $0.value.place == place && $0.key != member.replica }.keys
+            .sorted()
+    }
+
+    /// Ends the vacancy of a member that had the name and address of `successor`.
+    mutating func settle(_ replica: ReplicaID, for successor: Member) {
+        var old = successor
+        old.replica = replica
+        if !contains(old) { insert(old) }
+        entries[replica]?.isSettled = true
+    }
+
+    mutating func forgetVacancies() { entries = entries.filter { $0.value.isSettled } }
 
     mutating func insert(_ member: Member) {
         let last = entries.values.map(\.rank).max() ?? 0
@@ -45,8 +73,12 @@ struct ReplacedMembers: Equatable, Sendable {
             let replica = try cursor.replica(bytes)
             let rank = try cursor.count(bytes, limit: Self.highestRank)
             let place = try cursor.u64(bytes)
-            if let known = entries[replica], (known.rank, known.place) >= (rank, place) { continue }
-            entries[replica] = Entry(rank: rank, place: place)
+            let isSettled = try cursor.u8(bytes) != 0
+            let theirs = Entry(rank: rank, place: place, isSettled: isSettled)
+            let known = entries[replica] ?? theirs
+            var entry = (known.rank, known.place) >= (rank, place) ? known : theirs
+            if known.place == place { entry.isSettled = known.isSettled || isSettled }
+            entries[replica] = entry
         }
     }
 
@@ -56,6 +88,7 @@ struct ReplacedMembers: Equatable, Sendable {
             out.append(replica: replica)
             out.append(varint: UInt64(entry.rank))
             out.append(littleEndian: entry.place)
+            out.append(entry.isSettled ? 1 : 0)
         }
     }
 
@@ -74,9 +107,13 @@ struct ReplacedMembers: Equatable, Sendable {
 }
 
 extension Cluster {
+    var replaced: ReplacedMembers {
+        get { membership.replaced }
+        set { membership.replaced = newValue }
+    }
+
     /// Records the durable members that a running peer replaces, and returns whether there were new ones. Call it only
     /// for a peer that has just contacted this node, because an outdated rumor could reverse the direction.
-    @discardableResult
     mutating func notePredecessors(of peer: Member) -> Bool {
         guard peer.isDurable, !replaced.contains(peer) else { return false }
         let candidates: [Member] = membership.records.all(at: peer.gossip).map(\.member) + membership.absentMembers
@@ -104,9 +141,12 @@ extension Cluster {
         var (cursor, merged) = (cursor, replaced)
         try merged.merge(&cursor, bytes)
         if merged != replaced {
+            // Only these frames spread an operator's decision to give up a disk.
+            let endsVacancy = merged.settledCount > replaced.settledCount
             replaced = merged
             memberChanges += 1
-            for link in replication.links where merged.contains(link.hello.member) {
+            fillSeats()
+            for link in replication.links where endsVacancy || merged.contains(link.hello.member) {
                 sendReplaced(on: link.id, into: &effects, &out)
             }
         }

@@ -11,8 +11,16 @@ import CRDT
 package struct Roster: Sendable {
     /// The members, in no particular order. This node is among them unless it was removed.
     package let members: [Member]
+    /// The pending members that replace a member with a disk. The seat of that member is *vacant* until they vote.
+    package let successors: Set<ReplicaID>
+    /// The number of vacant seats whose successor this node does not know yet.
+    private let unclaimedSeats: Int
 
-    package init(_ members: [Member]) { self.members = members }
+    package init(_ members: [Member], successors: Set<ReplicaID> = [], unclaimedSeats: Int = 0) {
+        self.members = members
+        self.successors = successors
+        self.unclaimedSeats = unclaimedSeats
+    }
 
     package func contains(_ node: ReplicaID) -> Bool { members.contains { $0.replica == node } }
 
@@ -33,8 +41,29 @@ package struct Roster: Sendable {
     package func votes(where isReachable: (Member) -> Bool) -> (reachable: Int, needed: Int) {
         let voters = voters
         let unsure = voters.contains(where: \.isPending) ? 0 : electorate.count { $0.isPending && !isReachable($0) }
-        return (voters.count(where: isReachable), (voters.count + unsure) / 2 + 1)
+        let needed = (voters.count + unsure) / 2 + 1
+        if let short = shortfall(where: isReachable) { return (short.reachable, max(short.needed, needed)) }
+        return (voters.count(where: isReachable), needed)
     }
+
+    /// Nil unless some seats are vacant, and the reachable voters hold fewer than half of all seats.
+    ///
+    /// Half of the seats intersect every earlier majority, so their voters know all its decisions. A vacant seat casts
+    /// no vote on the other side of a partition, so a tie is safe, and one node of two can be replaced.
+    private func shortfall(where isReachable: (Member) -> Bool) -> (reachable: Int, needed: Int)? {
+        guard !successors.isEmpty || unclaimedSeats > 0 else { return nil }
+        var (reachable, seats) = (0, unclaimedSeats)
+        for member in members where member.isDurable {
+            let isReached = isReachable(member)
+            if !member.isPending, isReached { reachable += 1 }
+            if !member.isPending || !isReached || successors.contains(member.replica) { seats += 1 }
+        }
+        let needed = (seats + 1) / 2
+        return reachable < needed ? (reachable, needed) : nil
+    }
+
+    /// Whether so many seats are vacant that only an operator can restore a majority, even if all members run.
+    package var hasLostMajority: Bool { shortfall(where: { _ in true }) != nil }
 
     /// Returns the nodes among `holders` whose copies of a write count towards `ack=majority`.
     ///
@@ -53,6 +82,7 @@ package struct Roster: Sendable {
     /// Nodes that are all new may found a cluster only if `mayFound`, which means that they have searched long enough
     /// to find an existing one. `cofounders` are the members that the node met before there was any voter.
     package func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
+        guard shortfall(where: isReachable) == nil else { return false }
         // Only members with a disk vote if there are any. Leave out members that await admission when applying that
         // rule, so that in-memory voters can admit the first node with a disk.
         let admitted = Self.electorate(of: members.filter { !$0.isPending })
@@ -86,13 +116,17 @@ extension Member {
 
 extension Membership {
     /// Whether a member that is down has been replaced by this node or by another running member (see
-    /// `Member.replaces`).
+    /// `Member.replaces`). A recorded replacement also holds while the successor is down.
     func isReplaced(_ member: Member) -> Bool {
-        let isShared = sharedNames.contains(member.name)
-        return me.replaces(member, isNameShared: isShared)
-            || (records.all(at: member.gossip) + records.all(named: member.name)).contains {
-                $0.member.isPresent && $0.member.replaces(member, isNameShared: isShared)
-            }
+        if replaced.isSettled(member) { return true }
+        let (isShared, isRecorded) = (sharedNames.contains(member.name), replaced.contains(member))
+        func succeeds(_ other: Member) -> Bool {
+            other.replaces(member, isNameShared: isShared) && !(member.isDurable && replaced.contains(other))
+        }
+        if succeeds(me) { return true }
+        return (records.all(at: member.gossip) + records.all(named: member.name)).contains {
+            (isRecorded ? $0.member.isOnRoster : $0.member.isPresent) && succeeds($0.member)
+        }
     }
 
     /// Updates `absent` for a member that is not in the member table: keeps it if it is still on the roster, and
@@ -141,14 +175,17 @@ extension Cluster {
             return member.isPresent || member.replica == membership.me.replica
                 || member.isOnRoster && !membership.isReplaced(member)
         }
-        guard !replaced.isEmpty else { return Roster(members) }
         // A replaced member that has returned claims to be a voter until it learns of its replacement.
-        for at in members.indices where members[at].isPresent && !members[at].isPending {
+        for at in members.indices where !replaced.isEmpty && members[at].isPresent && !members[at].isPending {
             if members[at].replica != membership.me.replica, replaced.contains(members[at]) {
                 members[at].admission = .pending
             }
         }
-        return Roster(members)
+        var successors: Set<ReplicaID> = []
+        for member in members where member.isPending && !predecessors(of: member, without: removed).isEmpty {
+            successors.insert(member.replica)
+        }
+        return Roster(members, successors: successors, unclaimedSeats: unclaimedSeats(without: removed))
     }
 
     /// The other members of the roster that are dead or have left.

@@ -53,6 +53,8 @@ extension Membership {
         claim.since = now
         switch claim.state {
         case .dead, .left, .removed:
+            // An outdated table still lists a replaced member, whose record this node may have lost in a restart.
+            if replaced.isSettled(claim) { claim.state = .removed }
             // An unknown dead member enters the table only if it is durable, because it may return with entries that no
             // other node has.
             guard claim.isDurable, rumor.ageMs < lifetimeMs(of: claim) else { return noteAbsent(claim, into: &effects) }
@@ -205,6 +207,8 @@ extension Membership {
         }
         for other in records.all(at: claim.gossip).map(\.member)
         where other.isOnRoster && claim.replaces(other, isNameShared: false) {
+            // An old disk displaces its successor only once it has taken a new id.
+            if other.isDurable, replaced.contains(claim) { continue }
             remove(other.replica, now: now, into: &effects)
         }
     }

@@ -231,6 +231,8 @@ package struct Membership: Sendable {
     var absent: [ReplicaID: Member] = [:]
     /// Names that several running nodes use. This is common, because nodes on one host have the same default name.
     var sharedNames: Set<String> = []
+    /// The durable members that other nodes have replaced. `Cluster` records, stores and exchanges them.
+    var replaced = ReplacedMembers()
     /// Members that were sent a correction of their outdated rumors during the last gossip interval. Used for rate
     /// limiting.
     var corrected: [(replica: ReplicaID, at: Instant)] = []

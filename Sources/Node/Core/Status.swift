@@ -148,7 +148,8 @@ extension NodeCore {
                 The member no longer counts toward `ack=majority` and strict requests, and another node takes over \
                 its shares of credits and budgets. If it has already spent them, accounts can be overdrawn. If it \
                 returns, its writes are merged, but it accepts no new ones. A removal with `force` is cancelled if the \
-                unreachable voters turn out to be a running majority, or have removed a member themselves.
+                unreachable voters turn out to be a running majority, or have removed a member themselves. Without a \
+                majority, `force` and the name of a running replacement give up the disk that it has replaced.
                 """, label: "cluster", needs: [.manage("members")],
             statuses: [
                 401: forOperator, 403: "The request is for a tenant.", 404: "There is no such member.",

@@ -168,6 +168,64 @@ def test_the_old_disk_of_a_replaced_node_votes_only_after_a_new_admission(world)
     poll(lambda: claim(b, "eve") == 409, 20, "bob still has the task")
 
 
+def seats(node) -> list[str]:
+    """The roles of the members that are on the roster, in alphabetical order."""
+    return sorted(m["roster"] for m in call(node, "GET", "/api/cluster")["members"] if m["roster"] != "none")
+
+
+def await_voters(nodes):
+    poll(lambda: all(seats(node) == ["voter"] * len(nodes) for node in nodes), 20, "all vote")
+
+
+def swap_disks(nodes, swapped) -> list:
+    """Replaces some nodes in turn, and returns their old data directories."""
+    disks = []
+    await_voters(nodes)
+    for node in swapped:
+        node.end()
+        disks.append(node.data.rename(node.data.with_suffix(".old")))
+        node.start()
+        settle(nodes)
+        await_voters(nodes)
+    return disks
+
+
+@pytest.mark.parametrize("is_old", [True, False], ids=["old disks", "empty disks"])
+def test_a_majority_that_is_replaced_at_once_votes_only_by_force(world, is_old):
+    c, a, b = nodes = world.launch("c a b")
+    disks = swap_disks(nodes, [a, b])
+    for agent in "bob", "eve":
+        call(a, "PUT", f"/api/agents/{agent}?ack=3", {})
+    call(a, "POST", "/api/tasks?ack=3", {"id": "pay", "created_by": "ada", "description": "d", "strict": True})
+    c.end()
+    poll(lambda: a.post("/api/tasks/pay/claim", {"agent_id": "bob"}).ok, 20, "the majority grants the task")
+    for node, disk in zip((a, b), disks):
+        node.end()
+        node.wipe()
+        if is_old:
+            disk.rename(node.data)
+    settle([node.start() for node in (c, a, b)])
+    for node in nodes:
+        poll(lambda: seats(node) == ["pending", "pending", "voter"], 20, "the successors wait")
+        assert node.post("/api/tasks/pay/claim", {"agent_id": "eve"}).status_code == 503
+
+    assert c.request("DELETE", "/api/cluster/members/a").status_code == 409
+    call(c, "DELETE", "/api/cluster/members/a?force=true")
+    await_voters(nodes)
+
+
+def test_an_old_disk_does_not_bring_back_a_replaced_voter(world):
+    c, a, b = nodes = world.launch("c a b")
+    disk, _ = swap_disks(nodes, [a, b])
+    for node in nodes:
+        node.end()
+    a.wipe()
+    disk.rename(a.data)
+    settle([c.start(), a.start()])
+    for node in c, a:
+        poll(lambda: seats(node) == ["pending", "voter", "voter"], 20, "the roster has three members")
+
+
 def test_a_replaced_node_is_healthy_only_once_it_has_the_tenants_data(acme_cluster):
     store(acme_cluster, "old")
     for node in acme_cluster:

@@ -4,13 +4,17 @@ import Testing
 @testable import Gossip
 
 /// A roster with one member per letter, numbered from 1. `V` is a voter and `P` is pending; lower case has no disk.
+/// `S` is a pending successor.
 private func roster(_ letters: String) -> Roster {
-    Roster(
-        letters.enumerated().map { i, letter in
-            var member = peer(UInt64(i + 1), durable: letter.isUppercase)
-            member.admission = "Pp".contains(letter) ? .pending : .voter
-            return member
-        })
+    var members: [Member] = []
+    var successors: Set<ReplicaID> = []
+    for (i, letter) in letters.enumerated() {
+        var member = peer(UInt64(i + 1), durable: letter.isUppercase)
+        member.admission = "PpS".contains(letter) ? .pending : .voter
+        members.append(member)
+        if letter == "S" { successors.insert(member.replica) }
+    }
+    return Roster(members, successors: successors)
 }
 
 private func ids(_ members: [Member]) -> [UInt64] { members.map(\.replica.rawValue).sorted() }
@@ -75,6 +79,20 @@ struct RosterVoteTests {
         #expect(roster(letters).countedCopies(at: holders.map { ReplicaID($0) }).map(\.rawValue) == counted)
     }
 
+    @Test(
+        "Beside vacant seats, a majority and an admission need the voters of half of all seats",
+        arguments: [
+            ("VS", [1, 2], true), ("VVS", [1, 2, 3], true), ("VSS", [1, 2, 3], false), ("VVSS", [1, 2, 3, 4], true),
+            ("VVVSS", [1, 2, 4, 5], false), ("VVVSS", [1, 2, 3, 4, 5], true), ("SSS", [1, 2, 3], false),
+            ("VSP", [1, 2, 3], true),
+        ] as [(String, [UInt64], Bool)])
+    func vacancies(letters: String, side: [UInt64], isMajority: Bool) {
+        let votes = roster(letters).votes(where: reaching(side))
+        let isHere = votes.reachable >= votes.needed
+        #expect(isHere == isMajority)
+        #expect(roster(letters).admits(mayFound: true, where: reaching(side)) == isMajority)
+    }
+
     @Test("Pending nodes found a cluster only together, and only after looking for an existing one")
     func founding() {
         #expect(roster("PP").admits(mayFound: true, where: reaching([1, 2])))
@@ -134,6 +152,19 @@ struct AbsentMemberTests {
         var other = OneNode(id: 101, limits: one.swim.limits)
         other.give(.table, table)
         #expect(ids(other.swim.absentMembers) == [1] && other.effects.list.contains(.rosterChanged))
+    }
+
+    @Test("An outdated table does not bring back a replaced member while its successor is down")
+    func replacedMember() {
+        var old = peer(1, durable: true)
+        var new = old
+        new.replica = ReplicaID(2)
+        var one = node(after: new)
+        one.swim.replaced.settle(old.replica, for: new)
+        old.state = .dead
+        tell(&one, old)
+        #expect(one.swim.isReplaced(old) && !ids(one.swim.members).contains(1))
+        #expect(ids(one.swim.absentMembers) == [2])
     }
 
     @Test("A member that returns is no longer absent")

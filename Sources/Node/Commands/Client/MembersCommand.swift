@@ -53,6 +53,7 @@ struct MembersRemoveCommand: AsyncCommand {
         detail: """
             Majorities no longer count it, and another node takes over its shares of credits and budgets. The node that
             receives the command must reach a majority. Use --force only if the unreachable members have stopped for good.
+            If most voters were replaced at once, --force and the name of a successor give up its earlier disk.
             """,
         examples: [
             ("members remove node-3", "by name, or by replica id if the name is ambiguous"),

@@ -33,13 +33,20 @@ extension Engine {
         !cluster.removed.isEmpty && cluster.removed.contains(replica) || settings.hosts?.isRemoved == true
     }
 
-    /// Removes a dead member from the roster, by its name or id.
+    /// Removes a dead member from the roster, by its name or id. With `force` and without a majority, the name or id of
+    /// a running successor means the member that it has replaced.
     package mutating func remove(member name: String, force: Bool, _ reaction: inout Reaction) throws(NodeError) {
         if let tenant = settings.tenant {
             throw .forbidden(
                 "the members of tenant \(tenant) are the cluster's; ask the cluster's operator to remove one")
         }
         try checkWritable()
+        if force, !majority.isHere, let successor = runningSuccessor(named: name) {
+            cluster.giveUpPredecessors(of: successor, into: &clusterEffects, &reaction.bytes)
+            flushCluster(RawSpan(), &reaction)
+            reaction.log(.warning, "an operator has given up the earlier disk of \(successor.name)")
+            return
+        }
         let named = others(named: name)
         guard name != settings.name || !named.isEmpty else {
             throw .conflict("\(name.shown) is the node that received this request, and it is alive")
@@ -59,6 +66,15 @@ extension Engine {
         // Gossip cannot be taken back, so a removal that may be cancelled leaves the member table alone.
         guard try !removeFromRoster(member, force: force, &reaction).isForced else { return }
         receive(.remove(member.replica), RawSpan(), &reaction)
+    }
+
+    /// The running member with this name or id that waits for a vacant seat.
+    private func runningSuccessor(named name: String) -> Member? {
+        let roster = cluster.roster
+        return roster.members.first { member in
+            member.isPresent && roster.successors.contains(member.replica)
+                && (member.name == name || member.replica.description == name)
+        }
     }
 
     /// Writes an entry that removes a node from the roster at all nodes, and in all tenants. Throws 409 if this node

@@ -157,9 +157,22 @@ extension Engine {
             return .pending
         // The members that complete its majority may have been away while it copied, and have data that the others lack.
         case .pending where !hasAllData: return .pending
-        case .pending: return needsNoAdmission || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
+        case .pending:
+            warnOfLostMajority(&reaction)
+            return needsNoAdmission || cluster.isAdmitted(mayFound: now >= settledAt) ? .voter : .pending
         case .voter: return .voter
         }
+    }
+
+    /// Tells the operator once that this node cannot become a voter by waiting.
+    private mutating func warnOfLostMajority(_ reaction: inout Reaction) {
+        guard !joining.hasWarned, cluster.hasTableOfMember, cluster.roster.hasLostMajority else { return }
+        joining.hasWarned = true
+        reaction.log(
+            .warning,
+            "most voters were replaced at once, so the cluster has no majority; their disks may have writes that no "
+                + "running node has; start those disks if they exist, then run `hypha members remove NAME --force` "
+                + "for each replaced node until all vote")
     }
 
     /// Renews the link to a peer that has received the state since its handshake, if no link leads to a member.
