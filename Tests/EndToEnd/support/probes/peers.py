@@ -39,6 +39,19 @@ def ack_waits(t):
     assert t.metric("ack_refused_total") == 1
 
 
+@probe("the log, while it keeps writes that wait for copies", peer=True, flags=("--ack-timeout", "60s", "--log-bytes", "1MiB"))
+def log_of_waiting_writes(t):
+    large = POST("/api/events", bus("x" * 500_000))
+    with t.frozen_peer():
+        waiting = t.connect().send(POST("/api/events?ack=mem:2", bus()))
+        t.await_metric("ack_waiting", 1)
+        t.fill(30, lambda _: large)
+        assert t.metric("ack_waiting") == 1
+        t.fill(10, lambda _: large)
+        response = waiting.response()
+    assert response.status == 504 and b"had to evict it" in response.body
+
+
 def conditional_write(key: str) -> bytes:
     return PUT(f"/api/context/n/{key}", {"value": 0}, headers=("If-None-Match: *",))
 
