@@ -25,7 +25,7 @@ package struct Leads: Equatable, Sendable {
 
     /// If the offsets between hybrid timestamps and wall clock differ by more than this on two nodes, their wall clocks
     /// are considered to disagree.
-    private static let toleranceMs: UInt64 = 60_000
+    package static let toleranceMs: UInt64 = 60_000
 
     package init() {}
 

@@ -55,6 +55,16 @@ extension Cluster {
         if lastMs > clockMs + maxSkewMs { setLead(leadMs + lastMs - clockMs) }
     }
 
+    /// Whether this node's lead may put its stamp clock far ahead of a peer that has applied the same entries. A peer
+    /// takes its lead from the newest entry. That lead is too small if the entry was already old, or if this node has
+    /// taken its own from the time that its disk recorded under a wrong clock.
+    func hasUnsharedLead(_ now: Instant) -> Bool {
+        let toleranceMs = max(Leads.toleranceMs, maxSkewMs)
+        guard leadMs > toleranceMs else { return false }
+        let newest: UInt64 = log.heads.logs.map { $0.tip.time }.max() ?? 0
+        return stampClockMs(now) > (newest >> 16) + toleranceMs
+    }
+
     mutating func setLead(_ leadMs: UInt64) {
         replication.log.leads.setOwn(leadMs, from: hybrid.last)
         needsWriterEntry = log.node(of: log.me) != replication.node || log.leads.leadMs(of: log.me) != leadMs

@@ -8,7 +8,7 @@ extension Cluster {
     /// Nil until this node has founded or found its cluster.
     package var id: ClusterID? { mesh.clusterID }
 
-    /// Whether this node may write entries of the kinds `survey` and `retirement`.
+    /// Whether this node may write bookkeeping entries, such as `survey` and `retirement`, without a request.
     var keepsBooks: Bool { phase == .running && membership.me.admission.hasState }
 
     /// Handles a peer's hello. A restored node waits for the members that it was told to join, because any other one with

@@ -211,6 +211,8 @@ package struct Cluster: Sendable {
     /// Whether this node must write an `EntryKind.writer` entry before its next one, to record its node id or a changed
     /// clock offset in its log.
     var needsWriterEntry = false
+    /// Whether a link has come up since `shareLead` last ran.
+    private var isLeadCheckDue = false
     private var skewLogThrottle = LogThrottle<ReplicaID>()
     var foreignLogThrottle = LogThrottle<ReplicaID>()
 
@@ -331,6 +333,7 @@ package struct Cluster: Sendable {
                 )
             }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
+            if isLeadCheckDue { shareLead(now: now, into: &effects, &out) }
             reportSkew(now: now, into: &effects)
             dropOldKeys(now: now, into: &effects, &out)
         case .datagram(let from): receiveDatagram(bytes, from: from, now: now, into: &effects, &out)
@@ -564,6 +567,7 @@ package struct Cluster: Sendable {
                 // Advance the hybrid clock to the peer's latest timestamp, unless that is further ahead than the
                 // permitted skew. Only a peer's writes, not its handshake, may cause a larger jump.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
+                isLeadCheckDue = true
                 noteName(of: hello.member)
                 if notePredecessors(of: hello.member) { fillSeats() }
                 sendReplaced(on: link, into: &effects, &out)
@@ -682,6 +686,17 @@ package struct Cluster: Sendable {
         let time = nextStamp(now: now).time
         replication.write(own: .survey, time: time, body: body)
         replication.survey.didWrite(log.head(of: log.mine), time: time, known, log: log)
+        push(now: now, into: &effects, &out)
+    }
+
+    /// Writes an entry if a newly linked peer may lack this node's lead. Otherwise the peer's stamp clock would stay
+    /// behind until this node's next write, and garbage collection here would wait for it.
+    private mutating func shareLead(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard keepsBooks, !replication.isMerging else { return }
+        isLeadCheckDue = false
+        guard hasUnsharedLead(now) else { return }
+        needsWriterEntry = true
+        _ = nextStamp(now: now)
         push(now: now, into: &effects, &out)
     }
 

@@ -67,6 +67,17 @@ struct LeadTests {
         #expect(stamps.map { world.clusters[0].log.leads.wallMs(of: $0) - LinkWorld.startMs } == [1_000, 2_000, 3_000])
     }
 
+    @Test("gives the same stamp clock to a node that joins long after the last write")
+    func lateJoiner() {
+        var world = Self.world(aheadMs: Self.tenYearsMs)
+        world.write(1, "from the future")
+        world.run(milliseconds: 120_000)
+        world.add(ReplicaID(10))
+        world.connect(2, 0)
+        world.run(milliseconds: 5_000)
+        #expect(world.clusters[2].stampMs(world.now) + 10_000 > world.clusters[0].stampMs(world.now))
+    }
+
     @Test("does not expire older entries by age")
     func retention() {
         var world = LinkWorld(1, replication: .init(retention: .init(ageMs: 60_000)))
