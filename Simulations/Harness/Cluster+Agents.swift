@@ -231,9 +231,12 @@ extension Cluster {
             )
         }
         let durable = nodes.indices.count(where: options.hasDisk)
-        let machines = if case .memory = call.level { nodes.count } else { durable }
+        // A node that runs without its disk has a copy in memory, and the unmounted disk keeps its own.
+        let inMemoryOrOnDisk = nodes.count + statistics[.unmountedDisks]
+        let machines = if case .memory = call.level { inMemoryOrOnDisk } else { durable }
         // A replaced machine stays on the roster for a while, and may have confirmed its copy before its successor did.
-        let counted = machines + statistics[.replacements]
+        // To its peers, a wiped or restored disk is a replacement too. A replacement is also counted as one of those.
+        let counted = machines + max(statistics[.replacements], statistics[.wipedDisks] + statistics[.restoredDisks])
         if response.status < 300, reached > counted {
             return Violation("the reported copies do not exceed the number of nodes", "\(reached) of \(counted)")
         }
