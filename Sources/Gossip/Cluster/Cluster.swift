@@ -212,7 +212,7 @@ package struct Cluster: Sendable {
     /// clock offset in its log.
     var needsWriterEntry = false
     /// Whether a link has come up since `shareLead` last ran.
-    private var isLeadCheckDue = false
+    var isLeadCheckDue = false
     private var skewLogThrottle = LogThrottle<ReplicaID>()
     var foreignLogThrottle = LogThrottle<ReplicaID>()
 
@@ -667,40 +667,7 @@ package struct Cluster: Sendable {
         spareEffects = list
     }
 
-    private mutating func retire(
-        _ replica: ReplicaID, last: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
-    ) {
-        guard keepsBooks else { return }
-        let time = nextStamp(now: now).time
-        replication.write(own: .retirement, time: time, body: Retirement.body(replica, last: last))
-        push(now: now, into: &effects, &out)
-    }
-
-    private mutating func writeSurvey(
-        _ result: Survey.Result, of known: [ReplicaID], now: Instant, into effects: inout [Effect],
-        _ out: inout [UInt8]
-    ) {
-        guard keepsBooks else { return }
-        var body: [UInt8] = []
-        result.encode(into: &body)
-        let time = nextStamp(now: now).time
-        replication.write(own: .survey, time: time, body: body)
-        replication.survey.didWrite(log.head(of: log.mine), time: time, known, log: log)
-        push(now: now, into: &effects, &out)
-    }
-
-    /// Writes an entry if a newly linked peer may lack this node's lead. Otherwise the peer's stamp clock would stay
-    /// behind until this node's next write, and garbage collection here would wait for it.
-    private mutating func shareLead(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard keepsBooks, !replication.isMerging else { return }
-        isLeadCheckDue = false
-        guard hasUnsharedLead(now) else { return }
-        needsWriterEntry = true
-        _ = nextStamp(now: now)
-        push(now: now, into: &effects, &out)
-    }
-
-    private mutating func push(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func push(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         for i in replication.links.indices { replication.push(i, into: &replicationEffects, &out) }
         flushReplication(now: now, into: &effects, &out)
     }
