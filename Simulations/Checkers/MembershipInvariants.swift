@@ -115,8 +115,8 @@ extension Cluster {
         return undeliveredEvent()
     }
 
-    /// Describes an event that one running node has delivered and another has not. Returns nil if there is none, or if
-    /// the history of some observer is incomplete.
+    /// Describes an event that only some of the running nodes have delivered. Returns nil if they all agree, or if an
+    /// observer's history is incomplete.
     private func undeliveredEvent() -> String? {
         let observers = running.map { $0.observer }
         guard observers.allSatisfy({ !$0.missesHistory }), Set(observers.map { $0.fingerprint }).count > 1 else {

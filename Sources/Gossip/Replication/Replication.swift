@@ -85,7 +85,7 @@ package struct Replication: Sendable {
         let peer: ReplicaID
         /// The peer's version vector, according to its reports and probes.
         var vector: VersionVector
-        /// What the peer has confirmed over this link.
+        /// The entries that the peer has confirmed over this link.
         var confirmed: Confirmed
         /// The sequence number up to which this node's own log has been pushed to the peer, or was skipped and left to
         /// anti-entropy.
@@ -200,7 +200,7 @@ package struct Replication: Sendable {
     /// Whether any peer has an outstanding confirmation request.
     var hasConfirmRequests = false
     var awaited = Awaited()
-    /// What each disconnected peer with a disk last confirmed.
+    /// The last confirmation from each disconnected peer with a disk.
     var lastReported: [ReplicaID: Confirmed] = [:]
     /// The version vector that each disconnected peer last reported, with or without a disk.
     var lastSeen: [ReplicaID: VersionVector] = [:]

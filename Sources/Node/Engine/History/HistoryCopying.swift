@@ -39,8 +39,8 @@ struct HistoryCopying: Sendable {
     fileprivate var wanted: EntrySet?
     /// The entries of the last request.
     fileprivate var requested = EntrySet()
-    /// The missing entries that each peer cannot supply. They outlast rounds and links, so that a gap which nobody can
-    /// fill does not affect the node's health again.
+    /// The missing entries that each peer cannot supply. They are kept across rounds and links, so that a permanent
+    /// gap does not make the node unhealthy again.
     fileprivate var unavailable: [ReplicaID: EntrySet] = [:]
     /// When a peer with a greater id last got a page of this node's history; nil once it has had the last one.
     fileprivate var suppliedAt: Instant?

@@ -187,7 +187,7 @@ extension Engine {
         counters.ackWaits += 1
         var place: Int?
         if ackBurst != nil, case .request(let id, _) = client { place = pipelinedReplies.reserve(id) }
-        // The entries of one request share a block, so the position of the last one stands for all.
+        // The entries of one request share a block, so the position of the last one is enough.
         var position: Int?
         if entries.entries.count == 1, let entry = entries.entries.first {
             position = cluster.log.heldPosition(of: entry.replica, entry.sequence)
