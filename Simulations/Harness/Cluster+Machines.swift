@@ -60,7 +60,8 @@ extension Cluster {
             let isStillDamaged = node.diskDamage.wasEverDamaged && node.replica != last
             if node.isMember, isStillDamaged, !node.core!.engine.admission.hasState { node.standing = .unknown }
         }
-        if node.replica != last { node.contacts = [] }
+        // A new id alone is no excuse for forgetting a member, because a damaged disk still has its roster.
+        if node.replica != last, node.newcomer != nil { node.contacts = [] }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
         beginRepair(by: node)
         let diskDamage = node.diskDamage

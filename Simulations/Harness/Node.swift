@@ -72,7 +72,7 @@ final class Node {
     var replica = ReplicaID(0)
     /// The id under which the machine was last a member, followed by those of its later nodes that have not joined.
     private(set) var idsSinceMembership: [ReplicaID] = []
-    /// The addresses from which the machine has received frames, since it last started under a new id.
+    /// The addresses from which the machine has received frames, since it last started as a newcomer.
     var contacts: Set<Address> = []
     /// The logs that the current process has written, with the current log last.
     var logs: [UInt64] = []
