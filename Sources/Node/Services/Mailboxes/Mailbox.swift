@@ -33,6 +33,8 @@ struct Mailbox: Sendable {
         /// Whether other nodes have accepted the same message, for example after a client's retry. Taking any copy
         /// takes all of them.
         var hasCopies: Bool
+        /// Whether this is the copy of its message that the mailbox offers. Set by `Mailbox.waiting`.
+        var isOffered = false
 
         static func hash(_ agent: Name) -> UInt64 { XXH64.hash(agent.bytes.span.bytes) }
     }
@@ -92,6 +94,23 @@ struct Mailbox: Sendable {
     func waiting(_ entries: [Entry], _ tx: borrowing Transaction) -> [Entry] {
         guard let opened else { return [] }
         return entries.filter { $0.time >= opened && tx.events.holds($0.position) && !isSettled($0, tx) }
+            .map { entry in
+                var entry = entry
+                entry.isOffered = Self.isFirstCopy(at: entry.position, since: opened, tx)
+                return entry
+            }
+    }
+
+    /// Whether a copy of a message is the first one since the mailbox was opened. The canonical copy may be older than
+    /// the mailbox. It is not pinned then, so the result must not depend on whether this node still knows it.
+    private static func isFirstCopy(at position: Int, since opened: UInt64, _ tx: borrowing Transaction) -> Bool {
+        if tx.events.index.isCanonical(position) { return true }
+        let stamp = tx.events.stamp(at: position)
+        for copy in tx.events.copies(of: position) {
+            let other = tx.events.stamp(at: copy)
+            if other.time >= opened, other < stamp { return false }
+        }
+        return true
     }
 
     /// Whether a message was taken or dropped, as far as this node knows.

@@ -53,7 +53,7 @@ extension Mailboxes {
         let size = tx.settings.mailboxSize
         guard let mailbox = index.mailbox(of: receiver, tx), mailbox.direct.count >= size,
             !Self.dropsOldest(receiver, tx),
-            mailbox.waiting(mailbox.direct, tx).count(where: { tx.events.index.isCanonical($0.position) }) >= size
+            mailbox.waiting(mailbox.direct, tx).count(where: { $0.isOffered }) >= size
         else { return }
         throw tx.retention.refusal(
             "the mailbox of \(receiver.shown) is full with \(size) messages; take some, close the mailbox, or set the "
@@ -65,7 +65,7 @@ extension Mailboxes {
     static func excess(_ waiting: [Mailbox.Entry], of receiver: Name, _ tx: borrowing Transaction) -> [Mailbox.Entry] {
         guard waiting.count > tx.settings.mailboxSize else { return [] }
         let (dropsAny, name) = (dropsOldest(receiver, tx), Mailbox.Entry.hash(receiver))
-        return waiting.filter { (dropsAny || $0.receiver != name) && tx.events.index.isCanonical($0.position) }
+        return waiting.filter { (dropsAny || $0.receiver != name) && $0.isOffered }
             .dropLast(tx.settings.mailboxSize)
     }
 }

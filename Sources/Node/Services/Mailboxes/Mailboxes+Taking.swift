@@ -230,7 +230,7 @@ extension Mailboxes {
         _ waiting: [Mailbox.Entry], of agent: Name, _ type: Name?, _ tx: borrowing Transaction
     ) -> [Mailbox.Entry] {
         let (dropped, type) = (Set(excess(waiting, of: agent, tx).map(\.position)), type.map(MessageType.init))
-        return waiting.filter { tx.events.index.isCanonical($0.position) && !dropped.contains($0.position) }
+        return waiting.filter { $0.isOffered && !dropped.contains($0.position) }
             .filter { type == nil || $0.type == type }
             .sorted { $0.priority > $1.priority }
     }

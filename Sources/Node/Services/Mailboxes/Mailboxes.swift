@@ -26,7 +26,7 @@ package struct Mailboxes: Service {
     /// are excluded, because they do not make one agent busier than another.
     package mutating func load(of agent: Name, _ tx: borrowing Transaction) -> (messages: Int, waiting: Int) {
         guard let mailbox = index.mailbox(of: Name(bytes: agent.canonical), tx) else { return (0, 0) }
-        let waiting = mailbox.waiting(mailbox.direct, tx).count { tx.events.index.isCanonical($0.position) }
+        let waiting = mailbox.waiting(mailbox.direct, tx).count { $0.isOffered }
         return (mailbox.sent + mailbox.received, waiting)
     }
 
