@@ -492,6 +492,8 @@ extension Membership {
                 // Skip a dead member whose address another process now uses. It is gone permanently, or will return at
                 // another address.
                 if mayWrite, member.gossip == me.gossip || isPresent(at: member.gossip) { continue }
+                // A replaced member stays off the roster while its successor is down, so no operator would remove it.
+                if member.isDurable, isReplaced(member) { continue }
             }
             known.append(records.replica(at))
             if mayWrite { writing.append(records.replica(at)) }

@@ -167,6 +167,20 @@ struct AbsentMemberTests {
         #expect(ids(one.swim.absentMembers) == [2])
     }
 
+    @Test("Garbage collection does not wait for a replaced member while its successor is down")
+    func replacedMemberIsNotAwaited() {
+        let old = peer(1, durable: true)
+        var new = old
+        new.replica = ReplicaID(2)
+        var one = OneNode(id: 101)
+        let now = one.now
+        one.swim.remember(old, now: now)
+        one.swim.remember(new, now: now)
+        #expect(one.swim.others.known.contains(old.replica))
+        one.swim.replaced.insert(old)
+        #expect(one.swim.others.known == [new.replica] && one.swim.others.writing == [new.replica])
+    }
+
     @Test("A member that returns is no longer absent")
     func returning() {
         var member = peer(1, durable: true)
