@@ -11,6 +11,8 @@ import pytest
 import requests
 
 from support.cluster import poll
+from support.commands import succeeded
+from support.durable import data_command
 from support.gateways import HELLO, anthropic_provider, events, post, put, spent
 from support.provider import chunk, completion, message
 from support.world import settle
@@ -194,6 +196,57 @@ def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gatew
     assert refusal.status_code == 503 and cluster[2].name in refusal.text and billed(provider) == 400
     assert cluster[0].request("DELETE", f"/api/cluster/members/{cluster[2].name}").ok
     poll(lambda: spend(cluster[0], "ada").status_code == 429 and billed(provider) == 600, 30, "the whole budget is spent")
+
+
+@pytest.mark.parametrize("founder_knows", ["the budget", "another budget", "no budget"])
+def test_the_spending_in_a_later_backup_counts_once_it_is_merged(world, gateways, providers, tmp_path, founder_knows):
+    a, b, c = nodes = world.launch("a b c")
+    provider = providers(default=greedy)
+    gateways(nodes, providers={"p": provider})
+
+    def call(node, times: int):
+        poll(lambda: node.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
+        for _ in range(times):
+            post(node, {"max_tokens": 40})
+
+    def wait_for_count():
+        poll(lambda: all(node.get("/api/budgets/agent/ada").json().get("tokens_spent") == billed(provider) for node in nodes),
+             20, "all nodes count the whole bill")
+
+    if founder_knows != "no budget":
+        put(a, f"/api/budgets/agent/{'ada' if founder_knows == 'the budget' else 'bob'}?ack=3", tokens=3_000)
+    succeeded(data_command("backup", a.data, tmp_path / "a"))
+    put(a, "/api/budgets/agent/ada?ack=3", tokens=3_000)
+    call(b, 25)
+    wait_for_count()
+    put(b, "/api/context/global/synced?ack=3", value=1)
+    succeeded(data_command("backup", b.data, tmp_path / "b"))
+    for node in nodes:
+        node.kill()
+    for node in nodes:
+        node.wipe()
+    succeeded(data_command("restore", "--new-cluster", tmp_path / "a", a.data))
+    succeeded(data_command("restore", tmp_path / "b", b.data))
+
+    # A founder that does not know the budget takes it for a new one, and claims the slots a second time.
+    settle([a.start()])
+    world.elapse(1)
+    put(a, "/api/budgets/agent/ada", tokens=3_000)
+    call(a, 3)
+    assert billed(provider) == (1_250 if founder_knows == "the budget" else 1_400)
+    settle([a, b.start(), c.start()])
+    wait_for_count()
+    for node in b, c:
+        call(node, 1)
+    world.cut([a], [b], [c])
+    for node in nodes:
+        call(node, 40)
+    assert billed(provider) <= 3_000
+    world.heal()
+    settle(nodes)
+    for node in nodes:
+        spend(node, "ada")
+    assert billed(provider) == 1_250 if founder_knows == "the budget" else 1_400 < billed(provider) <= 3_000
 
 
 def test_a_budget_holds_under_partitions_restarts_and_changes(world, gateways, providers):
