@@ -49,3 +49,17 @@ def test_steps_that_ran_on_both_sides_are_reported(hosts, cluster):
     assert poll(lambda: told() or None, 20, "cluster.healed names what ran twice") == {("x1", "sum"), ("x1", "again")}
     for agent in agents:
         agent.close()
+
+
+def test_the_limit_of_versions_keeps_one_that_the_other_side_uses(hosts, cluster):
+    def define(number, query=""):
+        steps = [{"id": "s", "agent_id": "ada", "input": number}]
+        assert cluster[0].post(f"/api/workflows{query}", {"name": "often", "steps": steps}).status_code == 201
+
+    define(0, "?ack=mem:3")
+    hosts.cut(2)
+    assert cluster[2].post("/api/workflows/often/execute?wait_ms=0", {"id": "x1"}).status_code == 202
+    for number in range(1, 101):
+        define(number)
+    hosts.join(2)
+    poll(lambda: cluster[0].get("/api/executions/x1").status_code == 200, 20, "the execution has its definition")

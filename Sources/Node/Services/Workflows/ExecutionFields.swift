@@ -87,7 +87,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var author = Author()
     /// The callers who defined the workflows above it and, last, its own workflow (`Mandate`).
     var definers: [Author] = []
-    /// The definition, if the request contained one.
+    /// The definition, if the request contained one or the execution is a fork.
     var definition: JSONValue?
     /// The time within which it must end.
     var timeoutMs: UInt64?

@@ -34,10 +34,12 @@ extension Workflows {
         // That step and all its dependents run again.
         var isNew = steps.indices.map { $0 == first }
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
+        // A partitioned node may have deleted the old execution and then its version, so the fork has its own copy.
+        let definition = old.terms.definition ?? old.workflow.definition.json
         let terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
-            definers: old.terms.definers, definition: old.terms.definition, timeoutMs: old.terms.timeoutMs,
+            definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
             labels: old.terms.labels, trace: request.trace, forkOf: id)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.

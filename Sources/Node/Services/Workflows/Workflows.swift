@@ -34,7 +34,10 @@ package struct Workflows: Service {
     package static let unnamed = LogLine.unnamed
 
     static let maximumWorkflows = 10_000
+    /// Beyond this number of versions of a workflow, the unused ones are deleted.
     private static let maximumVersions = 100
+    /// The most versions of a workflow that some member may not have received yet. These cannot be deleted.
+    private static let maximumUnsettledVersions = 1_000
     static let maximumExecutions = 100_000
     /// Executions may use 1/n of the memory for documents. Beyond that, the oldest finished ones are evicted.
     private static let documentsShare = 4
@@ -49,6 +52,8 @@ package struct Workflows: Service {
     private static let definer = Stored(.workflow, "author", Author.jsonType)
     /// When it was last deleted, in milliseconds since the Unix epoch.
     private static let deleted = Stored(.workflow, "deleted", JSONType<UInt64>.integer(0...1 << 48))
+    /// The definitions, by `VERSION/ID`. Every write that sets `current` stores its definition under a new id, so a
+    /// node that concurrently deletes the same version deletes only an older copy.
     private static let versions = Table(.workflow, "v", .json)
     private static let terms = Stored(.execution, ExecutionField.terms, ExecutionTerms.jsonType)
 
@@ -63,8 +68,8 @@ package struct Workflows: Service {
     var authors = Authors()
     private var parsed = ParsedWorkflows()
     /// The executions that could not be read without their definition, each with the name of its workflow. A damaged
-    /// disk may have lost that version, or a partitioned node may have deleted it as unused. Defining it again restores
-    /// it, so a change of the workflow counts as a change of these executions.
+    /// disk may have lost that version. Defining it again restores it, so a change of the workflow counts as a change
+    /// of these executions.
     private var missingDefinitions: [Name: Name] = [:]
     var cache = ExecutionCache()
     /// The execution that was last updated in the cache, for `checkInvariants`.
@@ -103,7 +108,9 @@ package struct Workflows: Service {
                     + "node, send the Hypha-Clock of that response")
         }
         if let known = parsed["\(name)/\(version)"] { return (version, known) }
-        guard let value = try Self.versions[Name(version)].value(of: name, tx) else {
+        let copy = tx.documents.fields(of: DocumentKind.workflow.name(name), prefix: Self.versions.prefix + version)
+            .max { $0.stamp < $1.stamp }
+        guard let copy, let value = try Self.versions[Name(copy.name.dropping(bytes: 2))].value(of: name, tx) else {
             throw .notFound("version \(version.shown) of workflow \(name.shown) is not stored at this node")
         }
         return (version, try parsed.parse(value, as: "\(name)/\(version)", tx.meter))
@@ -156,25 +163,57 @@ package struct Workflows: Service {
             throw NodeError(
                 .limitReached, "the limit of \(Self.maximumWorkflows) workflows is reached; delete some")
         }
-        let isNew = current == nil || !known.contains { $0.name == "v/\(version)" }
+        let copies = known.filter { Self.version(storedIn: $0) == version }.sorted { $0.stamp < $1.stamp }
+        let isNew = current == nil || copies.isEmpty
+        let settledMs = tx.cluster.stability.settledMs
+        let unsettled = known.count { $0.stamp.milliseconds >= settledMs }
+        guard !copies.isEmpty || unsettled < Self.maximumUnsettledVersions else {
+            throw NodeError(
+                .limitReached,
+                "\(unsettled) versions of workflow \(name.shown) may not have reached all members yet; retry later, "
+                    + "or remove members that will not return")
+        }
         let isCurrent = current == version
         var changes = [Self.current.set(version)]
         if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
             changes.append(Self.definer.set(Author(tx.caller, tx)))
         }
-        if isNew { changes.append(Self.versions[Name(version)].set(workflow.definition.json)) }
-        // Executions stay with the version that they began with.
-        let used = index.versions
-        let unused = known.filter { $0.name != "v/\(version)" && !used.contains($0.name.dropping(bytes: 2)) }.sorted {
-            $0.stamp < $1.stamp
+        let copy = Self.versions[Name("\(version)/\(tx.newID().text)")]
+        if !isNew, let stored = copies.last {
+            // Versions are not cryptographic hashes, so a request must not replace the definition of a known one.
+            changes.append(.set(field: copy.name, value: stored.value))
+        } else {
+            changes.append(copy.set(workflow.definition.json))
         }
-        changes += unused.prefix(max(0, known.count + 1 - Self.maximumVersions)).map { .unset(field: $0.name) }
+        let excess = max(0, known.count - copies.count + 1 - Self.maximumVersions)
+        let unused = unusedVersions(among: known, settledMs: settledMs).filter { Self.version(storedIn: $0) != version }
+        for field in copies + Array(unused.prefix(min(excess, Self.maximumUnsettledVersions))) {
+            changes.append(.unset(field: field.name))
+        }
         let stamp = try tx.putOrCreate(document, changes)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
             Defined(
                 name: name, version: version,
                 message: "Workflow \(isNew ? "created" : isCurrent ? "unchanged" : "reverted")"))
+    }
+
+    private static func version(storedIn field: DocumentMap.Field) -> String {
+        String(field.name.dropping(bytes: 2).prefix { $0 != "/" })
+    }
+
+    /// The stored versions that no execution at any member uses or can start to use, oldest first.
+    ///
+    /// Executions start with the current version of their node. Once a later definition is causally stable, no member
+    /// has the earlier one as its current version, and this node has all executions that started with it.
+    private func unusedVersions(among known: [DocumentMap.Field], settledMs: UInt64) -> [DocumentMap.Field] {
+        // The index is incomplete until the executions have been read.
+        guard documents.isIdle, let settled = known.map(\.stamp).filter({ $0.milliseconds < settledMs }).max() else {
+            return []
+        }
+        let used = index.versions
+        let unused = known.filter { $0.stamp < settled && !used.contains(Self.version(storedIn: $0)) }
+        return unused.sorted { $0.stamp < $1.stamp }
     }
 
     private static func hasCapacityForWorkflow(_ tx: borrowing Transaction) -> Bool {
@@ -202,7 +241,7 @@ package struct Workflows: Service {
         }
         let used = index.versions
         let isUsed = tx.documents.fields(of: document, prefix: Self.versions.prefix).contains {
-            used.contains($0.name.dropping(bytes: 2))
+            used.contains(Self.version(storedIn: $0))
         }
         // After a restart, the index is incomplete until the executions have been read.
         if !isUsed, documents.isIdle, Self.coordinates(document, tx) {
