@@ -116,6 +116,20 @@ def test_a_nack_causes_redelivery_and_the_last_attempt_a_dead_letter(three):
         consumer.ack(other)
 
 
+def test_an_event_that_reuses_an_id_gets_its_own_dead_letter(three):
+    on, group, reused = topic(), name(), str(uuid.uuid4())
+    with EventStream(three[0], {"topic": f"hypha.dead_letters.{group}"}) as stream, \
+            Consumer(three[0], group, {"topic": on}, max_attempts=1) as consumer:
+        stream.read()
+        for number in (1, 2):
+            sent = three[0].emit(bus(on, id=reused, data={"n": number}))
+            assert consumer.next("event")["data"] == sent
+            consumer.send({"type": "nack", "group": group, "id": reused})
+            assert stream.event()["data"]["event"] == sent, number
+            # A purge frees the id before the deduplication window ends.
+            assert three[0].post("/api/purges", {"topic": on}).ok
+
+
 def test_a_missed_deadline_reassigns_the_event(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}, ack_deadline_ms=300, max_attempts=50) as sleeper:

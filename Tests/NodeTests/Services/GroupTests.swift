@@ -269,7 +269,9 @@ struct GroupTests {
         it.silent = [1]
         it.post(1, at: 0)
         // The test writes the letter that a node on the other side of a partition would have written.
-        let seed = Array("g\0\(id(1))".utf8)
+        let event = it.world.send(0, .get("/api/events/\(id(1))")).object
+        let stamp = try #require(event["stamp"] as? String)
+        let seed = Array("g\0\(id(1))\0\(stamp)".utf8)
         let letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
         let topic = isLetter ? "hypha.dead_letters.g" : "other"
         let letter =

@@ -15,15 +15,16 @@ extension Queues {
         else { return decide(name, .void(key), &tx) }
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
         let topic = options.deadLetterTopic.canonical
-        let seed = Array("\(name)\0\(id.text)".utf8)
-        // The id is deterministic, so if two nodes publish this dead letter, the copies are deduplicated.
+        // The id is deterministic, so if two nodes publish this dead letter, the copies are deduplicated. It includes
+        // the stamp, because a later event may reuse the id of this one.
+        let seed = Array("\(name)\0\(id.text)\0\(failed.stamp)".utf8)
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
         var isDone = Self.isDeadLetter(failed, on: nil, tx)
         if !isDone, let known = tx.events.position(of: letterID) {
             // An event with the dead letter's id exists. Either another node published the letter first, or a client
             // used that id for its own event, in which case the letter needs a new id. If this node cannot tell, it
             // writes a copy under the same id, which consumers can recognize.
-            let isLetter = Self.isLetter(at: known, for: id, stamp: failed.stamp, on: topic, tx)
+            let isLetter = Self.isLetter(at: known, for: id, on: topic, tx)
             isDone = isLetter == true
             if isLetter == false { letterID = tx.newID() }
         }
@@ -59,16 +60,12 @@ extension Queues {
         decide(name, .void(key), &tx)
     }
 
-    /// Whether the event at a position is the dead letter of the failed event with this id and stamp. Nil if this node
-    /// knows nothing but its id.
+    /// Whether the event at a position is the dead letter of the failed event with this id. Nil if this node knows
+    /// nothing but its id.
     private static func isLetter(
-        at position: Int, for id: UUID, stamp: HybridTimestamp, on topic: [UInt8], _ tx: borrowing Transaction
+        at position: Int, for id: UUID, on topic: [UInt8], _ tx: borrowing Transaction
     ) -> Bool? {
         if tx.events.holds(position) { return isDeadLetter(FoundEvent(at: position, tx.events), on: topic, tx) }
-        // A letter from before the event's oldest copy belongs to an earlier event with the same id.
-        var oldest = stamp
-        if let canonical = tx.events.position(of: id) { oldest = tx.events.stamp(at: canonical) }
-        if tx.events.stamp(at: position) < oldest { return false }
         let correlation = Array(id.text.utf8)
         return tx.events.index.matches(position, topic: topic.span.bytes, correlation: correlation.span.bytes)
     }
