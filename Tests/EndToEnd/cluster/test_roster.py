@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import threading
 
 import pytest
 
@@ -376,7 +377,7 @@ def test_a_forced_eviction_does_not_lock_out_the_majority(world, key):
 
 
 def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(world, key):
-    a, b, c = nodes = world.launch("a b c", "--key-file", key)
+    a, b, c = nodes = world.launch("a b c", "--key-file", key, "--ack-timeout", "1s")
     token = hypha("key", "show", "--token", "--key-file", key).split()[0]
     operator = {"Authorization": f"Bearer {token}"}
     twin = operator | {"Hypha-Tenant": "twin"}
@@ -385,7 +386,7 @@ def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(
         assert node.request("PUT", "/api/access/tenants/twin", headers=operator).status_code == 201
         poll(lambda: node.request("PUT", f"/api/context/global/{node.name}", json={"value": 1}, headers=twin).ok, 20,
              "the tenant is served")
-    assert a.post("/api/events?ack=majority", bus("jobs"), headers=twin).status_code == 409
+    assert a.post("/api/events?ack=majority", bus("jobs"), headers=twin).status_code == 504
 
     world.heal()
     settle(nodes)
@@ -418,6 +419,16 @@ def create_tenant(node, key: str) -> dict[str, str]:
 
 def tenant_roles(node, headers) -> list[str]:
     return [member["roster"] for member in node.get("/api/cluster", headers=headers).json()["members"]]
+
+
+def test_a_write_in_a_new_tenant_waits_for_the_members_that_do_not_serve_it_yet(world, key):
+    a, b, c = world.launch("a b c", "--key-file", key, "--ack-timeout", "15s")
+    world.cut([a], [b, c])
+    acme = create_tenant(a, key)
+    assert a.post("/api/events?ack=4", bus("jobs"), headers=acme).status_code == 409
+    threading.Timer(0.5, world.heal).start()
+    reply = a.post("/api/events?ack=majority", bus("jobs"), headers=acme)
+    assert reply.status_code == 201, reply.text
 
 
 def test_new_nodes_give_a_minority_no_majority_in_its_new_tenant(world, key):

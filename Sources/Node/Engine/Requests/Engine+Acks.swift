@@ -108,7 +108,11 @@ extension Engine {
         case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: size / 2 + 1)
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)
         }
-        let known = goal.countsDisks ? members.count(where: \.isDurable) : members.count
+        // Every host runs a core of the tenant, so the write can wait for the cores that this one has not met yet.
+        let hosts: [Member] = settings.hosts?.roster.members ?? []
+        let all = max(members.count, hosts.count)
+        let durable = max(members.count(where: \.isDurable), hosts.count(where: \.isDurable))
+        let known = goal.countsDisks ? durable : all
         guard goal.needed <= known else {
             try checkWritable()
             counters.ackRefused += 1
@@ -118,7 +122,7 @@ extension Engine {
                     "this node is not a voter yet, reaches no member, and knows too few nodes for ack=\(level); "
                         + "nothing was written: retry later or at another node")
             }
-            throw .conflict(unreachable(goal, known: known, of: members.count, size: size))
+            throw .conflict(unreachable(goal, known: known, of: all, size: size))
         }
         return goal
     }
