@@ -117,11 +117,11 @@ extension Cluster {
         schedule(into: &effects)
     }
 
-    /// Declares that this node has an archive, and the last entry of each log that is neither there nor in the log.
-    package mutating func noteMissingHistory(through ends: VersionVector) {
+    /// Declares that this node has an archive, and which entries are neither there nor in the log.
+    package mutating func noteMissingHistory(_ missing: EntrySet) {
         replication.log.skipped.hasArchive = true
-        guard ends != replication.log.skipped.through else { return }
-        replication.log.skipped.through = ends
+        guard missing != replication.log.skipped.entries else { return }
+        replication.log.skipped.entries = missing
         replication.isReportDue = true
         replication.reportCount &+= 1
     }

@@ -144,7 +144,7 @@ extension Replication {
             let hasNoEntries =
                 other.floor > tip.sequence && !unserved.contains(replica) || log.hasRead(replica, tip.sequence)
             if log.knownSlot(of: replica) == nil, hasNoEntries, joined.sequence == log.retirements.last(of: replica) {
-                if !log.hasRead(replica, tip.sequence) { log.skipped.through.advance(replica, to: tip.sequence) }
+                if !log.hasRead(replica, tip.sequence) { log.skipped.entries.insert(replica, 1...tip.sequence) }
                 log.ended[replica] = joined
                 continue
             }

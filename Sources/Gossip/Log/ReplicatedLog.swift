@@ -429,7 +429,7 @@ import CRDT
         guard logs[slot].head < floor else { return }
         if logs[slot].head < floor - 1 {
             let replica = logs[slot].replica
-            skipped.through.advance(replica, to: floor - 1)
+            skipped.entries.insert(replica, 1...floor - 1)
         }
         let hash = logs[slot].hash == RunningHash.forked ? RunningHash.forked : hash
         for sequence in logs[slot].positions.start..<logs[slot].positions.end {

@@ -3,10 +3,10 @@ import CRDT
 /// The entries that a node's version vector covers, but that the node may never have received, because a snapshot made
 /// its logs skip them. Their effects are in its state, but it has no copy of their events.
 ///
-/// The encoding is one byte for `hasArchive`, a varint count, and for each log its id and a varint sequence number.
+/// The encoding is one byte for `hasArchive`, followed by the `EntrySet`.
 package struct SkippedEntries: Equatable, Sendable {
-    /// The last such entry of each log, including logs that have ended. All earlier entries count as skipped too.
-    package internal(set) var through = VersionVector()
+    /// Includes logs that have ended. A skip adds all earlier entries of its log too.
+    package internal(set) var entries = EntrySet()
     /// Whether the node has an archive. If so, an entry stops being skipped once the archive has it.
     package internal(set) var hasArchive = false
 
@@ -14,21 +14,11 @@ package struct SkippedEntries: Equatable, Sendable {
 
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         hasArchive = try cursor.u8(bytes) & 1 == 1
-        // There can be more logs than a decoded `VersionVector` may have.
-        var ends: [ReplicaID: UInt64] = [:]
-        for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
-            let (log, sequence) = (try cursor.replica(bytes), try cursor.varint(bytes))
-            ends[log] = sequence
-        }
-        through = VersionVector(ends)
+        entries = try EntrySet(&cursor, bytes)
     }
 
     func encode(into out: inout [UInt8]) {
         out.append(hasArchive ? 1 : 0)
-        out.append(varint: UInt64(through.entries.count))
-        for entry in through.entries {
-            out.append(replica: entry.replica)
-            out.append(varint: entry.sequence)
-        }
+        entries.encode(into: &out)
     }
 }

@@ -230,7 +230,7 @@ package struct Hello: Sendable {
         members = greeting.members
         head = log.head(of: log.mine)
         vector = log.vector
-        hasSkipped = !log.skipped.through.entries.isEmpty
+        hasSkipped = !log.skipped.entries.isEmpty
         for entry in vector.entries {
             hashes.append(log.knownSlot(of: entry.replica).map { log.hash(of: $0) } ?? 0)
         }

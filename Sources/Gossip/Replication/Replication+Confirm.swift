@@ -106,8 +106,8 @@ extension Replication {
 
     /// Sends the skipped entries to a peer, if they have changed since it last got them.
     mutating func reportSkipped(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard links[i].reportedSkipped != log.skipped.through else { return }
-        links[i].reportedSkipped = log.skipped.through
+        guard links[i].reportedSkipped != log.skipped.entries else { return }
+        links[i].reportedSkipped = log.skipped.entries
         let start = Frame.begin(.skipped, into: &out)
         log.skipped.encode(into: &out)
         finish(start, i, into: &effects, &out)

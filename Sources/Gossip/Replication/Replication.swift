@@ -98,7 +98,7 @@ package struct Replication: Sendable {
         /// The vector that this node last reported to the peer.
         var reported: VersionVector
         /// The skipped entries that this node last reported to the peer; nil if its hello has announced a report.
-        var reportedSkipped: VersionVector?
+        var reportedSkipped: EntrySet?
         /// Bytes that the transport has not sent yet.
         var unsentBytes = 0
         var phase = LinkPhase.streaming
@@ -133,7 +133,7 @@ package struct Replication: Sendable {
             pushed = sent.head
             reported = sent.vector
             confirmed = Confirmed(vector: hello.vector, skipped: hello.hasSkipped ? nil : SkippedEntries())
-            reportedSkipped = sent.hasSkipped ? nil : VersionVector()
+            reportedSkipped = sent.hasSkipped ? nil : EntrySet()
         }
 
         /// Whether nothing is pending for this link. Checked for every link at every input, so it must not copy large

@@ -129,7 +129,7 @@ package struct Engine: ~Copyable, Sendable {
         if !allows(.delete) { cluster.suspendExpiry() }
         if settings.isDurable, settings.archiveBytes > 0 { history.archive = ArchiveClient() }
         index.hasArchive = history.archive != nil
-        if index.hasArchive { cluster.noteMissingHistory(through: VersionVector()) }
+        if index.hasArchive { cluster.noteMissingHistory(EntrySet()) }
     }
 
     /// This node's member id. Its first log has the same id; later logs have their own (`cluster.log.me`).

@@ -340,6 +340,28 @@ def test_damage_without_a_peer_is_a_gap_and_spares_the_other_blocks(make_cluster
     assert_exports(exported.stdout.splitlines(), left)
 
 
+def test_a_permanent_gap_affects_only_the_ack_level_of_its_own_events(make_cluster):
+    cluster = make_cluster(2, durable=True, extra=(*SMALL_LOG, "--ack-timeout", "1s"))
+    peer, node = cluster
+    peer.command += ["--history-bytes", "0"]
+    cluster.start()
+    sent = publish(peer, "orders", 2_000, copies=2)
+    wait_for_eviction(peer, node)
+    node.end()
+    [victim] = segments_with(node.data, sent[100])
+    flip(victim, victim.read_bytes().index(sent[100].encode()), 0)
+    node.start()
+    poll(lambda: not exists(node, f"/api/events/{sent[100]}"), PATIENCE_S, "the damaged event is gone")
+    poll(lambda: node.metric("hypha_archive_missing_entries") > 0, PATIENCE_S, "the node knows of the gap")
+
+    def retry(id: str) -> int:
+        event = {"id": id, "topic": "orders", "type": "note", "source": "ada", "data": "x" * 4_000}
+        return peer.post("/api/events?ack=majority", event).status_code
+
+    poll(lambda: retry(sent[100]) == 504, 20, "the node does not count for the lost event")
+    assert [retry(sent[200]), retry(sent[0])] == [200, 200]
+
+
 def test_a_check_warns_of_a_missing_segment(make_cluster):
     node = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0]
     # The write-ahead log must have dropped the oldest entries too.

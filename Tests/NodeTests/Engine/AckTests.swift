@@ -122,13 +122,12 @@ struct AckTests {
         world.link(0, 1)
         world.run(milliseconds: 1_500)
         #expect(world.write(0, as: 8, "mem:2", event(1))?.ack == "mem:2", "neither node would still have it")
-        // Node 1 now reports as if it had an archive that lacks the event, and then as if it had copied it.
-        var missing = VersionVector()
-        missing.advance(world.nodes[0].engine.cluster.log.me, to: 2)
-        world.tamper(1) { $0.engine.cluster.noteMissingHistory(through: missing) }
+        // Node 1 now reports as if it had an archive that lacks the event, and then as if it lacked only later ones.
+        let log = world.nodes[0].engine.cluster.log.me
+        world.tamper(1) { $0.engine.cluster.noteMissingHistory(EntrySet([(log, 1, 60)])) }
         world.run(milliseconds: 2_100)
         #expect(world.write(0, as: 9, "mem:2", event(1)) == nil)
-        world.tamper(1) { $0.engine.cluster.noteMissingHistory(through: VersionVector()) }
+        world.tamper(1) { $0.engine.cluster.noteMissingHistory(EntrySet([(log, 50, 60)])) }
         world.run(milliseconds: 2_100)
         #expect(world.responses(0, to: 9).map(\.status) == [200])
     }

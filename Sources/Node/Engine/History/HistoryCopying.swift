@@ -132,7 +132,7 @@ extension Engine {
             history.archive?.storedThrough ?? 0 >= cluster.log.unorderedEnd
         else { return }
         let missing = missingHistory
-        cluster.noteMissingHistory(through: missing.ends)
+        cluster.noteMissingHistory(missing)
         copying.missing = missing.count
         copying.wanted = missing
         copying.isComplete = missing.isEmpty || !awaitsHistory(besides: copying.exhausted)

@@ -329,8 +329,8 @@ extension Engine {
         private func readers(of replica: ReplicaID, in cluster: Cluster) -> LogHeads {
             let heads = cluster.replication.heads(of: replica).filter { expected.contains($0.reader.peer) }
                 .sorted { $0.head > $1.head }
-            var skipped = cluster.log.skipped.through[replica]
-            for (reader, _) in heads { skipped = max(skipped, reader.skipped.through[replica]) }
+            var skipped = cluster.log.skipped.entries.end(of: replica)
+            for (reader, _) in heads { skipped = max(skipped, reader.skipped.entries.end(of: replica)) }
             return LogHeads(
                 disks: heads.filter(\.reader.isDurable).map(\.head), all: heads.map(\.head), skipped: skipped)
         }

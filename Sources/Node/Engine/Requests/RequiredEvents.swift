@@ -4,12 +4,12 @@ import Gossip
 /// The events that a node must have received to count as a copy of a write. Its version vector does not show that,
 /// because a snapshot includes the effects of evicted entries, but not their events.
 struct RequiredEvents: Sendable {
-    /// The oldest stored event of one log that a request has posted again.
+    /// The stored events of one log that a request has posted again, from the oldest to the newest.
     struct Repeat: Sendable {
         let log: ReplicaID
-        var sequence: UInt64
-        /// Whether this node's log has evicted the event. Only an archive can then still obtain it, and a node without
-        /// one is not expected to keep it.
+        var sequences: ClosedRange<UInt64>
+        /// Whether this node's log has evicted the events. Only an archive can then still obtain them, and a node
+        /// without one is not expected to keep them.
         let isEvicted: Bool
     }
 
@@ -19,8 +19,9 @@ struct RequiredEvents: Sendable {
 
     /// Whether a node that has applied `entries` may lack one of the events.
     func isAffected(by skipped: SkippedEntries, _ entries: VersionVector) -> Bool {
-        if isNew, entries.entries.contains(where: { $0.sequence <= skipped.through[$0.replica] }) { return true }
-        return repeats.contains { $0.sequence <= skipped.through[$0.log] && (skipped.hasArchive || !$0.isEvicted) }
+        let missing = skipped.entries
+        if isNew, entries.entries.contains(where: { $0.sequence <= missing.end(of: $0.replica) }) { return true }
+        return repeats.contains { missing.overlaps($0.log, $0.sequences) && (skipped.hasArchive || !$0.isEvicted) }
     }
 }
 
@@ -30,8 +31,10 @@ extension Engine {
         var isEvicted = true
         if let slot = cluster.log.knownSlot(of: log) { isEvicted = sequence < cluster.log.floor(of: slot) }
         guard let at = acks.repeats.firstIndex(where: { $0.log == log && $0.isEvicted == isEvicted }) else {
-            return acks.repeats.append(RequiredEvents.Repeat(log: log, sequence: sequence, isEvicted: isEvicted))
+            let first = RequiredEvents.Repeat(log: log, sequences: sequence...sequence, isEvicted: isEvicted)
+            return acks.repeats.append(first)
         }
-        if sequence < acks.repeats[at].sequence { acks.repeats[at].sequence = sequence }
+        let known = acks.repeats[at].sequences
+        acks.repeats[at].sequences = min(known.lowerBound, sequence)...max(known.upperBound, sequence)
     }
 }

@@ -1,4 +1,5 @@
 import CLISupport
+import CRDT
 import Commands
 import Engine
 import Glibc

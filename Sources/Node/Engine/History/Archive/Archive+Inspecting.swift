@@ -1,3 +1,5 @@
+import CRDT
+
 extension ArchiveFiles {
     /// The numbers of all segments.
     package mutating func numbers() throws(StoreError) -> Set<UInt64> { Set(try list().map { $0.number }) }

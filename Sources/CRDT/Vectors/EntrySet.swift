@@ -1,5 +1,3 @@
-import CRDT
-
 /// A set of log entries, as ranges of sequence numbers by log.
 package struct EntrySet: Hashable, Sendable {
     /// Each log's ranges are ascending, and neither overlap nor touch.
@@ -30,15 +28,18 @@ package struct EntrySet: Hashable, Sendable {
     }
 
     /// The last entry of each log.
-    var ends: VersionVector { VersionVector(ranges.mapValues { $0[$0.count - 1].upperBound }) }
+    package var ends: VersionVector { VersionVector(ranges.mapValues { $0[$0.count - 1].upperBound }) }
+
+    /// The last entry of a log, or 0.
+    package func end(of log: ReplicaID) -> UInt64 { ranges[log]?.last?.upperBound ?? 0 }
 
     package func contains(_ log: ReplicaID, _ sequence: UInt64) -> Bool { overlaps(log, sequence...sequence) }
 
-    func intersects(_ other: EntrySet) -> Bool {
+    package func intersects(_ other: EntrySet) -> Bool {
         ranges.contains { log, ranges in ranges.contains { other.overlaps(log, $0) } }
     }
 
-    private func overlaps(_ log: ReplicaID, _ range: ClosedRange<UInt64>) -> Bool {
+    package func overlaps(_ log: ReplicaID, _ range: ClosedRange<UInt64>) -> Bool {
         guard let list = ranges[log] else { return false }
         let at = list.partitionPoint { $0.upperBound >= range.lowerBound }
         return at < list.count && list[at].lowerBound <= range.upperBound
