@@ -125,6 +125,12 @@ extension NodeCore {
         static let fields: [JSONField<Self>] = [.computed("cluster_id", \.id.description, .text)]
     }
 
+    private struct GivenUpDisk: JSONView {
+        let successor: String
+
+        static let fields: [JSONField<Self>] = [.computed("successor", \.successor, .text)]
+    }
+
     private static var memberRoutes: [Entry] {
         let list = route(.get, "/api/cluster", "List the members", label: "cluster", needs: [.read(.cluster, "status")])
         {
@@ -152,13 +158,16 @@ extension NodeCore {
                 majority, `force` and the name of a running replacement give up the disk that it has replaced.
                 """, label: "cluster", needs: [.manage("members")],
             statuses: [
+                200: "The earlier disk of `successor` is given up, and that node stays a member.",
+                204: "The member is removed.",
                 401: forOperator, 403: "The request is for a tenant.", 404: "There is no such member.",
                 409: "The member is alive, several dead members have this name, or this node reaches no majority.",
             ]
-        ) { (core, member: NamedMember, _, reaction) -> Response<NoContent> in
-            try core.engine.remove(member: member.name, force: member.isForced, &reaction)
+        ) { (core, member: NamedMember, _, reaction) -> Response<GivenUpDisk> in
+            let successor = try core.engine.remove(member: member.name, force: member.isForced, &reaction)
             try core.audit("member.removed", member.name, &reaction)
-            return .noContent()
+            guard let successor else { return .noContent() }
+            return .ok(GivenUpDisk(successor: successor))
         }
         return [list, found, remove]
     }

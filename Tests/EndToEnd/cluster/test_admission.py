@@ -8,6 +8,7 @@ from support import nats_wire
 from support.access import bearer, fetch
 from support.callers import paused
 from support.cluster import poll
+from support.commands import hypha, succeeded
 from support.durable import replica
 from support.history import PATIENCE_S, SMALL_LOG, create_group, publish, segments_with
 from support.readers import EventStream
@@ -192,7 +193,8 @@ def swap_disks(nodes, swapped) -> list:
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old disks", "empty disks"])
 def test_a_majority_that_is_replaced_at_once_votes_only_by_force(world, is_old):
-    c, a, b = nodes = world.launch("c a b")
+    c, a, b = nodes = world.launch("c a b", "--ack-timeout", "2s")
+    remedy = "hypha members remove NAME --force"
     disks = swap_disks(nodes, [a, b])
     for agent in "bob", "eve":
         call(a, "PUT", f"/api/agents/{agent}?ack=3", {})
@@ -208,9 +210,13 @@ def test_a_majority_that_is_replaced_at_once_votes_only_by_force(world, is_old):
     for node in nodes:
         poll(lambda: seats(node) == ["pending", "pending", "voter"], 20, "the successors wait")
         assert node.post("/api/tasks/pay/claim", {"agent_id": "eve"}).status_code == 503
+        poll(lambda: remedy in node.post("/api/tasks/pay/claim", {"agent_id": "eve"}).text, 20, "the 503 has the remedy")
+    late = c.request("PUT", f"{SETTINGS}?ack=majority", json={"value": 1})
+    assert late.status_code == 504 and remedy in late.json()["message"]
 
     assert c.request("DELETE", "/api/cluster/members/a").status_code == 409
-    call(c, "DELETE", "/api/cluster/members/a?force=true")
+    printed = succeeded(hypha("members", "remove", "a", "--force", "--node", c.url))
+    assert printed == "gave up the earlier disk of a; the running node stays a member\n"
     await_voters(nodes)
 
 

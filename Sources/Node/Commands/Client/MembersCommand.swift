@@ -67,8 +67,9 @@ struct MembersRemoveCommand: AsyncCommand {
 
     func execute() async throws {
         let path: Client.Path = "/api/cluster/members/\(member)"
-        try await settings.client().request(.delete, path.query(["force": isForced ? "true" : nil]))
-        printOutput("removed the member \(member)\n")
+        let result = try await settings.client().request(.delete, path.query(["force": isForced ? "true" : nil]))
+        guard let successor = result["successor"]?.plain else { return printOutput("removed the member \(member)\n") }
+        printOutput("gave up the earlier disk of \(printable(successor)); the running node stays a member\n")
     }
 }
 

@@ -414,10 +414,11 @@ extension Engine {
         let skews = cluster.skews.map { "; \($0)" }.joined()
         switch why {
         case .timeout:
+            let advice: String = goal.level == .majority && hasLostMajority ? "; \(Majority.lostAdvice)" : ""
             return
                 "written, but not acknowledged by ack=\(goal.level): \(reached) within \(settings.ackTimeoutMs) ms. "
                 + "The write is kept and will be replicated: do not send it again under another id. To keep "
-                + "waiting, send it again under the same id\(skews)"
+                + "waiting, send it again under the same id\(skews)\(advice)"
         case .leaving:
             return
                 "written, but not acknowledged by ack=\(goal.level): this node is leaving the cluster, and \(reached) "

@@ -34,8 +34,10 @@ extension Engine {
     }
 
     /// Removes a dead member from the roster, by its name or id. With `force` and without a majority, the name or id of
-    /// a running successor means the member that it has replaced.
-    package mutating func remove(member name: String, force: Bool, _ reaction: inout Reaction) throws(NodeError) {
+    /// a running successor means the member that it has replaced. Returns the name of that successor, which stays.
+    package mutating func remove(
+        member name: String, force: Bool, _ reaction: inout Reaction
+    ) throws(NodeError) -> String? {
         if let tenant = settings.tenant {
             throw .forbidden(
                 "the members of tenant \(tenant) are the cluster's; ask the cluster's operator to remove one")
@@ -45,7 +47,7 @@ extension Engine {
             cluster.giveUpPredecessors(of: successor, into: &clusterEffects, &reaction.bytes)
             flushCluster(RawSpan(), &reaction)
             reaction.log(.warning, "an operator has given up the earlier disk of \(successor.name)")
-            return
+            return successor.name
         }
         let named = others(named: name)
         guard name != settings.name || !named.isEmpty else {
@@ -64,8 +66,9 @@ extension Engine {
                     + gone.map(\.replica.description).joined(separator: ", "))
         }
         // Gossip cannot be taken back, so a removal that may be cancelled leaves the member table alone.
-        guard try !removeFromRoster(member, force: force, &reaction).isForced else { return }
+        guard try !removeFromRoster(member, force: force, &reaction).isForced else { return nil }
         receive(.remove(member.replica), RawSpan(), &reaction)
+        return nil
     }
 
     /// The running member with this name or id that waits for a vacant seat.

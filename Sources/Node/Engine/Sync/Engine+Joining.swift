@@ -168,11 +168,7 @@ extension Engine {
     private mutating func warnOfLostMajority(_ reaction: inout Reaction) {
         guard !joining.hasWarned, cluster.hasTableOfMember, cluster.roster.hasLostMajority else { return }
         joining.hasWarned = true
-        reaction.log(
-            .warning,
-            "most voters were replaced at once, so the cluster has no majority; their disks may have writes that no "
-                + "running node has; start those disks if they exist, then run `hypha members remove NAME --force` "
-                + "for each replaced node until all vote")
+        reaction.log(.warning, Majority.lostAdvice)
     }
 
     /// Renews the link to a peer that has received the state since its handshake, if no link leads to a member.

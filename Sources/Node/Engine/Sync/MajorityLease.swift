@@ -6,12 +6,21 @@ import JSON
 package struct Majority: Equatable, Sendable {
     package let reachable: Int
     package let needed: Int
+    /// Whether waiting cannot bring a majority back (`Roster.hasLostMajority`).
+    var isLost = false
+
+    /// The cause and the remedy of a lost majority, for errors and the log.
+    static let lostAdvice: String =
+        "most voters were replaced at once, so the cluster has no majority; their disks may have writes that no "
+        + "running node has; start those disks if they exist, then run `hypha members remove NAME --force` "
+        + "for each replaced node until all vote"
 
     package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }
 
     /// Throws 503 unless this node reaches a majority. `what` names the request in the error message.
     package func check(_ what: String) throws(NodeError) {
         guard reachable >= needed else {
+            if isLost { throw NodeError(.noMajority, "\(what) is strict: \(Self.lostAdvice)") }
             throw NodeError(
                 .noMajority,
                 "\(what) is strict: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
@@ -59,9 +68,21 @@ extension Engine {
     /// The quorum according to the failure detector. Suspect members do not count as reachable.
     var majority: Majority { majority { $0.state == .alive || $0.replica == settings.replica } }
 
+    /// Whether only an operator can restore a majority. A new node needs the table of a member to know that.
+    var hasLostMajority: Bool {
+        if let hosts = settings.hosts { return hosts.roster.hasLostMajority }
+        return (admission == .voter || cluster.hasTableOfMember) && cluster.roster.hasLostMajority
+    }
+
     /// Checks whether the members that satisfy `isReachable` form a majority, both of the roster's voters and of
     /// `--cluster-size`, and in a tenant also of the cluster. If they do not, the result has the counts of a check that failed.
     func majority(of isReachable: (Member) -> Bool) -> Majority {
+        var result = countVotes(of: isReachable)
+        if !result.isHere { result.isLost = hasLostMajority }
+        return result
+    }
+
+    private func countVotes(of isReachable: (Member) -> Bool) -> Majority {
         let roster = cluster.roster
         if let ofHosts = settings.hosts?.majority(of: roster.members.filter(isReachable)), !ofHosts.isHere {
             return ofHosts
