@@ -177,10 +177,16 @@ package struct AckWaits: Sendable {
                 reached.append((lanes[i].removeFirst(), found.count))
             }
             if isOrdered { continue }
+            // The order holds again from the first waiter that no node has skipped.
+            let hasLog = lanes[i].log != nil
             lanes[i].remove { waiter in
-                let found = nodes(waiter).count
-                guard found >= waiter.goal.needed else { return false }
-                reached.append((waiter, found))
+                guard !isOrdered else { return false }
+                let found = nodes(waiter)
+                guard found.count >= waiter.goal.needed else {
+                    isOrdered = hasLog && !found.maySkip
+                    return false
+                }
+                reached.append((waiter, found.count))
                 return true
             }
         }

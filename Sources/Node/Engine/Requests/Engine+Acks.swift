@@ -231,21 +231,21 @@ extension Engine {
                 confirm(waiter, waiter.goal.reached(nodes), &reaction)
             }
         }
-        for waiter in acks.takeLate(reaction.now) {
-            counters.ackTimeouts += 1
-            counters.ackWait.observe(from: waiter.since, to: reaction.now)
-            release(waiter, .timeout, &reaction)
-        }
+        timeOut(acks.takeLate(reaction.now), .timeout, &reaction)
         if let block = cluster.log.overdueBlock,
             cluster.log.heldBytes - cluster.log.retention.bytes > Self.maximumLogExcessBytes
         {
-            for waiter in acks.takeWaiters(in: block) {
-                counters.ackTimeouts += 1
-                counters.ackWait.observe(from: waiter.since, to: reaction.now)
-                release(waiter, .logFull, &reaction)
-            }
+            timeOut(acks.takeWaiters(in: block), .logFull, &reaction)
         }
         stopRequestingIfIdle()
+    }
+
+    private mutating func timeOut(_ waiters: [AckWaits.Waiter], _ why: AckRelease, _ reaction: inout Reaction) {
+        for waiter in waiters {
+            counters.ackTimeouts += 1
+            counters.ackWait.observe(from: waiter.since, to: reaction.now)
+            release(waiter, why, &reaction)
+        }
     }
 
     /// Responds to all waiting writes with the level reached so far.
