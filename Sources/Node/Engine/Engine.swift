@@ -157,6 +157,7 @@ package struct Engine: ~Copyable, Sendable {
         currentRequest.checkInvariants()
         cluster.checkInvariants()
         transfers.checkInvariants()
+        history.archive?.checkInvariants()
         sessions.checkInvariants()
     }
 

@@ -67,6 +67,11 @@ struct ArchiveClient: Sendable {
     var acceptsReads: Bool { jobs.count < Self.maximumReads }
 
     var wake: Instant? { .earliest(.earliest(storeDue, maintenanceDue), copying.due) }
+
+    func checkInvariants() {
+        let storeJobs = jobs.values.count { if case .storeCopy = $0 { true } else { false } }
+        copying.checkInvariants(storeJobs: storeJobs)
+    }
 }
 
 extension WaitKey {
@@ -204,7 +209,8 @@ extension Engine {
             var pauseMs = ArchiveClient.maintenanceMs
             if case .maintained(hasMore: true) = result.outcome { pauseMs = 1 }
             history.archive?.maintenanceDue = reaction.now.advanced(milliseconds: pauseMs)
-        case .storeCopy(let entries): storedCopy(failure == nil ? entries : nil, now: reaction.now)
+        case .storeCopy(let entries):
+            history.archive?.copying.stored(failure == nil ? entries : nil, now: reaction.now)
         case .search(let query, let version): answer(query, result.outcome, rulesVersion: version, now: reaction.now)
         case .backgroundSearch(let ticket): finishSearch(ticket, result.outcome.page, &reaction)
         case .peerSearch(let query, let peer, let ticket):

@@ -1,0 +1,155 @@
+import CRDT
+import Gossip
+import JSON
+
+/// Drives `HistoryCopying`, and responds to the requests of peers that copy.
+extension Engine {
+    /// The entries that the log cannot serve and the archive has never had.
+    var missingHistory: EntrySet {
+        EntrySet(cluster.log.gaps(behind: VersionVector())).subtracting(
+            history.archive?.contents?.covered ?? EntrySet())
+    }
+
+    /// Whether a reachable peer may have archived history that this node lacks. A snapshot counts, because it leaves
+    /// out the archive. A member that is down does not: this node then serves as it would in a partition.
+    var isBehindArchives: Bool {
+        guard let copying = history.archive?.copying else { return false }
+        if transfers.merge != nil || transfers.incoming != nil && cluster.replication.isBehindPeer { return true }
+        // After a partition, all nodes may copy from each other. A load balancer needs one healthy node, and an operator
+        // one unhealthy node. So a node leaves the report to a peer with a greater id while it supplies that peer.
+        return copying.suppliedAt == nil && hasSource(for: copying.wanted ?? missingHistory, copying)
+    }
+
+    /// Whether a reachable member with a disk has not denied that it has some of these entries.
+    private func hasSource(for entries: EntrySet, _ copying: HistoryCopying) -> Bool {
+        guard !entries.isEmpty else { return false }
+        // In a full mesh, a link that has closed opens again while its peer is present.
+        let earlier: [ReplicaID] = cluster.mesh.isFull ? Array(copying.unavailable.keys) : []
+        return (cluster.mesh.linkedPeers + earlier).contains { peer in
+            guard let member = cluster.membership.member(peer), member.isPresent, member.isDurable,
+                member.admission.hasState
+            else { return false }
+            return !entries.subtracting(copying.unavailable[peer] ?? EntrySet()).isEmpty
+        }
+    }
+
+    /// Begins a round for a new link. A new member, or a new neighbour in a large cluster, is presumed to lack the
+    /// entries that other peers lack, until it sends some. Otherwise it would make its peers unhealthy for a moment.
+    mutating func restartCopying(linkedTo peer: ReplicaID) {
+        guard var copying = history.archive?.copying else { return }
+        copying.restart()
+        let isNew = !cluster.mesh.isFull || cluster.membership.member(peer)?.admission.isComplete != true
+        if isNew, copying.unavailable[peer] == nil, !copying.unavailable.isEmpty {
+            var denied = EntrySet()
+            for entries in copying.unavailable.values { denied.formUnion(entries) }
+            copying.unavailable[peer] = denied
+        }
+        copying.unavailable = copying.unavailable.filter { cluster.membership.member($0.key) != nil }
+        history.archive?.copying = copying
+    }
+
+    /// Requests the next page, or ends the round.
+    mutating func advanceCopying(_ reaction: inout Reaction) {
+        guard var copying = history.archive?.copying else { return }
+        defer {
+            if copying.takeAnnouncement() { notifications.occurrences.append(.historyCopied) }
+            history.archive?.copying = copying
+        }
+        let now = reaction.now
+        copying.beginStep(now: now)
+        guard allows(.read), history.archive?.contents?.needsRepair == false,
+            history.archive?.storedThrough ?? 0 >= cluster.log.unorderedEnd
+        else { return }
+        let missing = missingHistory
+        cluster.noteMissingHistory(missing)
+        guard !missing.isEmpty else { return copying.finish() }
+        let awaitsMember = awaitsHistory(besides: copying.round.exhausted)
+        copying.noteMissing(missing, awaitsMember: awaitsMember)
+        let durable = cluster.mesh.linkedPeers.filter { cluster.membership.member($0)?.isDurable == true }
+        if let peer = copying.request(missing, fromOneOf: durable, now: now) {
+            return sendHistory(.request, copying.lastRequest, missing, to: peer, &reaction)
+        }
+        guard now >= settledAt else { return }
+        if copying.isActive {
+            reaction.log(
+                .warning, "the history on the disk lacks \(missing.count) old entries, and no linked peer has them")
+        }
+        // The node is unhealthy until every peer has responded, so it tries again soon. A new node cannot vote until it
+        // is done, so it does not slow down.
+        let retriesSoon = hasSource(for: missing, copying)
+        copying.endRound(retriesSoon: retriesSoon, backsOff: admission.isComplete, now: now)
+    }
+
+    private mutating func sendHistory(
+        _ kind: HistoryCopying.Kind, _ request: UInt64, _ entries: EntrySet = EntrySet(),
+        dropped: EntrySet = EntrySet(), events: [UInt8] = [],
+        to peer: ReplicaID, _ reaction: inout Reaction
+    ) {
+        _ = cluster.send(HistoryCopying.frame, to: peer, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
+            out in
+            out.append(kind.rawValue)
+            out.append(varint: request)
+            entries.encode(into: &out)
+            dropped.encode(into: &out)
+            out += events
+        }
+    }
+
+    mutating func receiveHistory(_ bytes: RawSpan, from peer: ReplicaID, _ reaction: inout Reaction) throws(DecodeError)
+    {
+        var cursor = ByteCursor(bytes)
+        guard let kind = HistoryCopying.Kind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
+        let (request, entries) = (try cursor.varint(bytes), try EntrySet(&cursor, bytes))
+        let dropped = try EntrySet(&cursor, bytes)
+        guard kind != .request else {
+            guard history.archive?.acceptsReads == true else {
+                return sendHistory(history.archive == nil ? .lastPage : .busy, request, to: peer, &reaction)
+            }
+            archiveEarly(entries)
+            submit(.copy(entries), for: .copy(for: peer, request: request), &reaction)
+            return
+        }
+        guard var copying = history.archive?.copying, request <= copying.lastRequest else { return }
+        defer { history.archive?.copying = copying }
+        guard kind != .busy else { return copying.receiveBusy(from: peer, request: request, now: reaction.now) }
+        // Another peer may still have the dropped entries. But a group needs its spilled ones accounted for, in order to pass them.
+        let spilled = dropped.intersection(spilledEntries)
+        var offered = entries
+        offered.formUnion(spilled)
+        let new = offered.intersection(missingHistory)
+        guard copying.receivePage(new, isLast: kind == .lastPage, from: peer, request: request, now: reaction.now)
+        else { return }
+        submit(
+            .store(new, dropped: spilled, events: bytes.extracting(cursor.offset..<cursor.end).array),
+            for: .storeCopy(entries: new.count), &reaction)
+    }
+
+    /// Has the archive store those of the entries that are only in memory. A peer lacks such entries if its snapshot came from
+    /// a node without an archive, which had evicted them sooner than this one.
+    private mutating func archiveEarly(_ entries: EntrySet) {
+        guard let archive = history.archive else { return }
+        let log = cluster.log
+        let positions = entries.subtracting(archive.contents?.covered ?? EntrySet()).list.compactMap { range -> Int? in
+            let last = min(range.to, log.head(of: range.replica))
+            guard last >= range.from, let slot = log.knownSlot(of: range.replica) else { return nil }
+            return log.position(slot: slot, sequence: last)
+        }
+        guard let last = positions.max() else { return }
+        history.archive?.requestedThrough = max(archive.requestedThrough, last + 1)
+    }
+
+    mutating func sendCopy(
+        _ outcome: ArchiveResult.Outcome, to peer: ReplicaID, request: UInt64, _ reaction: inout Reaction
+    ) {
+        guard case .copied(let entries, let dropped, let events, let hasMore) = outcome else {
+            return sendHistory(.busy, request, to: peer, &reaction)
+        }
+        let awaitsStore = history.archive.map { $0.requestedThrough > $0.storedThrough } ?? false
+        guard !awaitsStore || !entries.isEmpty else { return sendHistory(.busy, request, to: peer, &reaction) }
+        let kind: HistoryCopying.Kind = hasMore || awaitsStore ? .page : .lastPage
+        if peer > cluster.membership.me.replica {
+            history.archive?.copying.suppliedAt = kind == .page ? reaction.now : nil
+        }
+        sendHistory(kind, request, entries, dropped: dropped, events: events, to: peer, &reaction)
+    }
+}
