@@ -119,4 +119,16 @@ extension ReplicatedLog {
         }
         return gaps.sorted { ($0.replica, $0.from) < ($1.replica, $1.from) }
     }
+
+    /// The last entry of each log that this node has applied and cannot send. A peer that lacks one needs a snapshot.
+    /// As in a version vector, an ended log is omitted if the other entries imply it.
+    var evicted: VersionVector {
+        var ends: [ReplicaID: UInt64] = [:]
+        for gap in gaps(behind: VersionVector()) { ends[gap.replica] = max(ends[gap.replica] ?? 0, gap.to) }
+        // `shortened` would take quadratic time here, because nearly all ended logs are omitted.
+        return VersionVector(
+            ends.filter { replica, end in
+                !retirements[replica].contains { $0.last >= end && ends[$0.by.replica] ?? 0 >= $0.by.sequence }
+            })
+    }
 }

@@ -145,6 +145,8 @@ package struct Hello: Sendable {
     package var hashes: [UInt64] = []
     /// Whether `vector` covers entries that the sender has skipped. A `skipped` frame then follows.
     var hasSkipped = false
+    /// The sender's `ReplicatedLog.evicted`. It is encoded, and announced by a flag, only if it is not empty.
+    var evicted = VersionVector()
 
     package var protocols: Versions {
         get { member.protocols }
@@ -162,7 +164,8 @@ package struct Hello: Sendable {
         out.append(littleEndian: member.nonce)
         out.append(littleEndian: cookie)
         let skippedFlag: UInt8 = hasSkipped ? 4 : 0
-        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | skippedFlag)
+        let evictedFlag: UInt8 = evicted.entries.isEmpty ? 0 : 8
+        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | skippedFlag | evictedFlag)
         out.append(member.admission.byte)
         out.append(text: member.name)
         out.append(text: member.http)
@@ -176,6 +179,7 @@ package struct Hello: Sendable {
         out.append(varint: head)
         vector.encode(into: &out)
         for hash in hashes { out.append(littleEndian: hash) }
+        if evictedFlag != 0 { evicted.encode(into: &out) }
     }
 
     /// Decodes a hello for a node that supports the versions `mine`. Throws if the frame is malformed.
@@ -216,6 +220,7 @@ package struct Hello: Sendable {
         guard head < VersionVector.sequences.upperBound else { throw .badValue(field: "head") }
         vector = try VersionVector(&cursor, bytes)
         for _ in vector.entries { hashes.append(try cursor.u64(bytes)) }
+        if flags & 8 != 0 { evicted = try VersionVector(&cursor, bytes) }
     }
 
     /// The hello that this node sends.
@@ -231,6 +236,7 @@ package struct Hello: Sendable {
         head = log.head(of: log.mine)
         vector = log.vector
         hasSkipped = !log.skipped.entries.isEmpty
+        evicted = log.evicted
         for entry in vector.entries {
             hashes.append(log.knownSlot(of: entry.replica).map { log.hash(of: $0) } ?? 0)
         }

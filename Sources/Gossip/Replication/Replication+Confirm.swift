@@ -157,6 +157,9 @@ extension Replication {
     /// Removes the saved version vectors of peers that are no longer known members.
     mutating func forgetLastReports(but known: [ReplicaID]) {
         if !lastSeen.isEmpty { lastSeen = lastSeen.filter { known.contains($0.key) } }
+        if !evictedAtPeers.isEmpty {
+            evictedAtPeers = evictedAtPeers.filter { known.contains($0.key) && !log.hasRead($0.value) }
+        }
         guard !lastReported.isEmpty else { return }
         lastReported = lastReported.filter { known.contains($0.key) }
     }

@@ -204,6 +204,8 @@ package struct Replication: Sendable {
     var lastReported: [ReplicaID: Confirmed] = [:]
     /// The version vector that each disconnected peer last reported, with or without a disk.
     var lastSeen: [ReplicaID: VersionVector] = [:]
+    /// `Hello.evicted` of each peer with a disk, if this node lacked some of those entries. It outlasts the link.
+    var evictedAtPeers: [ReplicaID: VersionVector] = [:]
     /// Increases when a peer reports newly applied entries, and when a link opens or closes.
     package internal(set) var reportCount: UInt64 = 0
     /// The nesting depth of open atomic requests (`beginRequest`).
@@ -264,6 +266,9 @@ package struct Replication: Sendable {
     package var waitingDropped: Int { reorderBuffer.dropped }
     /// Whether a linked peer has reported entries that this node has not applied.
     package var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
+
+    /// The peers with a disk whose last handshake showed that they have evicted entries which this node still lacks.
+    package var peersWithMissedHistory: Set<ReplicaID> { Set(evictedAtPeers.filter { !log.hasRead($0.value) }.keys) }
 
     /// Whether this node has applied all entries that its peers had when their links opened; nil if it has no link.
     package var hasReadHandshakes: Bool? {
@@ -333,6 +338,8 @@ package struct Replication: Sendable {
             firstPeer = (links[i].peer, hello.vector)
         }
         lastReported[links[i].peer] = nil
+        let hasMissed = hello.member.isDurable && !log.hasRead(hello.evicted)
+        evictedAtPeers[hello.member.replica] = hasMissed ? hello.evicted : nil
         reportCount &+= 1
         checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
         claim(links[i].peer, hello.vector, time: clampedFloor(hello.lastTime, clockMs: clockMs))

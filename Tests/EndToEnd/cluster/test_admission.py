@@ -1,5 +1,7 @@
 """A new or wiped node serves only once it has the cluster's state, and is healthy only once it has all data."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
@@ -10,7 +12,7 @@ from support.callers import paused
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.durable import replica
-from support.history import PATIENCE_S, SMALL_LOG, create_group, publish, segments_with
+from support.history import PATIENCE_S, SMALL_LOG, create_group, flood, publish, segments_with
 from support.readers import EventStream
 from support.retention import consume
 from support.tenants import in_acme, store
@@ -105,6 +107,24 @@ def test_a_node_votes_only_once_it_has_the_backlog_of_a_member_that_was_down_whi
     poll(a.start().alive, PATIENCE_S, "a is healthy")
     settle(cluster.nodes)
     assert sorted(consume(c, "builders", "jobs", len(jobs))) == sorted(jobs)
+
+
+def test_after_a_partition_a_voter_is_not_healthy_while_it_waits_for_a_snapshot(world):
+    """A node sends two snapshots at a time, so the third peer has to wait."""
+    a, *others = world.launch("a b c d", *SMALL_LOG)
+    world.cut([a], others)
+    for number in range(200):
+        call(a, "PUT", f"/api/context/global/key-{number}", {"value": "x" * 50_000})
+    flood(a)
+
+    def read_when_healthy(node) -> int:
+        poll(lambda: node.metric("hypha_peers_linked") == 3, PATIENCE_S, f"{node.name} has a link to a", every=0.002)
+        poll(node.alive, PATIENCE_S, f"{node.name} is healthy", every=0.002)
+        return node.get("/api/context/global/key-0").status_code
+
+    world.heal()
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(read_when_healthy, others)) == [200] * 3
 
 
 def test_a_start_without_the_data_directory_does_not_replace_the_voter(world):

@@ -63,6 +63,7 @@ struct LinkWireTests {
             #expect(read.hashes == hello.hashes)
             #expect(read.hashes.first == 0xfeed)
             #expect(read.hashes.count == 2)
+            #expect(read.evicted == VersionVector([ReplicaID(1): 299]))
         }
     }
 

@@ -15,9 +15,19 @@ extension Engine {
     var isBehindArchives: Bool {
         guard let copying = history.archive?.copying else { return false }
         if transfers.merge != nil || transfers.incoming != nil && cluster.replication.isBehindPeer { return true }
+        if awaitsSnapshot, lag.state != .lastResort { return true }
         // After a partition, all nodes may copy from each other. A load balancer needs one healthy node, and an operator
         // one unhealthy node. So a node leaves the report to a peer with a greater id while it supplies that peer.
         return copying.suppliedAt == nil && hasSource(for: copying.wanted ?? missingHistory, copying)
+    }
+
+    /// Whether a handshake has shown that this node needs a snapshot. That can take long to begin, because the peer may
+    /// be merging one or sending others. A linked peer counts even before it has refuted its death.
+    private var awaitsSnapshot: Bool {
+        cluster.replication.peersWithMissedHistory.contains { peer in
+            cluster.mesh.link(to: peer) != nil
+                || cluster.mesh.isFull && cluster.membership.member(peer)?.isPresent == true
+        }
     }
 
     /// Whether a reachable member with a disk has not denied that it has some of these entries.
