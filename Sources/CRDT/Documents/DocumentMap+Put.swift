@@ -9,6 +9,7 @@
 /// | 2 | set a field: its name as varint length and UTF-8, the value as varint length and bytes |
 /// | 3 | remove a field: its name |
 /// | 4 | expire a write: its field's name, and 8 bytes each of its stamp's time and replica |
+/// | 5 | expire the document: 8 bytes each of a stamp's time and replica |
 /// | owner | 4 bytes, if the put has one |
 extension DocumentMap {
     /// One change to a document. A list of changes that is applied under one stamp is called a *put*.
@@ -24,6 +25,9 @@ extension DocumentMap {
         /// Removes a field as if the removal had come right after the write stamped `written`. Any later write
         /// survives, even one that the remover has not seen, so an expiry timer cannot delete a renewed value.
         case expire(field: String, written: HybridTimestamp)
+        /// Removes the document as if the removal had come right after the write stamped `written`. A later `create`
+        /// survives with its fields, even one that the remover has not seen.
+        case expireDocument(written: HybridTimestamp)
     }
 
     /// Encodes a put: a list of changes to one document that is applied atomically. Pass the result to ``apply(_:at:)``
@@ -53,6 +57,10 @@ extension DocumentMap {
                 out.append(text: field)
                 out.append(littleEndian: written.time)
                 out.append(replica: written.replica)
+            case .expireDocument(let written):
+                out.append(5)
+                out.append(littleEndian: written.time)
+                out.append(replica: written.replica)
             }
         }
         if let owner { out.append(littleEndian: owner.rawValue) }
@@ -78,6 +86,7 @@ extension DocumentMap {
                 changes.append(.set(field: text(field), value: bytes))
             case .unset(let field): changes.append(.unset(field: text(field)))
             case .expire(let field, let written): changes.append(.expire(field: text(field), written: written))
+            case .expireDocument(let written): changes.append(.expireDocument(written: written))
             }
         }
         return (document, changes)
@@ -117,9 +126,15 @@ extension DocumentMap {
             _ = write(slot, hash, put.extracting(field), put.extracting(value), at: stamp, by: owner)
         case .unset(let field): _ = write(slot, hash, put.extracting(field), nil, at: stamp, by: owner)
         case .expire(let field, let written):
-            let next = HybridTimestamp(time: written.time, replica: ReplicaID(written.replica.rawValue &+ 1))
-            _ = write(slot, hash, put.extracting(field), nil, at: min(max(next, written), stamp), by: owner)
+            _ = write(slot, hash, put.extracting(field), nil, at: Self.expiry(of: written, by: stamp), by: owner)
+        case .expireDocument(let written): _ = remove(slot, at: Self.expiry(of: written, by: stamp), by: owner)
         }
+    }
+
+    /// The stamp of an expiry's tombstone: right after the expired write, but not after the put that expires it.
+    private static func expiry(of written: HybridTimestamp, by put: HybridTimestamp) -> HybridTimestamp {
+        let next = HybridTimestamp(time: written.time, replica: ReplicaID(written.replica.rawValue &+ 1))
+        return min(max(next, written), put)
     }
 
     /// A `Change` that refers to ranges of the encoded put instead of copying them.
@@ -128,6 +143,7 @@ extension DocumentMap {
         case set(field: Range<Int>, value: Range<Int>)
         case unset(field: Range<Int>)
         case expire(field: Range<Int>, written: HybridTimestamp)
+        case expireDocument(written: HybridTimestamp)
 
         @inline(__always) init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
             switch try cursor.u8(bytes) {
@@ -139,12 +155,20 @@ extension DocumentMap {
             case 3: self = .unset(field: try DocumentMap.name(&cursor, bytes))
             case 4:
                 let field = try DocumentMap.name(&cursor, bytes)
-                let written = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
-                guard written > .never else { throw .badValue(field: "stamp") }
-                self = .expire(field: field, written: written)
+                self = .expire(field: field, written: try DocumentMap.expiredStamp(&cursor, bytes))
+            case 5: self = .expireDocument(written: try DocumentMap.expiredStamp(&cursor, bytes))
             default: throw .badValue(field: "change")
             }
         }
+    }
+
+    /// Reads the stamp of the write that an expiry names.
+    private static func expiredStamp(
+        _ cursor: inout ByteCursor, _ bytes: RawSpan
+    ) throws(DecodeError) -> HybridTimestamp {
+        let written = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
+        guard written > .never else { throw .badValue(field: "stamp") }
+        return written
     }
 
     /// Reads a name and returns its range. Throws if it is too long or not valid UTF-8.

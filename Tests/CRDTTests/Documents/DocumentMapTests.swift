@@ -36,6 +36,12 @@ struct DocumentMapTests {
             Put("d", [set("b", "older")], stamp(9, by: 2)),
             Put("d", [.expire(field: "a", written: stamp(10)), .expire(field: "b", written: stamp(10))], stamp(50)),
         ],
+        [
+            Put("d", [.create, set("a", "expires"), set("b", "expires")], stamp(10)),
+            Put("d", [.create, set("a", "created again on the other side")], stamp(11, by: 2)),
+            Put("d", [.expireDocument(written: stamp(10))], stamp(50)), Put("e", [.create, set("a", "1")], stamp(12)),
+            Put("e", [.expireDocument(written: stamp(12))], stamp(51)),
+        ],
     ]
 
     @Test("are the same for every order of their writes, each delivered twice", arguments: histories.indices)

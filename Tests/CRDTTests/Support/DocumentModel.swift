@@ -78,6 +78,7 @@ struct DocumentModel {
                 switch change {
                 case .create: created = max(created ?? put.stamp, put.stamp)
                 case .remove: removed = max(removed, put.stamp)
+                case .expireDocument(let written): removed = max(removed, written)
                 case .set(let field, let value):
                     if fields[field].map({ $0.stamp < put.stamp }) ?? true { fields[field] = (value, put.stamp) }
                 case .unset(let field):

@@ -9,6 +9,7 @@ import requests
 
 from support.cluster import poll
 from support.workers import Agent
+from support.world import DAY, HOUR, MINUTE, call, exists, settle
 
 
 @pytest.fixture
@@ -63,3 +64,30 @@ def test_the_limit_of_versions_keeps_one_that_the_other_side_uses(hosts, cluster
         define(number)
     hosts.join(2)
     poll(lambda: cluster[0].get("/api/executions/x1").status_code == 200, 20, "the execution has its definition")
+
+
+def test_the_removal_of_a_deleted_workflow_spares_a_new_definition_on_the_other_side(world):
+    def define(node, name):
+        call(node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": name, "approve": {}}]})
+
+    a, b = world.launch("a b")
+    define(a, "w")
+    # This execution delays the removal until after the cut.
+    call(a, "POST", "/api/workflows/w/execute?wait_ms=0", {"id": "old"})
+    call(a, "POST", "/api/executions/old/steps/w/answer", {"approved": True})
+    call(a, "DELETE", "/api/workflows/w")
+    world.elapse(7 * DAY - HOUR // 2)
+    settle([a, b])
+    world.elapse(HOUR // 2 + MINUTE)
+    poll(lambda: world.elapse(2 * MINUTE) or not exists(a, "/api/executions/old"), 12, "the execution is forgotten")
+    settle([a, b])
+    world.cut([a], [b])
+    define(b, "w")
+    call(b, "POST", "/api/workflows/w/execute?wait_ms=0", {"id": "new"})
+    before = a.metric("hypha_documents")
+    world.elapse(2 * HOUR)
+    poll(lambda: a.metric("hypha_documents") == before - 1, 30, "the deleted workflow is removed")
+    world.heal()
+    settle([a, b])
+    for node in a, b:
+        assert exists(node, "/api/workflows/w") and exists(node, "/api/executions/new")

@@ -255,11 +255,20 @@ package struct ClusterState: ~Copyable, EngineView {
 
     /// Deletes a finished task, vote or execution. If an absent member has not seen it finish,
     /// `Counters.compactedEarly` records that.
+    ///
+    /// The deletion takes effect right after the document's last write, so it spares a document of the same name that a
+    /// partitioned node has created since. If some member may lack that write, the deletion takes effect now instead:
+    /// that member may still be doing the work, and its fields would otherwise stay in memory without a document.
     @discardableResult
     package mutating func forgetFinished(_ document: String) throws(NodeError) -> HybridTimestamp {
-        let isEarly =
-            engine.cluster.awaitsAbsent && engine.documents.fields(of: document).lastStampMs > engine.cluster.settledMs
-        let stamp = try engine.put(document, [.remove], &reaction)
+        let last: HybridTimestamp? = engine.documents.fields(of: document).map(\.stamp).max()
+        let isSettled = (last?.milliseconds ?? 0) <= engine.cluster.settledMs
+        let isEarly = engine.cluster.awaitsAbsent && !isSettled
+        var change = DocumentMap.Change.remove
+        if isSettled, let last, let created = engine.documents.created(document) {
+            change = .expireDocument(written: max(last, created))
+        }
+        let stamp = try engine.put(document, [change], &reaction)
         if isEarly { engine.counters.compactedEarly += 1 }
         return stamp
     }

@@ -175,6 +175,8 @@ package struct Workflows: Service {
         }
         let isCurrent = current == version
         var changes = [Self.current.set(version)]
+        // Create a deleted workflow again even if its document still exists, because another node may be collecting it.
+        if current == nil { changes.append(.create) }
         if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
             changes.append(Self.definer.set(Author(tx.caller, tx)))
         }
@@ -190,7 +192,7 @@ package struct Workflows: Service {
         for field in copies + Array(unused.prefix(min(excess, Self.maximumUnsettledVersions))) {
             changes.append(.unset(field: field.name))
         }
-        let stamp = try tx.putOrCreate(document, changes)
+        let stamp = try tx.put(document, changes)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
             Defined(
