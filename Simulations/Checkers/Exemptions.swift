@@ -268,7 +268,7 @@ extension Cluster {
         while let witness = witnesses.popLast() {
             for other in nodes where witness.contacts.contains(other.address) && !found.contains(other.index) {
                 // The witness may have been set back to an image from before their contact.
-                if witness.diskDamage.wasEverDamaged, joinedAfterImage(witness), joinedAfterImage(other) { continue }
+                if let takenAt = witness.setBackTo, other.joinedAt >= takenAt { continue }
                 found.insert(other.index)
                 if !other.isRetired, !isOffRoster(other) { witnesses.append(other) }
             }

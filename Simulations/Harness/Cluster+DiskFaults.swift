@@ -79,6 +79,7 @@ extension Cluster {
             markRestored(node, as: .restored)
         } else if let takenAt = images[image].takenAt {
             oldestStartedImageAt = min(oldestStartedImageAt ?? takenAt, takenAt)
+            node.setBackTo = min(node.setBackTo ?? takenAt, takenAt)
         }
     }
 

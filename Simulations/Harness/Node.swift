@@ -74,6 +74,8 @@ final class Node {
     private(set) var idsSinceMembership: [ReplicaID] = []
     /// The addresses from which the machine has received frames, since it last started as a newcomer.
     var contacts: Set<Address> = []
+    /// When the oldest image was taken to which this machine was set back without being told, in microseconds.
+    var setBackTo: UInt64?
     /// The logs that the current process has written, with the current log last.
     var logs: [UInt64] = []
     /// The number of snapshots that the current process has merged.
