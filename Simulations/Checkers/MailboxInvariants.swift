@@ -38,7 +38,7 @@ extension Cluster {
                     "\(name) took \(id) at node \(earlier.node), and then at node \(call.node)")
             }
             collaboration.mail.takenFrom[copy, default: []].insert(message["replica"]?.text ?? "")
-            collaboration.mail.taken[copy, default: []].append(call.acknowledgement(nodes.count))
+            collaboration.mail.taken[copy, default: []].append(acknowledgement(of: call))
         }
         guard list.count < most, collaboration.mail.wasAlone(number, agent) else { return }
         for kept in collaboration.mail.kept where kept.copy.agent == agent && collaboration.mail.taken[kept.copy] == nil

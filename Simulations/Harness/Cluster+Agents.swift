@@ -205,7 +205,7 @@ extension Cluster {
                 clientPool.calls[call].taken = .graph(id: id, stamp)
                 let read = write.removes ? node.core?.engine.cluster.log.heads.context : nil
                 ledger.graph.take(
-                    place, of: id, at: stamp, now: now, by: clientPool.calls[call].acknowledgement(nodes.count)
+                    place, of: id, at: stamp, now: now, by: acknowledgement(of: clientPool.calls[call])
                 ) { read?.covers($0) ?? true }
             } else if !write.mayChangeNothing {
                 fail("the response to a graph write has a stamp", "\(response.status) at node \(node.index)")
@@ -306,7 +306,7 @@ extension Cluster {
                 return fail("the response to a post matches the posted event", Self.text(response))
             }
             if response.status == 200 { statistics.add(.repeats) }
-            var given = call.acknowledgement(nodes.count)
+            var given = acknowledgement(of: call)
             given.confirmedAt = now
             ledger[place].acknowledgements.append(given)
             if response.status == 200 { ledger[place].repeats.insert(given) }
@@ -391,6 +391,28 @@ extension Cluster {
         if node.openCalls.last == call { node.openCalls.removeLast() }
     }
 
+    /// The durability that a successful response to a request guarantees. Call it at the time of the response.
+    func acknowledgement(of call: Call) -> Acknowledgement {
+        Acknowledgement(node: call.node, history: call.history, copies: machinesWithCopy(call), at: call.requestedAt)
+    }
+
+    /// The least number of machines that have stored an acknowledged write. A level counts nodes, and one machine may
+    /// confirm as two: before and after it has lost its state, or with and without its disk.
+    private func machinesWithCopy(_ call: Call) -> Int {
+        let needed = call.level.nodes(nodes.count)
+        guard needed > 1 else { return needed }
+        let countsMemory = call.level == .memory(needed)
+        let successors = losses.count { loss in
+            loss.at >= call.requestedAt && loss.node != call.node && nodes[loss.node].life > loss.life
+        }
+        let unmounted = nodes.count { node in
+            countsMemory && node.index != call.node && node.unmounted != nil && node.startedAt >= call.requestedAt
+        }
+        // At least one peer has confirmed, besides any copy at the responding node.
+        let least = countsMemory || nodes[call.node].disk != nil ? 2 : 1
+        return max(least, needed - successors - unmounted)
+    }
+
     /// The number of requests that have been neither answered nor abandoned.
     var openCallCount: Int { clientPool.calls.count { !$0.isDone } }
 }
@@ -408,12 +430,6 @@ extension Request {
 }
 
 extension Call {
-    /// The durability that a successful response to this request guarantees.
-    func acknowledgement(_ size: Int) -> Acknowledgement {
-        let copies = level.nodes(size)
-        return Acknowledgement(node: node, history: history, copies: copies, at: requestedAt)
-    }
-
     /// Classifies a response that failed only to reach its ack level: too few members (409) or a timeout (504). Returns
     /// nil for any other response.
     func verdict(_ response: AgentResponse) -> Statistic? {

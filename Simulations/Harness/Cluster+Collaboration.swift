@@ -78,7 +78,7 @@ extension Cluster {
         guard let read = nodes[call.node].core?.engine.cluster.log.vector,
             let unread = response.clock?.missing(from: read).entries.first,
             let coordinator = nodes.first(where: { $0.logs.contains { unread.matches(ReplicaID($0)) } })
-        else { return call.acknowledgement(nodes.count) }
+        else { return acknowledgement(of: call) }
         // The coordinator may have lost its state while the responding node waited for the decision.
         let hasLost = losses.contains { $0.node == coordinator.index && $0.at >= call.requestedAt }
         let history = hasLost && !unread.isRead(in: coordinator.read) ? coordinator.history - 1 : coordinator.history

@@ -37,7 +37,7 @@ struct Acknowledgement: Hashable, Sendable {
     /// The acknowledging node's count of state losses (`Node.history`). If it has risen since, the node may have lost
     /// the write.
     let history: Int
-    /// The guaranteed number of copies, including that of the acknowledging node.
+    /// The guaranteed number of machines that have stored a copy, including that of the acknowledging node.
     var copies = 1
     /// The earliest simulated time at which a copy can have been written.
     var at: UInt64 = 0
