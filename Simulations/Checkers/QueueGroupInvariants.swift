@@ -72,12 +72,12 @@ extension Cluster {
     }
 
     /// Whether every node has reported a job as finished and has kept its state since. In the fault-free phase, one
-    /// node is enough.
+    /// running node is enough. A stopped one is not: without a disk, its `history` rises only at its next start.
     private func isKnownAsFinished(_ history: JobHistory) -> Bool {
         func knows(_ node: Node) -> Bool {
             history.knownAt[node.index].map { $0.history == node.history && $0.at + Self.transitUs < now } ?? false
         }
-        return isFaultFree ? nodes.contains(where: knows) : nodes.allSatisfy { $0.life == 0 || knows($0) }
+        return isFaultFree ? running.contains(where: knows) : nodes.allSatisfy { $0.life == 0 || knows($0) }
     }
 
     /// Records which of the acknowledged jobs each node reports as finished.
