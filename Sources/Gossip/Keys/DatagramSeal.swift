@@ -19,9 +19,11 @@ import CRDT
 /// A datagram that was recorded and withheld has an unused counter, and could bring back a member that is long gone. So
 /// one that is more than three probe intervals late is discarded too, and its sender is challenged like an unknown one.
 ///
-/// A node that was away during an eviction has only dropped keys, so it cannot open a link to find that out. Peers
-/// respond to its datagrams with a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these
-/// under `ClusterKey.content`, which outlives the key.
+/// A node that was away during an eviction shares no live key with its peers, so it cannot open a link to find that
+/// out. Peers respond to its datagrams under a dropped key with a *refusal*: 0x6b, the bytes 1 to 21 of the datagram,
+/// the ids of their live keys (4 bytes each), and 16 bytes of a MAC over all these under `ClusterKey.content`, which
+/// outlives the key. The ids are needed because a peer cannot refuse a key that was created while the node was away.
+/// A refusal counts only under a key that is live at the receiver, since an evicted machine knows the dropped ones.
 package struct DatagramSeal: Sendable {
     /// Cumulative counters, for metrics.
     package struct Counters: Equatable, Sendable {
@@ -78,8 +80,8 @@ package struct DatagramSeal: Sendable {
     private let cipher: any DatagramCipher
     private var keys: [ClusterKey] = []
     private var droppedKeys: [ClusterKey] = []
-    /// The keys that this node still uses, but that a peer has reported as dropped.
-    private var refusedKeys: Set<ClusterKey.ID> = []
+    /// For each key that a peer has reported as dropped: the live keys of that peer.
+    private var refusals: [ClusterKey.ID: [ClusterKey.ID]] = [:]
     /// The key for datagrams that are not responses.
     private var sealing: ClusterKey.ID
     private var own: [(id: ClusterKey.ID, key: any SenderKey)] = []
@@ -104,8 +106,13 @@ package struct DatagramSeal: Sendable {
         use(keys, sealing: sealing)
     }
 
-    /// Whether peers have dropped every key of this node.
-    package var isLockedOut: Bool { !refusedKeys.isEmpty && keys.allSatisfy { refusedKeys.contains($0.id) } }
+    /// Whether a peer has dropped a key that this node still uses, and accepts none of its other keys.
+    package var isLockedOut: Bool {
+        keys.contains { refused in
+            guard let accepted = refusals[refused.id] else { return false }
+            return !keys.contains { accepted.contains($0.id) }
+        }
+    }
 
     private static func newSalt(_ cipher: any DatagramCipher) -> DatagramSalt {
         while true {
@@ -242,7 +249,9 @@ package struct DatagramSeal: Sendable {
             let mark = bytes.unsafeLoad(fromByteOffset: 1, as: UInt8.self)
             let dropped = droppedKeys.filter { UInt8(truncatingIfNeeded: $0.id.rawValue) == mark }
             guard !dropped.isEmpty, !isKnown || admitsUnknownSalt(now) else { return .nothing }
-            return .response(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), provesKey: false)
+            let reply = refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))])
+            // The source address may be forged, so never amplify. The shortest real datagram has space for 11 ids.
+            return reply.count <= bytes.byteCount ? .response(reply, provesKey: false) : .nothing
         }
         if isKnown { accept(salt, counter, id, key, now: now) }
         let isRecent = senders[salt].map { $0.window.delayMs(of: counter, now: now) <= maxDelayMs } ?? false
@@ -270,16 +279,25 @@ package struct DatagramSeal: Sendable {
     }
 
     private func refusal(of datagram: RawSpan, under key: ClusterKey) -> [UInt8] {
-        let head = [Kind.refusal.rawValue] + datagram.extracting(1..<Self.headBytes).withUnsafeBytes { Array($0) }
-        return head + cipher.mac(key.content, head).prefix(16)
+        var body = [Kind.refusal.rawValue] + datagram.extracting(1..<Self.headBytes).withUnsafeBytes { Array($0) }
+        for live in keys { body.append(littleEndian: live.id.rawValue) }
+        return body + cipher.mac(key.content, body).prefix(16)
     }
 
     private mutating func noteRefusal(_ bytes: RawSpan) {
-        let received = bytes.withUnsafeBytes { Array($0) }
+        let received: [UInt8] = bytes.withUnsafeBytes { Array($0) }
+        let body = Array(received.dropLast(16))
         for key in keys where !key.content.isEmpty {
             // Compare in constant time.
-            let difference = zip(refusal(of: bytes, under: key), received).reduce(0) { $0 | ($1.0 ^ $1.1) }
-            if difference == 0 { refusedKeys.insert(key.id) }
+            let difference: UInt8 = zip(cipher.mac(key.content, body), received.suffix(16))
+                .reduce(0) { $0 | ($1.0 ^ $1.1) }
+            guard difference == 0 else { continue }
+            var accepted: [ClusterKey.ID] = []
+            for offset in stride(from: Self.headBytes, through: body.count - 4, by: 4) {
+                let id = UInt32(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: offset, as: UInt32.self))
+                accepted.append(ClusterKey.ID(id))
+            }
+            refusals[key.id] = accepted
         }
     }
 

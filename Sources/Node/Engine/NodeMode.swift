@@ -18,7 +18,7 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case leaving
     /// An operator has removed the node from the roster.
     case removed
-    /// The cluster has dropped all keys of the node, which reaches no majority with them.
+    /// The cluster accepts none of the keys of the node, which reaches no majority with them.
     case lockedOut = "locked_out"
     /// The disk has lost entries, which a peer may still have.
     case recovering

@@ -360,6 +360,18 @@ def test_an_evicted_node_refuses_writes(world, key, is_off):
     assert out.post("/api/events", bus("jobs")).status_code == 503
 
 
+def test_an_evicted_node_is_locked_out_although_it_has_rotated_the_key(world, key):
+    a, b, out = world.launch("a b out", "--key-file", key)
+    world.cut([a, b], [out])
+    hypha("key", "rotate", "--data", str(out.data), "--node", out.url)
+    hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
+    settle([a, b])
+    world.heal()
+    poll(lambda: out.get("/health").json()["status"] == "locked out", 20, "it reports its eviction")
+    assert out.post("/api/events", bus("jobs")).status_code == 503
+    assert [node.get("/health").json()["status"] for node in (a, b)] == ["ok", "ok"]
+
+
 def test_a_forced_eviction_does_not_lock_out_the_majority(world, key):
     a, b, laptop = world.launch("a b laptop", "--key-file", key)
     world.cut([a, b], [laptop])

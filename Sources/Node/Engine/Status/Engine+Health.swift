@@ -32,8 +32,8 @@ package enum HealthProblem: String, Sendable {
             "an operator has removed this node from the cluster, so it accepts no writes; to join as a new node, stop "
                 + "it and start it with an empty --data directory, or with one from `hypha data restore`"
         case .lockedOut:
-            "the cluster has dropped all of this node's keys, for example by evicting it, so it accepts no writes; to "
-                + "join again, start it with the cluster's current key (HYPHA_KEY or --key-file)"
+            "the cluster accepts none of this node's keys, for example after an eviction, so the node refuses writes; "
+                + "to join again, start it with the cluster's current key (HYPHA_KEY or --key-file)"
         case .recovering:
             "the data directory is damaged, and an absent member may have the lost entries; start all members, remove "
                 + "a lost one at another node, or start this node with --accept-loss"

@@ -10,6 +10,7 @@ import Transport
 private struct Ends {
     static let key = ClusterKey(random: [UInt8](repeating: 5, count: 36), createdMs: 0)
     static let other = ClusterKey(random: [UInt8](repeating: 6, count: 36), createdMs: 1)
+    static let third = ClusterKey(random: [UInt8](repeating: 7, count: 36), createdMs: 2)
     let cipher: SystemCipher
     var now = Instant(milliseconds: 5_000_000)
 
@@ -17,6 +18,28 @@ private struct Ends {
 
     func seal(_ keys: [ClusterKey] = [key]) -> DatagramSeal {
         DatagramSeal(cipher, keys, sealing: keys[0].id, profile: .lan)
+    }
+
+    /// The keys of a node that has dropped `dropped`, in the form that `DatagramSeal` takes.
+    func ring(_ live: [ClusterKey], dropped: [ClusterKey] = []) -> [ClusterKey] {
+        var ring = KeyRing(live + dropped)
+        ring.prepareContents(cipher)
+        for key in dropped { ring.drop(key.id) }
+        return ring.ordered
+    }
+
+    /// The response of a peer that has replaced `key` with `other` to a datagram under `key`; empty if there is none.
+    func refusal(to sender: inout DatagramSeal, textBytes: Int = 44) -> [UInt8] {
+        var peer = seal(ring([Self.other], dropped: [Self.key]))
+        var bytes: [UInt8] = []
+        let text = [UInt8](repeating: 1, count: textBytes)
+        let copies = sender.seal(text.span.bytes, to: Self.address(2), isAway: true, now: now, into: &bytes)
+        // The copy under the oldest key comes last.
+        let datagram = Array(bytes[copies[copies.count - 1]])
+        guard case .response(let reply, _) = peer.open(datagram.span.bytes, from: Self.address(1), now: now) else {
+            return []
+        }
+        return reply
     }
 
     static func address(_ host: UInt32) -> Address { Address(ipv4: 0x0a00_0000 + host, port: 7946) }
@@ -155,18 +178,9 @@ struct DatagramSealTests {
     @Test("A node whose key was dropped is notified, and a tampered refusal is ignored")
     func lockedOut() throws {
         let ends = try Ends()
-        var ring = KeyRing([Ends.key])
-        ring.prepareContents(ends.cipher)
-        var evicted = ends.seal(ring.ordered)
-        ring.drop(Ends.key.id)
-        ring.add(Ends.other)
-        var (peer, bytes) = (ends.seal(ring.ordered), [UInt8]())
-        evicted.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: true, now: ends.now, into: &bytes)
-        guard case .response(let refusal, _) = peer.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
-            Issue.record("no refusal")
-            return
-        }
-        #expect(refusal.count <= bytes.count)
+        var evicted = ends.seal(ends.ring([Ends.key]))
+        #expect(ends.refusal(to: &evicted, textBytes: 3).isEmpty, "a refusal is never longer than the datagram")
+        let refusal = ends.refusal(to: &evicted)
         for at in refusal.indices {
             var changed = refusal
             changed[at] ^= 0x10
@@ -175,6 +189,28 @@ struct DatagramSealTests {
         #expect(!evicted.isLockedOut)
         _ = evicted.open(refusal.span.bytes, from: Ends.address(2), now: ends.now)
         #expect(evicted.isLockedOut)
+    }
+
+    @Test("A refusal locks a node out only if the peer accepts none of its other keys", arguments: [false, true])
+    func otherKeys(isShared: Bool) throws {
+        let ends = try Ends()
+        var node = ends.seal(ends.ring([Ends.key, isShared ? Ends.other : Ends.third]))
+        let refusal = ends.refusal(to: &node)
+        #expect(!refusal.isEmpty)
+        _ = node.open(refusal.span.bytes, from: Ends.address(2), now: ends.now)
+        #expect(node.isLockedOut == !isShared)
+    }
+
+    @Test("A refusal under a key that the node has dropped has no effect, because an evicted machine can forge it")
+    func refusalUnderDroppedKey() throws {
+        let ends = try Ends()
+        var node = ends.seal(ends.ring([Ends.key]))
+        let refusal = ends.refusal(to: &node)
+        _ = node.open(refusal.span.bytes, from: Ends.address(2), now: ends.now)
+        #expect(node.isLockedOut)
+        node.use(ends.ring([Ends.third], dropped: [Ends.key]), sealing: Ends.third.id)
+        _ = node.open(refusal.span.bytes, from: Ends.address(2), now: ends.now)
+        #expect(!node.isLockedOut)
     }
 
     @Test("An unknown key is refused, any known key is accepted, and the reply uses the same key")
