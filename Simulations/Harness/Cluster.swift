@@ -240,6 +240,7 @@ final class Cluster {
         var effects = Effects()
         swap(&effects, &spare)
         let work = node.core!.engine.meter.total
+        let wasVoter = node.core!.engine.admission == .voter
         node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
         node.core!.checkInvariants()
         let steps = node.core!.engine.meter.total - work
@@ -254,6 +255,8 @@ final class Cluster {
         swap(&effects, &spare)
         guard node.core != nil else { return }
         if replica != node.replica { rename(node, as: replica) }
+        // A voter that takes a new id or joins another cluster may need the operator, who has left since its start.
+        if wasVoter, node.core?.engine.admission != .voter { summonOperator() }
         if !node.isMember { checkJoining(node) }
         node.noteID()
         if node.disk != nil { inputTaken(input, node) }
