@@ -227,9 +227,9 @@ package struct Accounts: Service {
         guard tx.caller.agent == nil else {
             throw .forbidden("only operators may grant credits, and the request comes from an agent (Hypha-Agent)")
         }
-        try tx.agents.check(grant.agent)
         let terms = PaymentTerms(payee: grant.agent, amount: grant.amount, note: grant.note)
         if try !Self.isKnown(grant.id, terms, tx) {
+            try tx.agents.check(grant.agent)
             try Self.checkMayEarn(grant.amount, grant.agent, tx)
             try Self.add(grant.amount, to: grant.agent, Reason(.grant, other: nil, terms, id: grant.id), &tx)
             try Self.remember(grant.id, terms, &tx)
@@ -245,11 +245,11 @@ package struct Accounts: Service {
         if let asker = tx.caller.agent, asker != from {
             throw NodeError.forbidden("\(asker.shown) may not spend the credits of \(from.shown); only that agent may")
         }
-        for agent in [from, to] { try tx.agents.check(agent) }
         guard to != from else { throw NodeError.invalid(field: "to", "must differ from the paying agent") }
         let (id, terms) = (transfer.payment.id, PaymentTerms(payer: from, payee: to, amount: amount, note: note))
         return try .spending(&self, &tx, refusals: \Self.refused) { accounts, tx in
             if try !Self.isKnown(id, terms, tx) {
+                for agent in [from, to] { try tx.agents.check(agent) }
                 try Self.checkMayEarn(amount, to, tx)
                 guard try Self.take(amount, from: from, Reason(.transfer, other: to, terms, id: id), &tx) else {
                     return try Self.lacking(amount, of: from, tx)

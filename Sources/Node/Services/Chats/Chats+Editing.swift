@@ -114,7 +114,8 @@ extension Chats {
     mutating func create(_ new: NewChat, _ tx: inout Transaction) throws(NodeError) -> Response<ChatView> {
         let (type, creator) = (new.type, try tx.agent(or: new.creator, "created_by"))
         let agents = new.participants.contains(creator) ? new.participants : [creator] + new.participants
-        for agent in agents { try tx.agents.check(agent) }
+        let isRetry = type == .group && new.id.flatMap { index.chat($0) } != nil
+        for agent in agents where !isRetry { try tx.agents.check(agent) }
         guard agents.reduce(0, { $0 + $1.text.utf8.count }) <= Self.maximumParticipantBytes else {
             throw NodeError(
                 .tooLarge,

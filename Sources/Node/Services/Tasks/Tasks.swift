@@ -90,10 +90,7 @@ package struct Tasks: Service {
         guard request.status == .open || tx.documents.exists(DocumentKind.task.name(terms.id)) else {
             throw NodeError.invalid(field: "status", "a new task is open; leave it out")
         }
-        for agent in terms.reservedFor {
-            try tx.checkIsNotDenied(.write, .agent, agent)
-            try tx.agents.check(agent)
-        }
+        for agent in terms.reservedFor { try tx.checkIsNotDenied(.write, .agent, agent) }
         return try .spending(&self, &tx) { [terms] in try $0.place(terms, &$1) }
     }
 
@@ -107,6 +104,7 @@ package struct Tasks: Service {
             }
             return .done(.ok(TaskView(known, tx), stamp: known.created))
         }
+        for agent in terms.reservedFor { try tx.agents.check(agent) }
         if let deadline = terms.deadlineMs, deadline <= tx.nowMs {
             throw .invalid(
                 field: "deadline_at", "has passed: the time at this node is \(ISOTime.text(milliseconds: tx.nowMs))")

@@ -94,14 +94,14 @@ package struct Votes: Service {
         let terms = VoteTerms(
             id: new.id ?? Name(tx.newID().text), by: by, motion: motion,
             deadlineMs: new.deadlineMs ?? nowMs + (closesInMs ?? 0), closesInMs: closesInMs)
+        let isRetry = tx.documents.exists(DocumentKind.vote.name(terms.id))
         if let chat = motion.chat {
             try tx.check(.write, .chat, chat)
-            guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
+            guard isRetry || tx.documents.exists(DocumentKind.chat.name(chat)) else {
                 throw .notFound("unknown chat \(chat.shown)")
             }
         }
         try Self.check(.write, motion.chat, tx)
-        for agent in motion.voters { try tx.agents.check(agent) }
         if let known = try VoteState(terms.id, tx.documents) {
             let first = known.terms.motion
             try Self.check(.read, first.chat, tx)
@@ -113,6 +113,7 @@ package struct Votes: Service {
             }
             return .ok(known, stamp: known.created)
         }
+        for agent in motion.voters { try tx.agents.check(agent) }
         guard terms.deadlineMs > nowMs, terms.deadlineMs <= nowMs + UInt64(VoteTerms.times.upperBound) else {
             throw .invalid(
                 field: "deadline_at",

@@ -25,6 +25,15 @@ extension Workflows {
 
     mutating func fork(_ request: Fork, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
         let (id, from) = (request.id, request.from)
+        // A retry does not depend on the original, which may have been deleted since.
+        if let new = request.newID, tx.documents.exists(DocumentKind.execution.name(new)) {
+            let original = try? execution(id, for: tx.caller, tx)
+            guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkOf == id,
+                known.terms.input.means(request.input ?? original?.terms.input ?? known.terms.input)
+            else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
+            try tx.check(.write, .task, known.terms.workflow)
+            return .ok(view(of: known, tx))
+        }
         let old = try execution(id, for: tx.caller, tx)
         try tx.check(.write, .task, old.terms.workflow)
         let steps = old.workflow.steps
@@ -65,12 +74,6 @@ extension Workflows {
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
         let new = request.newID ?? Name(tx.newID().text)
-        guard !tx.documents.exists(DocumentKind.execution.name(new)) else {
-            guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkOf == id,
-                known.terms.input.means(terms.input)
-            else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
-            return .ok(view(of: known, tx))
-        }
         let fields = results.map { part, result in
 
             var free = result

@@ -39,7 +39,8 @@ extension Workflows {
         _ request: RunAgent, metadata: JSONValue? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ExecutionView> {
         let agent = try name(of: request.agent, tx)
-        guard canRun(agent, tx) else {
+        let isRetry = request.start.id.map { tx.documents.exists(DocumentKind.execution.name($0)) } ?? false
+        guard isRetry || canRun(agent, tx) else {
             throw .notFound(
                 "there is no agent \(agent.shown); start it, or register it with PUT /api/agents/{agent_id}")
         }

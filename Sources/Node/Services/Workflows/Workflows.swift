@@ -277,8 +277,22 @@ package struct Workflows: Service {
         _ name: Name, bringing definition: WorkflowDefinition? = nil, _ request: Start, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ExecutionView> {
         try tx.cluster.checkWritable()
-        let author = Author(tx.caller, tx)
         let brought = try definition.map { (definition) throws(NodeError) in try Workflow(definition) }
+        // A retry does not depend on the stored workflow, which may have been changed or deleted since.
+        if let id = request.id, tx.documents.exists(DocumentKind.execution.name(id)) {
+            try tx.check(.read, .task, name)
+            guard let known = try? execution(id, for: tx.caller, tx), known.terms.workflow == name,
+                known.terms.input.means(request.input), known.terms.timeoutMs == request.timeoutMs,
+                known.terms.labels == request.labels,
+                brought == nil || known.terms.version == brought?.version
+            else {
+                throw .conflict(
+                    "execution \(id.shown) already exists with a different workflow, input, labels or timeout_ms; "
+                        + "choose another id")
+            }
+            return try wait(for: id, ms: request.waitMs, tx)
+        }
+        let author = Author(tx.caller, tx)
         let (version, workflow) = if let brought { (brought.version, brought) } else { try self.workflow(name, tx) }
         let id = request.id ?? Name(tx.newID().text)
         let terms = ExecutionTerms(
@@ -288,19 +302,7 @@ package struct Workflows: Service {
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
-        if tx.documents.exists(DocumentKind.execution.name(id)) {
-            guard let known = try? execution(id, for: tx.caller, tx), known.terms.workflow == name,
-                known.terms.input.means(terms.input), known.terms.timeoutMs == terms.timeoutMs,
-                known.terms.labels == terms.labels,
-                definition == nil || known.terms.version == version
-            else {
-                throw .conflict(
-                    "execution \(id.shown) already exists with a different workflow, input, labels or timeout_ms; "
-                        + "choose another id")
-            }
-        } else {
-            try begin(id, terms, &tx)
-        }
+        try begin(id, terms, &tx)
         return try wait(for: id, ms: request.waitMs, tx)
     }
 
