@@ -5,17 +5,20 @@ import Kit
 import Tasks
 
 extension Execution {
-    /// A part of an ending that a client may have seen, and that a merge has changed.
+    /// A start, or a part of an ending, that a client may have seen, and that a merge has changed.
     enum Overruled: Equatable {
         /// The status of an ending, or of an accepted cancellation.
         case status(Status)
         /// The output of an execution that is still completed.
         case output
+        /// A lost `ExecutionStart`, or one of its finished steps if `step` is not empty.
+        case start(key: String, step: String, lost: String)
 
         var key: String {
             switch self {
             case .status(let status): status.rawValue
             case .output: "output"
+            case .start(let key, let step, _): "start.\(key).\(step)"
             }
         }
     }
@@ -24,7 +27,8 @@ extension Execution {
         var lost = overruledEnds.map(\.status)
         if end?.status == .completed, cancellation?.state == .cancelled { lost.append(.cancelled) }
         if lost.count > 1 { lost = Status.allCases.filter(lost.contains) }
-        return lost.map(Overruled.status) + (hasOverruledOutput ? [.output] : [])
+        let endings: [Overruled] = lost.map(Overruled.status) + (hasOverruledOutput ? [.output] : [])
+        return endings + overruledStarts
     }
 
     /// The elements of `overruled` that no node is known to have reported.
@@ -34,12 +38,13 @@ extension Execution {
 
     func reportEndings(_ tx: inout Transaction) throws(NodeError) {
         for ending in unreportedEndings(tx) {
-            let (detail, kept, lost) =
+            let (kind, detail, kept, lost): (Conflict.Kind, String, String, String) =
                 switch ending {
-                case .status(let status): ("status", expectedStatus.rawValue, status.rawValue)
-                case .output: ("output", "its current output", "another output")
+                case .status(let status): (.overruledEnding, "status", expectedStatus.rawValue, status.rawValue)
+                case .output: (.overruledEnding, "output", "its current output", "another output")
+                case .start(_, let step, let other): (.doubleStart, step, terms.workflowAndVersion, other)
                 }
-            let conflict = Conflict(kind: .overruledEnding, subject: id.text, detail: detail, kept: kept, lost: lost)
+            let conflict = Conflict(kind: kind, subject: id.text, detail: detail, kept: kept, lost: lost)
             try tx.report(conflict, in: DocumentKind.execution.name(id), as: ending.key)
         }
     }

@@ -88,7 +88,8 @@ extension Execution {
     mutating func conclude(_ evidence: Evidence) {
         var completion: ExecutionEnd?
         if evidence.failures.isEmpty, !evidence.hasBegunUndo, steps.allSatisfy(\.isOver) {
-            completion = ExecutionEnd(status: .completed, basis: steps.reduce(Basis.start) { $0.adding($1.course) })
+            let basis = steps.prefix(workflow.ownStepCount).reduce(Basis.start) { $0.adding($1.course) }
+            completion = ExecutionEnd(status: .completed, basis: basis)
             completion?.output = outputDigest
             finalOutput = lastOutputs
         }

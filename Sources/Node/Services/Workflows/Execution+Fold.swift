@@ -29,7 +29,7 @@ extension Execution {
         }
         var evidence = Evidence(hasBegunUndo: undoParts.contains { isBegunUndo($0.name) })
         for at in workflow.order {
-            let basis = basisFromDependencies(of: at, budget)
+            let basis = workflow.isLost(at) ? self.basis(ofLostParts: parts[at]) : basisFromDependencies(of: at, budget)
             steps[at].basis = basis
             for name in parts[at] { setAsideVoid(name, keeping: basis) }
             do throws(NodeError) {
@@ -174,6 +174,7 @@ extension Execution {
 
     /// Decides whether a step has to wait, is skipped, or begins.
     private func begin(_ at: Int, _ budget: Budget) throws(NodeError) -> StepState {
+        guard !workflow.isLost(at) else { return StepState(status: .skipped) }
         let step = workflow.steps[at]
         let before = step.dependsOn.map { (number: $0, view: steps[$0]) }
         guard before.allSatisfy(\.view.isOver) else { return StepState() }

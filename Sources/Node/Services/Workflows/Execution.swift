@@ -101,6 +101,9 @@ struct Execution: Sendable {
     /// The wall time of `created`.
     let createdMs: UInt64
     let workflow: Workflow
+    /// The key of the `ExecutionStart` that counts, and the other starts.
+    var startKey: Name?
+    var lostStarts: [ExecutionStart] = []
 
     // The fields of the document. Decisions and results whose basis does not hold are void.
     var tasks: [String: PartTasks] = [:]
@@ -155,7 +158,7 @@ struct Execution: Sendable {
             tasks.filter { $0.value.records.values.contains { $0.claims.count > 1 || $0.results.count > 1 } }.keys)
     }
 
-    /// Applies fields that are new or have new values, except `terms`.
+    /// Applies fields that are new or have new values, except those for which `mayChangeStart` is true.
     mutating func update(_ fields: [DocumentMap.Field], _ meter: Meter) throws(NodeError) {
         var (parts, isOnlyParts) = (Set<String>(), true)
         for field in fields {
@@ -247,7 +250,7 @@ struct Execution: Sendable {
     var ending: Basis? {
         guard let end else { return nil }
         guard end.status == .completed else { return Basis(digesting: .optional(end.error)) }
-        return steps.reduce(.start) { $0.adding($1.digest) }
+        return steps.prefix(workflow.ownStepCount).reduce(.start) { $0.adding($1.digest) }
     }
 
     // MARK: - Parts
@@ -355,6 +358,7 @@ struct Execution: Sendable {
         guard let (at, isUndo, _) = parse(part) else { return false }
         // An undo that has begun is never taken back.
         guard !isUndo else { return true }
+        if workflow.isLost(at) { return false }
         guard steps[at].basis == basis else { return false }
         switch reversal {
         case .cancelled, .expired, .orphaned: return false
@@ -410,6 +414,8 @@ struct Execution: Sendable {
             var step = steps[at]
             if let undone, at == part.step {
                 step.output = undone
+            } else if workflow.isLost(part.step), !step.hasOutput {
+                step.output = resultToUndo(name) ?? voidResults(of: name, step: at).first?.value ?? .null
             } else if voidUndos[part.name] != nil, !step.hasOutput {
                 // Void work may have followed other void work.
                 step.output = voidResults(of: name, step: at).first?.value ?? .null

@@ -23,7 +23,7 @@ extension HybridTimestamp {
 ///
 /// | field | written by | value |
 /// |---|---|---|
-/// | `terms` | the node that accepted it | `ExecutionTerms` |
+/// | `terms/<key>` | a node that accepted it | `ExecutionTerms`; see `ExecutionStart` |
 /// | `task/<part>/<basis>/…` | `Tasks` | the `TaskRecord` of a part that an agent does |
 /// | `call/<part>/<basis>/<name>` | the node that started the child | `Call`: a child that the part's agent has started |
 /// | `outcome/<part>/<basis>/<name>` | the node that gave it to the agent | `CallOutcome`; the latest counts |
@@ -40,7 +40,7 @@ extension HybridTimestamp {
 enum ExecutionField: String {
     case claim, result, wish, orphan, end
 
-    static let terms = "terms"
+    static let termsPrefix = "terms/"
 
     /// The prefix of the fields of a part's task.
     static func taskPrefix(_ part: String, _ basis: Basis) -> String { "task/\(part)/\(basis.text)/" }
@@ -271,6 +271,8 @@ struct ExecutionEnd: JSONRecord {
     var isProvisional = false
     var atMs: UInt64 = 0
     var stamp = HybridTimestamp.none
+    /// The key of the `ExecutionStart` that counted at its writer.
+    var start: Name?
 
     /// The execution could not continue, for example because its author has lost access. It undoes nothing.
     var isAbort: Bool { basis == nil }
@@ -282,5 +284,6 @@ struct ExecutionEnd: JSONRecord {
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
         .field("at", \.atMs, .count), .ifSet("output", \.output, .record),
         .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
+        .ifSet("start", \.start, .anyName),
     ]
 }

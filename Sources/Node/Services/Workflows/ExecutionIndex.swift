@@ -26,6 +26,8 @@ struct ExecutionIndex: Sendable {
         let status: Execution.Status
         let workflow: Name
         let version: String
+        /// The versions of its lost starts, which are needed to read it.
+        let lostVersions: [String]
         let createdMs: UInt64
         let labels: [String: String]
         /// Whether a step waits for an approval.
@@ -67,6 +69,7 @@ struct ExecutionIndex: Sendable {
                 execution.workflow.hasApprovals && execution.openParts.values.contains(where: execution.asks)
             )
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
+            lostVersions = execution.lostStarts.map(\.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
             (parent, ending) = (execution.parent, execution.ending)
             // The calls of a suspended execution show whether it is stuck.
@@ -146,8 +149,6 @@ struct ExecutionIndex: Sendable {
             if link.call == nil { update(&children) } else { update(&calls) }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
-        if let before { byVersion[before.version] = byVersion[before.version].flatMap { $0 > 1 ? $0 - 1 : nil } }
-        if let entry { byVersion[entry.version, default: 0] += 1 }
         if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.account) }
         if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.account) }
         idleSinceMs[key] = entry?.idleSinceMs
@@ -156,8 +157,12 @@ struct ExecutionIndex: Sendable {
         if let entry { count(entry, 1) }
     }
 
-    /// Adds an entry to `started` and `outcomes`, or with -1 removes it.
+    /// Adds an entry to `byVersion`, `started` and `outcomes`, or with -1 removes it.
     private mutating func count(_ entry: Entry, _ sign: Int) {
+        for version in [entry.version] + entry.lostVersions {
+            let users = byVersion[version, default: 0] + sign
+            byVersion[version] = users > 0 ? users : nil
+        }
         if entry.parent?.call == nil {
             let period = entry.createdMs - entry.createdMs % StatusCounts.periodMs
             var counts = started[period] ?? StatusCounts()

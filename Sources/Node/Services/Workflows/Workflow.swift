@@ -8,12 +8,14 @@ struct Workflow: Sendable {
     /// The most bytes of all expressions together. Parsing one byte takes up to ten steps of the `Meter`.
     private static let maximumExpressionBytes = 128 << 10
 
-    /// In the order in which they were written.
-    let steps: [Step]
+    /// In the order in which they were written, followed by those of an execution's lost starts.
+    private(set) var steps: [Step]
+    /// The number of steps in its own definition.
+    let ownStepCount: Int
     /// The indices of the steps in topological order.
-    let order: [Int]
+    private(set) var order: [Int]
     /// The index of each step by its id.
-    let numbers: [String: Int]
+    private(set) var numbers: [String: Int]
     /// The definition, with the short form `agents` expanded to `steps`.
     let definition: WorkflowDefinition
 
@@ -84,10 +86,29 @@ struct Workflow: Sendable {
         }
         order = try Self.sorted(steps)
         (self.steps, self.numbers) = (steps, numbers)
+        ownStepCount = steps.count
         agents = Set(steps.compactMap(\.agentName))
         childSteps = (steps.map(\.work) + steps.compactMap(\.undo?.work)).count {
             if case .workflow = $0 { true } else { false }
         }
+    }
+
+    /// Whether a step belongs to a lost `ExecutionStart`. Such a step never begins, but can be undone.
+    func isLost(_ step: Int) -> Bool { step >= ownStepCount }
+
+    /// Adds the steps that only another version has, if one of them has an undo, which may use the outputs of the
+    /// others. Returns whether it added any.
+    mutating func addUndoableSteps(of other: Workflow) -> Bool {
+        let missing = other.order.map { other.steps[$0] }.filter { numbers[$0.id] == nil }
+        guard missing.contains(where: { $0.undo != nil }) else { return false }
+        for var step in missing {
+            step.dependsOn = []
+            step.rescues = []
+            numbers[step.id] = steps.count
+            order.append(steps.count)
+            steps.append(step)
+        }
+        return true
     }
 
     /// The bytes from each `{{` to its `}}` in the texts of a value.

@@ -93,6 +93,7 @@ extension Workflows {
         case .expire: decided.set(ExecutionField.wish.own(nil, tx), ExecutionWish(state: .failed).encoded())
         case .end(var end):
             end.atMs = decider.nowMs
+            end.start = execution.startKey
             // An overruled ending stays in the document, from which any node can report it.
             decided.set(ExecutionField.end.own(end.key, tx), end.encoded())
             decided.events.append(

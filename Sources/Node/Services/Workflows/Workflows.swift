@@ -22,7 +22,7 @@ package struct Workflows: Service {
     ]
 
     package static let declarations = Declarations(
-        reportedFields: [.execution: .only([ExecutionField.terms]), .workflow: .only(["current"])],
+        reportedFields: [.execution: .only([ExecutionField.termsPrefix]), .workflow: .only(["current"])],
         reports: [
             Report(executionTopic, on: .task, .nextSegment), Report(logTopic, on: .task, .nextSegment),
             Report(Spending.topic, on: .task),
@@ -55,7 +55,6 @@ package struct Workflows: Service {
     /// The definitions, by `VERSION/ID`. Every write that sets `current` stores its definition under a new id, so a
     /// node that concurrently deletes the same version deletes only an older copy.
     private static let versions = Table(.workflow, "v", .json)
-    private static let terms = Stored(.execution, ExecutionField.terms, ExecutionTerms.jsonType)
 
     var documents = ReconcileQueue(.execution)
     var schedules = ReconcileQueue(.schedule)
@@ -319,8 +318,8 @@ package struct Workflows: Service {
         guard Meter.steps(toParse: text.span.bytes) <= Execution.maximumWeight * 9 / 10 else {
             throw NodeError(.tooLarge, "the input has more than 400,000 values; pass a reference instead")
         }
-        let stamp = try tx.create(
-            DocumentKind.execution.name(id), [.set(field: ExecutionField.terms, value: text)] + fields)
+        let field = ExecutionField.termsPrefix + terms.key
+        let stamp = try tx.create(DocumentKind.execution.name(id), [.set(field: field, value: text)] + fields)
         counters.started += 1
         Self.publish("started", id, terms, [("by", .name(terms.by))], &tx)
         return stamp
@@ -403,7 +402,7 @@ package struct Workflows: Service {
         let version = tx.documents.version(of: name)
         if cache.version(of: id) != version, var entry = cache.remove(id), let version,
             let fields = tx.documents.fields(of: name, after: &entry.position),
-            !fields.contains(where: { $0.name == ExecutionField.terms })
+            !fields.contains(where: { entry.execution.mayChangeStart($0) })
         {
             try entry.execution.update(fields, tx.meter)
             entry.version = version
@@ -414,7 +413,8 @@ package struct Workflows: Service {
             try checkReader(known.terms)
             return known
         }
-        guard let version, let created = tx.documents.created(name), let terms = try Self.terms.value(of: id, tx) else {
+        let ranked = try ExecutionStart.ranked(of: id, tx)
+        guard let version, let created = tx.documents.created(name), let terms = ranked.first?.value else {
             throw .notFound(
                 "unknown execution \(id.shown); if it was started at another node, send the Hypha-Clock of that "
                     + "response")
@@ -423,12 +423,16 @@ package struct Workflows: Service {
         tx.meter.charge(steps: Self.stepsPerRead)
         var position = DocumentMap.ReadPosition()
         let fields = tx.documents.fields(of: name, after: &position) ?? []
-        let definition: Workflow
-        do throws(NodeError) { definition = try workflow(of: terms, tx) } catch {
-            missingDefinitions[id] = terms.workflow
-            throw error
+        var starts: [ExecutionStart] = []
+        for start in ranked {
+            let definition: Workflow
+            do throws(NodeError) { definition = try workflow(of: start.value, tx) } catch {
+                missingDefinitions[id] = start.value.workflow
+                throw error
+            }
+            starts.append(ExecutionStart(key: start.key, terms: start.value, workflow: definition))
         }
-        let execution = try Execution(id, terms, definition, created: created, fields, tx.meter)
+        let execution = try Execution(id, starts: starts, created: created, fields, tx.meter)
         cache.insert(ExecutionCache.Entry(execution: execution, version: version, position: position))
         return execution
     }
