@@ -84,6 +84,26 @@ struct RandomWorkflow {
         for number in steps.indices { outcomes.append(interpret(number)) }
     }
 
+    private init(steps: [Step]) {
+        self.steps = steps
+        for number in steps.indices { outcomes.append(interpret(number)) }
+    }
+
+    /// This workflow with each combination of failing child steps, including none. A child step fails if its definition
+    /// is missing when it begins.
+    var variantsWithFailingChildren: [RandomWorkflow] {
+        var variants = [steps]
+        for (number, step) in steps.enumerated() where step.kind == .child(fails: false) {
+            for var variant in variants {
+                variant[number] = Step(
+                    kind: .child(fails: true), dependsOn: step.dependsOn, condition: step.condition,
+                    continues: step.continues, hasUndo: step.hasUndo)
+                variants.append(variant)
+            }
+        }
+        return variants.map { RandomWorkflow(steps: $0) }
+    }
+
     // MARK: - The interpreter
 
     private func interpret(_ number: Int) -> Outcome {

@@ -12,6 +12,8 @@ import NodeCore
 final class SagaWorkload: Workload {
     private final class Run {
         let id: String, workflow: RandomWorkflow
+        /// The response to the definition of the child workflow, from the node at which it was started.
+        let childDefined: Acknowledgement
         var started: Acknowledgement?
         /// The round in which it is cancelled, if any.
         var cancelRound: Int?
@@ -24,7 +26,8 @@ final class SagaWorkload: Workload {
         var taken: Set<String> = []
         var history: EndingInvariants
 
-        init(id: String, _ workflow: RandomWorkflow) {
+        init(id: String, _ workflow: RandomWorkflow, childDefined: Acknowledgement) {
+            self.childDefined = childDefined
             (self.id, self.workflow, history) = (id, workflow, EndingInvariants(id: id))
         }
 
@@ -51,8 +54,8 @@ final class SagaWorkload: Workload {
     private var runs: [Run] = []
     private var held: [Work] = []
     private var round = 0
-    /// The nodes that have the child workflow (`Response.history`).
-    private var defined: Set<[Int]> = []
+    /// The nodes that have the child workflow (`Response.history`), each with its response.
+    private var defined: [[Int]: Acknowledgement] = [:]
 
     init(_ cluster: Cluster, _ random: SeededRandom, count: Int = 6, isCalm: Bool = false) {
         (self.cluster, self.random, self.count, self.isCalm) = (cluster, random, count, isCalm)
@@ -72,20 +75,24 @@ final class SagaWorkload: Workload {
 
     /// Starts an execution, or first defines the child workflow if the node does not have it.
     func start(at node: Node) {
-        guard defined.contains([node.index, node.history]) else {
-            return cluster.send(
-                .put("/api/workflows/\(RandomWorkflow.childName)"), RandomWorkflow.childDefinition, to: node
-            ) {
-                [self] in if $0.isSuccess { defined.insert($0.history) }
-            }
-        }
-        let run = Run(id: "saga\(isCalm ? "-calm" : "")\(runs.count)", RandomWorkflow(&random))
+        guard let childDefined = defined[[node.index, node.history]] else { return defineChild(at: node) }
+        let id = "saga\(isCalm ? "-calm" : "")\(runs.count)"
+        let run = Run(id: id, RandomWorkflow(&random), childDefined: childDefined)
         if random.oneIn(4) { run.cancelRound = round + Int(random.below(8)) }
         runs.append(run)
         cluster.send(.post("/api/executions?wait_ms=0"), run.workflow.request(id: run.id), to: node) {
             if $0.isSuccess { run.started = $0.source }
         }
     }
+
+    private func defineChild(at node: Node) {
+        cluster.send(.put("/api/workflows/\(RandomWorkflow.childName)"), RandomWorkflow.childDefinition, to: node) {
+            [self] in if $0.isSuccess { defined[$0.history] = $0.source }
+        }
+    }
+
+    /// Whether a hole in a log may have destroyed the definition of the child workflow, and spared the execution.
+    private func mayLackChild(_ run: Run) -> Bool { cluster.hadHoles && !cluster.survives(run.childDefined) }
 
     /// One round of the agent, the approver, the publisher and the client that cancels.
     private func work(all isSettling: Bool = false) {
@@ -159,15 +166,15 @@ final class SagaWorkload: Workload {
             }
         }
         let workflow = run.workflow
+        let variants = mayLackChild(run) ? workflow.variantsWithFailingChildren : [workflow]
         try require("no step starts after its guard said no", workflow.outcomes[number].runs)
         if isCalm { try require("without faults, each part is done once", run.taken.insert(work.key).inserted) }
         if isUndo {
             run.history.noteUndo(of: part, from: source)
             try require("only finished work is undone", run.attempted.contains(part))
             let isRoot = input?["is_root"] != nil
-            try require(
-                "a successful execution is not undone", !isRoot || run.cancelRound != nil || workflow.status == "failed"
-            )
+            let mayFail = variants.contains { $0.status == "failed" }
+            try require("a successful execution is not undone", !isRoot || run.cancelRound != nil || mayFail)
             if isCalm, isRoot {
                 try require("an execution ends after its attempts and undos", !run.hasEnded)
                 let later = run.finished.keys.filter { other in
@@ -183,9 +190,10 @@ final class SagaWorkload: Workload {
             // A failed execution waits for a child whose result it would have to undo.
             let isAwaited = part.contains("/") && workflow.steps[number].hasUndo
             try require("no step starts after its execution has failed", isAwaited || !failed.contains(run.id))
-            try require(
-                "a step receives the outputs of its dependencies",
-                part.contains("/") || input?["from"] == workflow.expectedInput(of: number))
+            let isExpected = variants.contains {
+                $0.outcomes[number].runs && input?["from"] == $0.expectedInput(of: number)
+            }
+            try require("a step receives the outputs of its dependencies", part.contains("/") || isExpected)
             if isCalm, case .list(_, let most) = workflow.steps[number].kind {
                 let others = held.count {
                     $0.run === run && !$0.isUndo && $0.roundsLeft >= 0 && workflow.step(of: $0.part) == number
