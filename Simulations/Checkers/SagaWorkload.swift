@@ -252,6 +252,12 @@ final class SagaWorkload: Workload {
                 }
             }
             guard !running.isEmpty || held.contains(where: { !$0.isDone && $0.roundsLeft > -20 }) else { return nil }
+            // A child whose definition is lost makes no progress until a client defines it again.
+            if runs.contains(where: mayLackChild), let node = cluster.nodes.first(where: \.takesClients),
+                defined[[node.index, node.history]] == nil
+            {
+                defineChild(at: node)
+            }
             work(all: true)
             try cluster.run(milliseconds: 500)
             return
