@@ -30,6 +30,8 @@ extension Replication {
     mutating func beginLog(_ replica: ReplicaID) {
         log.beginLog(replica)
         for i in links.indices { links[i].pushed = 0 }
+        // Sequence numbers start again at 1, so a response to an old survey would count for the new ones.
+        survey.reset()
     }
 
     /// Begins an atomic request, whose entries peers apply all together or not at all. Requests can be nested.

@@ -113,9 +113,9 @@ package struct Survey: Sendable {
         if rounds.count > Self.maximumRounds { rounds.removeFirst() }
     }
 
-    /// Discards all rounds, because another member is now the initiator or because they left out a member that has
-    /// returned.
-    mutating func reset() { if !rounds.isEmpty { (rounds, responses) = ([], [:]) } }
+    /// Discards all rounds and responses, because another member is now the initiator, they left out a member that has
+    /// returned, or their sequence numbers belong to an earlier log of this node.
+    mutating func reset() { (rounds, responses) = ([], [:]) }
 
     /// Records responses to one of this node's surveys.
     mutating func recordResponses(_ sequence: UInt64, _ heads: VersionVector) {

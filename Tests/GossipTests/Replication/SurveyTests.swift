@@ -1,0 +1,28 @@
+import CRDT
+import Testing
+
+@testable import Gossip
+
+struct SurveyTests {
+    @Test("Responses to the surveys of an earlier log do not count for the new log", arguments: [false, true])
+    func newLog(isResponseLate: Bool) {
+        let (peer, now) = (ReplicaID(2), Instant(microseconds: 0))
+        let heads = VersionVector([peer: 1])
+        let log = ReplicatedLog(me: ReplicaID(1), retention: .init())
+        var replication = Replication(log: log, settings: .init(), profile: .lan, now: now)
+        replication.survey.lastWrite = 1
+        replication.survey.didWrite(200, time: 10, [peer], log: log)
+        // A response can arrive after its round was discarded.
+        if isResponseLate { replication.survey.reset() }
+        replication.survey.recordResponses(200, heads)
+
+        replication.beginLog(ReplicaID(3))
+        replication.survey.didWrite(1, time: 20, [peer], log: log)
+        let unanswered = replication.survey.next([peer], spacingMs: 0, now: now)
+        #expect(unanswered?.sequence == 0)
+
+        replication.survey.recordResponses(1, heads)
+        let answered = replication.survey.next([peer], spacingMs: 0, now: now)
+        #expect(answered?.sequence == 1)
+    }
+}
