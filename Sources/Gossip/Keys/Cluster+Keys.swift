@@ -71,6 +71,12 @@ extension Cluster {
         learn(ring, now: now, into: &effects, &out)
     }
 
+    /// Whether a key has been dropped since the last call of `confirmDrops`.
+    package var hasUnconfirmedDrops: Bool { seal?.hasUnconfirmedDrops ?? false }
+
+    /// Records that a majority supports the drops so far. From now on, nodes that depend on those keys are locked out.
+    package mutating func confirmDrops() { seal?.confirmDrops() }
+
     /// Adopts newly derived keys after those of the parent cluster have changed.
     package mutating func follow(_ ring: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         learn(ring, now: now, into: &effects, &out)

@@ -24,6 +24,7 @@ import CRDT
 /// the ids of their live keys (4 bytes each), and 16 bytes of a MAC over all these under `ClusterKey.content`, which
 /// outlives the key. The ids are needed because a peer cannot refuse a key that was created while the node was away.
 /// A refusal counts only under a key that is live at the receiver, since an evicted machine knows the dropped ones.
+/// It is sent only for a drop that a majority has confirmed, so that a minority cannot lock out the other members.
 package struct DatagramSeal: Sendable {
     /// Cumulative counters, for metrics.
     package struct Counters: Equatable, Sendable {
@@ -80,6 +81,8 @@ package struct DatagramSeal: Sendable {
     private let cipher: any DatagramCipher
     private var keys: [ClusterKey] = []
     private var droppedKeys: [ClusterKey] = []
+    /// The dropped keys that this node refuses. Datagrams under the other dropped keys get no response.
+    private var confirmedDrops: Set<ClusterKey.ID> = []
     /// For each key that a peer has reported as dropped: the live keys of that peer.
     private var refusals: [ClusterKey.ID: [ClusterKey.ID]] = [:]
     /// The key for datagrams that are not responses.
@@ -113,6 +116,11 @@ package struct DatagramSeal: Sendable {
             return !keys.contains { accepted.contains($0.id) }
         }
     }
+
+    var hasUnconfirmedDrops: Bool { droppedKeys.contains { !confirmedDrops.contains($0.id) } }
+
+    /// Starts to refuse the keys that have been dropped so far.
+    package mutating func confirmDrops() { confirmedDrops = Set(droppedKeys.map(\.id)) }
 
     private static func newSalt(_ cipher: any DatagramCipher) -> DatagramSalt {
         while true {
@@ -247,7 +255,9 @@ package struct DatagramSeal: Sendable {
         guard let (id, key, text) = decrypt(bytes, salt, counter) else {
             counters.refused += 1
             let mark = bytes.unsafeLoad(fromByteOffset: 1, as: UInt8.self)
-            let dropped = droppedKeys.filter { UInt8(truncatingIfNeeded: $0.id.rawValue) == mark }
+            let dropped = droppedKeys.filter { key in
+                UInt8(truncatingIfNeeded: key.id.rawValue) == mark && confirmedDrops.contains(key.id)
+            }
             guard !dropped.isEmpty, !isKnown || admitsUnknownSalt(now) else { return .nothing }
             let reply = refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))])
             // The source address may be forged, so never amplify. The shortest real datagram has space for 11 ids.

@@ -190,6 +190,7 @@ package struct Engine: ~Copyable, Sendable {
         if journal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)
+        confirmDroppedKeys()
         announceStatus(&reaction)
     }
 

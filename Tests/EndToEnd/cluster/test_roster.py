@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import threading
+import time
 
 import pytest
 
@@ -381,11 +382,37 @@ def test_a_forced_eviction_does_not_lock_out_the_majority(world, key):
     assert refused.status_code == 409 and "--force" in refused.json()["message"]
     hypha("key", "rotate", "--data", str(laptop.data), "--node", laptop.url, "--evict", "a", "--force")
     world.heal()
-    # A node that restarts contacts all members at once, so the laptop refuses its key.
+    # A node that restarts contacts all members at once, including the laptop.
     b.end()
     b.start()
     poll(lambda: b.post("/api/events?ack=majority", bus("jobs")).ok, 20, "the majority accepts writes")
     assert [node.get("/health").json()["status"] for node in (a, b)] == ["ok", "ok"]
+
+
+def test_a_node_that_dropped_the_key_without_a_majority_locks_nobody_out(world, key):
+    a, b, laptop = world.launch("a b laptop", "--key-file", key)
+    world.cut([a, b], [laptop])
+    poll(lambda: call(laptop, "GET", "/api/cluster")["reachable"] == 1, 20, "the laptop is alone")
+    hypha("key", "rotate", "--data", str(laptop.data), "--node", laptop.url, "--evict", "a", "--force")
+    world.heal()
+    b.end()
+    # A node that restarts contacts all members at once, so a refusal would arrive within milliseconds.
+    a.end()
+    a.start()
+    poll(lambda: a.post("/api/events", bus("jobs")).ok, 20, "it accepts writes")
+    for _ in range(20):
+        time.sleep(0.1)
+        assert a.post("/api/events", bus("jobs")).ok
+
+
+def test_an_evicted_node_is_locked_out_by_the_last_running_member(world, key):
+    a, b, out = world.launch("a b out", "--key-file", key)
+    out.end()
+    settle([a, b])
+    hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
+    b.end()
+    out.start()
+    poll(lambda: out.get("/health").json()["status"] == "locked out", 20, "it reports its eviction")
 
 
 def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(world, key):

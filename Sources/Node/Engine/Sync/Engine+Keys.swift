@@ -30,16 +30,30 @@ extension Engine {
                 "there is no link to \(unlinked.name) at the moment, so it would be evicted too; try again in a moment"
             )
         }
+        // The evicted member may be part of this majority, so `confirmDroppedKeys` might not find one afterwards.
+        let isMajorityEviction = evicted != nil && majority.isHere
         // Remove the member first, so that it receives the entry and learns the reason before its link closes.
         if let member { try removeFromRoster(member, force: force, &reaction) }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        if isMajorityEviction { cluster.confirmDrops() }
         flushCluster(RawSpan(), &reaction)
         return key
     }
 
+    /// Confirms the dropped keys once this node reaches a majority without them. A link is better evidence than the
+    /// failure detector, which lags behind a partition, but only a full mesh has a link to every member.
+    mutating func confirmDroppedKeys() {
+        guard cluster.hasUnconfirmedDrops else { return }
+        let supporters: Majority = majority(of: { member in
+            if member.replica == replica { return true }
+            return member.state == .alive && (!cluster.mesh.isFull || cluster.mesh.link(to: member.replica) != nil)
+        })
+        if supporters.isHere { cluster.confirmDrops() }
+    }
+
     /// Whether this node and its live peers are a majority. They then keep working with their keys although another
-    /// node refuses those, which has evicted a member by force.
+    /// node refuses those, which has shrunk its roster by force.
     @inline(never) func outvotesLockout() -> Bool { cluster.membership.aliveCount > 1 && majority.isHere }
 
     /// Applies a change of the cluster keys from which a tenant's keys are derived.

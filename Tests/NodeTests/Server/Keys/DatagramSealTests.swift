@@ -29,8 +29,9 @@ private struct Ends {
     }
 
     /// The response of a peer that has replaced `key` with `other` to a datagram under `key`; empty if there is none.
-    func refusal(to sender: inout DatagramSeal, textBytes: Int = 44) -> [UInt8] {
+    func refusal(to sender: inout DatagramSeal, textBytes: Int = 44, isConfirmed: Bool = true) -> [UInt8] {
         var peer = seal(ring([Self.other], dropped: [Self.key]))
+        if isConfirmed { peer.confirmDrops() }
         var bytes: [UInt8] = []
         let text = [UInt8](repeating: 1, count: textBytes)
         let copies = sender.seal(text.span.bytes, to: Self.address(2), isAway: true, now: now, into: &bytes)
@@ -189,6 +190,14 @@ struct DatagramSealTests {
         #expect(!evicted.isLockedOut)
         _ = evicted.open(refusal.span.bytes, from: Ends.address(2), now: ends.now)
         #expect(evicted.isLockedOut)
+    }
+
+    @Test("A dropped key is not refused until a majority has confirmed the drop")
+    func unconfirmedDrop() throws {
+        let ends = try Ends()
+        var node = ends.seal(ends.ring([Ends.key]))
+        #expect(ends.refusal(to: &node, isConfirmed: false).isEmpty)
+        #expect(!ends.refusal(to: &node).isEmpty)
     }
 
     @Test("A refusal locks a node out only if the peer accepts none of its other keys", arguments: [false, true])
