@@ -196,6 +196,14 @@ def test_a_cancellation_cannot_be_taken_back_while_the_undo_runs(one):
     assert run.ended()["status"] == "cancelled"
 
 
+def test_the_id_of_a_fork_is_refused_for_another_step_or_other_outputs(one):
+    run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": ["book"]}])
+    first = {"id": f"{run.id}-fork", "from": "pay", "outputs": {"book": {"a": 1, "b": 2}}}
+    changes = [{}, {"outputs": {"book": {"b": 2, "a": 1.0}}}, {"from": "book"}, {"outputs": {"book": 5}}, {"outputs": {}}]
+    replies = [respond(one, "POST", f"/api/executions/{run.id}/fork", first | change) for change in changes]
+    assert [reply.status_code for reply in replies] == [201, 200, 409, 409, 409]
+
+
 def test_a_fork_repeats_the_steps_that_were_undone(one):
     run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": ["book"], **ONCE}])
     run.do("hotel")

@@ -25,6 +25,24 @@ struct Basis: Hashable, JSONRepresentable {
     init(digesting value: JSONValue) { self.init(digesting: value.encoded()) }
     init(digesting text: [UInt8]) { hash = XXH64.hash(text.span.bytes) }
 
+    /// Ignores the order of fields and the spelling of numbers, like `JSONValue.means`.
+    init(meaningOf value: JSONValue) { self.init(digesting: Basis.normalized(value)) }
+
+    private static func normalized(_ value: JSONValue) -> JSONValue {
+        switch value {
+        case .null, .bool, .string: return value
+        case .number(let text):
+            guard Int128(text) == nil, let number = Double(text) else { return value }
+            let spelling: String = Int64(exactly: number)?.description ?? number.description
+            return JSONValue.number(spelling)
+        case .array(let elements): return JSONValue.array(elements.map { Basis.normalized($0) })
+        case .object(var fields):
+            fields.sort { $0.key.utf8.lexicographicallyPrecedes($1.key.utf8) }
+            for at in fields.indices { fields[at].value = Basis.normalized(fields[at].value) }
+            return JSONValue.object(fields)
+        }
+    }
+
     var text: String { String(hash, radix: 36) }
 
     func adding(_ other: Basis) -> Basis { adding(bits: other.hash) }

@@ -96,6 +96,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var trace: TraceContext?
     /// The execution from which it was forked.
     var forkOf: Name?
+    /// The `Workflows.Fork.digest` of the request that forked it.
+    var forkDigest: Basis?
     /// The schedule that started it, and the scheduled time, in milliseconds since the Unix epoch.
     var schedule: Name?
     var scheduledMs: UInt64 = 0
@@ -148,6 +150,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
         .ifSet("schedule_version", \.scheduleVersion, .record),
         .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
+        .ifSet("fork_digest", \.forkDigest, .record),
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .text),
         .field("generation", \.generation, .count).omitting(json: "0"),
         .field("labels", \.labels, .labels).omitting(json: "{}"),

@@ -21,6 +21,13 @@ extension Workflows {
             .field("outputs", \.outputs, .entries(of: .json), "Outputs that replace the results of these steps."),
             .newExecutionID(\.newID), .traceparent(\.trace),
         ]
+
+        /// A hash of the original's id, `from` and `outputs`.
+        var digest: Basis {
+            let replaced: [(key: String, value: JSONValue)] = outputs.map { (key: $0.key.text, value: $0.value) }
+            let all: [JSONValue] = [.name(id), .string(from), .object(replaced)]
+            return Basis(meaningOf: JSONValue.array(all))
+        }
     }
 
     mutating func fork(_ request: Fork, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
@@ -28,7 +35,7 @@ extension Workflows {
         // A retry does not depend on the original, which may have been deleted since.
         if let new = request.newID, tx.documents.exists(DocumentKind.execution.name(new)) {
             let original = try? execution(id, for: tx.caller, tx)
-            guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkOf == id,
+            guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkDigest == request.digest,
                 known.terms.input.means(request.input ?? original?.terms.input ?? known.terms.input)
             else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
             try tx.check(.write, .task, known.terms.workflow)
@@ -49,7 +56,7 @@ extension Workflows {
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
-            labels: old.terms.labels, trace: request.trace, forkOf: id)
+            labels: old.terms.labels, trace: request.trace, forkOf: id, forkDigest: request.digest)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]
