@@ -58,8 +58,8 @@ def test_a_cancellation_undoes_a_step_that_only_the_lost_version_has(world, is_l
     expect_reports(a, {"", "charge"})
 
 
-@pytest.mark.parametrize("step, input, details", [("other", 1, {""}), ("pay", 2, {"", "pay"})])
-def test_a_later_start_does_not_change_a_completed_execution(world, step, input, details):
+@pytest.mark.parametrize("step, input", [("other", 1), ("pay", 2)])
+def test_a_later_start_does_not_change_a_completed_execution(world, step, input):
     a, b = world.launch("a b")
     world.cut([a], [b])
     start(a, [undoable("pay")], 1)
@@ -72,4 +72,61 @@ def test_a_later_start_does_not_change_a_completed_execution(world, step, input,
         after = call(node, "GET", "/api/executions/e")
         for field in "status", "input", "output", "completed_at":
             assert after[field] == before[field]
-    expect_reports(a, details)
+    expect_reports(a, {""})
+
+
+def statuses(node) -> dict:
+    return {step["id"]: step["status"] for step in call(node, "GET", "/api/executions/e")["steps"]}
+
+
+@pytest.mark.parametrize("lost, input", [
+    ({"approve": {}}, 5000), ({"approve": {"within_ms": 100, "else": "approve"}}, 5), ({"agent_id": "forger"}, 5),
+], ids=["input", "timeout", "agent"])
+def test_an_approval_of_a_lost_start_does_not_release_a_payment(world, lost, input):
+    pay = {"id": "pay", "agent_id": "bank", "depends_on": ["ok"]}
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    start(b, [{"id": "ok"} | lost, pay], 5)
+    if "agent_id" in lost:
+        token = claim(b, "forger")["token"]
+        call(b, "POST", "/api/tasks/e:ok/complete", {"agent_id": "forger", "token": token, "result": {"approved": True}})
+    elif not lost["approve"]:
+        call(b, "POST", "/api/executions/e/steps/ok/answer", {"approved": True})
+    poll(lambda: statuses(b)["ok"] == "completed", 20, "the lost start has its approval")
+    start(a, [{"id": "ok", "approve": {}}, pay], input)
+    world.heal()
+    settle([a, b])
+    assert call(a, "POST", "/api/tasks/claim", {"agent_id": "bank", "wait_ms": 1000}) == []
+    call(a, "POST", "/api/executions/e/steps/ok/answer", {"approved": True})
+    assert claim(a, "bank")["input"]["initial"] == input
+
+
+@pytest.mark.parametrize("lost, kept, is_undone", [
+    ({"for_each": "input.a"}, {}, False), ({}, {"for_each": "input.a"}, False),
+    ({"for_each": "input.a"}, {"for_each": "input.b"}, False), ({}, {"agent_id": "other"}, True),
+], ids=["from-list", "to-list", "other-list", "other-agent"])
+def test_void_work_is_reported_and_is_undone_only_by_the_same_undo(world, lost, kept, is_undone):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    start(b, [undoable("x") | lost, SHIP], {"a": [1], "b": [7]})
+    complete(b, "x", claim(b, "x"))
+    start(a, [undoable("x") | kept, SHIP], {"a": [1], "b": [7]})
+    world.heal()
+    settle([a, b])
+    call(a, "POST", "/api/executions/e/cancel")
+    if is_undone:
+        complete(a, "undo_x", claim(a, "undo_x"))
+    reach(a, "cancelled")
+    expect_reports(a, {"", "x"})
+
+
+def test_an_identical_step_of_a_lost_start_is_not_repeated(world):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    start(b, [undoable("x"), SHIP], {"a": 1, "b": 2})
+    complete(b, "x", claim(b, "x"))
+    start(a, [SHIP | {"agent_id": "other"}, undoable("x") | {"timeout_ms": 60_000}], {"b": 2, "a": 1})
+    world.heal()
+    settle([a, b])
+    assert statuses(a)["x"] == "completed"
+    expect_reports(a, {""})

@@ -253,7 +253,7 @@ struct ExecutionMergeTests {
             + #""undo":{"agent_id":"ada","input":["{{ship.output}}","{{item}}"]}}"#
         var replica = try Replica(steps: [Self.approval, #"{"id":"list","agent_id":"ada"}"#, ship])
         let result = Array(#"{"agent":"ada","token":1,"result":["first","second"]}"#.utf8)
-        let name = ExecutionField.taskPrefix("list", .start) + "done/\(ReplicaID(1))"
+        let name = ExecutionField.taskPrefix("list", replica.execution.steps[1].basis) + "done/\(ReplicaID(1))"
         try replica.execution.update([.init(name: name, value: result, stamp: .none)], Meter())
         var other = replica
         try replica.perform(.answer("ask", false), on: .a, atMs: 1)
@@ -271,7 +271,8 @@ struct ExecutionMergeTests {
         for (writes, isNeeded) in [([(Side.b, Write.complete("child")), (.b, .end)], true), ([], false)] {
             let row = Row(
                 testDescription: "", steps: steps, before: [], during: writes + [(.a, .cancel)], status: .running)
-            #expect(try merged(row).execution.needsChild(for: "child", basis: .start) == isNeeded)
+            let execution = try merged(row).execution
+            #expect(execution.needsChild(for: "child", basis: execution.steps[0].basis) == isNeeded)
         }
     }
 }

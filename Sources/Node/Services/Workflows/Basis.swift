@@ -1,13 +1,13 @@
 import CRDT
 import JSON
 
-/// A hash of the step outcomes on which a write to an execution depends.
+/// A hash of the request, the step definition and the step outcomes on which a write to an execution depends.
 ///
 /// Both sides of a partition continue an execution, and the merge may change the outcome of a step. So every claim,
 /// result, child and ending is written with its basis, and is void while the merged outcomes give another one. Nothing
 /// has to be taken back, and all nodes agree whatever the order in which they read the fields.
 struct Basis: Hashable, JSONRepresentable {
-    /// The basis of a step that depends on no other.
+    /// The hash of nothing.
     static let start = Basis(hash: 0)
 
     private let hash: UInt64
@@ -47,6 +47,13 @@ struct Basis: Hashable, JSONRepresentable {
 
     func adding(_ other: Basis) -> Basis { adding(bits: other.hash) }
     func adding(_ number: Int) -> Basis { adding(bits: UInt64(truncatingIfNeeded: number)) }
+
+    /// Like `adding`, but the order of several calls does not matter.
+    func including(_ other: Basis) -> Basis { Basis(hash: hash &+ XXH64.avalanche(other.hash)) }
+
+    /// Replaces the upper half of the hash with that of a tag, which can still be recognized once the basis is void.
+    func tagged(_ tag: Basis) -> Basis { Basis(hash: ((tag.hash >> 32) << 32) | (hash & 0xffff_ffff)) }
+    func hasTag(_ tag: Basis) -> Bool { (hash >> 32) == (tag.hash >> 32) }
 
     private func adding(bits: UInt64) -> Basis { Basis(hash: XXH64.avalanche(XXH64.avalanche(hash &+ 1) ^ bits)) }
 }

@@ -11,8 +11,10 @@ extension Execution {
         case status(Status)
         /// The output of an execution that is still completed.
         case output
-        /// A lost `ExecutionStart`, or one of its finished steps if `step` is not empty.
+        /// A lost `ExecutionStart`, or one of its steps with void work if `step` is not empty.
         case start(key: String, step: String, lost: String)
+
+        var isStart: Bool { if case .start = self { true } else { false } }
 
         var key: String {
             switch self {

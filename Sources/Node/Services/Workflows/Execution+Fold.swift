@@ -29,7 +29,10 @@ extension Execution {
         }
         var evidence = Evidence(hasBegunUndo: undoParts.contains { isBegunUndo($0.name) })
         for at in workflow.order {
-            let basis = workflow.isLost(at) ? self.basis(ofLostParts: parts[at]) : basisFromDependencies(of: at, budget)
+            let tag = undoTag(ofStep: at)
+            let basis: Basis =
+                workflow.isLost(at)
+                ? lostBasis(of: parts[at], tag: tag) : basisFromDependencies(of: at, budget).tagged(tag)
             steps[at].basis = basis
             for name in parts[at] { setAsideVoid(name, keeping: basis) }
             do throws(NodeError) {
@@ -125,11 +128,14 @@ extension Execution {
         return opened
     }
 
+    /// The request and the step's definition count, so different work of a lost `ExecutionStart` is void.
     /// Outputs do not count, or a step would run again whenever both sides of a partition had done its predecessor. The
     /// list of a `for_each` counts, because a different list is different work.
     private func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
         let step = workflow.steps[at]
-        let basis = step.dependsOn.sorted().reduce(Basis.start) { $0.adding(steps[$1].course) }
+        var own = requestDigest.adding(step.digest)
+        if case .approval(_, let approvers, _, _) = step.work, approvers.isEmpty { own = own.adding(terms.approver) }
+        let basis: Basis = step.dependsOn.reduce(own) { $0.including(steps[$1].course) }
         guard !step.dependsOn.isEmpty, step.dependsOn.allSatisfy({ steps[$0].isOver }),
             let list = try? step.forEach?.value(in: scope(ofStep: at, budget)).encoded()
         else { return basis }

@@ -27,13 +27,21 @@ extension Execution {
     func isBegunUndo(_ part: String) -> Bool {
         guard parse(part)?.isUndo == true else { return false }
         guard let records = tasks[part]?.records.values else { return decisions[part] != nil }
-        return records.contains { $0.claims.contains { !$0.agent.isEmpty } || !$0.attempts.isEmpty }
+        return records.contains { Execution.wasHandedOut($0) }
+    }
+
+    static func wasHandedOut(_ record: TaskRecord) -> Bool {
+        record.claims.contains { !$0.agent.isEmpty } || !record.attempts.isEmpty
     }
 
     /// The result that an undo has to reverse, even if it came after the part had failed.
     func resultToUndo(_ part: String) -> JSONValue? { result(part)?.value ?? task(part)?.lateResult?.output.value }
 
-    /// The result of a part on each basis that no longer holds, in a fixed order.
+    /// The tag of every basis of a step. A result with another tag comes from a lost `ExecutionStart` with another
+    /// input, list or undo, so this step's undo cannot reverse it.
+    func undoTag(ofStep at: Int) -> Basis { requestDigest.adding(workflow.steps[at].undoLineage) }
+
+    /// The result of a part on each basis that no longer holds and has the step's tag, in a fixed order.
     func voidResults(of part: String, step at: Int) -> [(basis: Basis, value: JSONValue)] {
         var found: [Basis: JSONValue] = [:]
         for (basis, record) in tasks[part]?.records ?? [:] where basis != steps[at].basis {
@@ -47,6 +55,8 @@ extension Execution {
         if workflow.steps[at].forEach != nil, steps[at].items == nil, hasWorkToUndo(part, ofStep: at) {
             found[steps[at].basis] = resultToUndo(part)
         }
+        let tag = undoTag(ofStep: at)
+        found = found.filter { $0.key.hasTag(tag) }
         return found.map { ($0.key, $0.value) }.sorted { $0.0.text < $1.0.text }
     }
 

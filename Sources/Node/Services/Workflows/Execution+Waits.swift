@@ -49,7 +49,15 @@ extension Execution {
     func waitDeadlineMs(_ part: String) -> UInt64? { decision(part).flatMap { $0.untilMs > 0 ? $0.untilMs : nil } }
 
     /// The correlation id of a request event: the task's id, and the number of any attempt after the first.
-    func correlation(_ part: Part, attempt: Int) -> Name { "\(id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")" }
+    /// The basis follows if a lost start has sent a different request, so that the response to that does not count.
+    func correlation(_ part: Part, attempt: Int) -> Name {
+        var text = "\(id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")"
+        let current: Basis = basis(part)
+        if !lostStarts.isEmpty, begunBases(of: part.name).contains(where: { $0 != current }) {
+            text += ":\(current.text)"
+        }
+        return Name(text)
+    }
 
     /// The ids of the events that have ended a wait. Each ends only one.
     var consumedEvents: Set<UUID> {

@@ -35,7 +35,7 @@ struct Execution: Sendable {
         var handled: Set<Int> = []
         /// The list of a `for_each`.
         var items: [JSONValue]?
-        /// A hash of its dependencies' outcomes and of its list.
+        /// A hash of the request, its definition, its dependencies' outcomes and its list.
         var basis = Basis.start
         /// A hash of its results.
         var digest = Basis.start
@@ -101,8 +101,10 @@ struct Execution: Sendable {
     /// The wall time of `created`.
     let createdMs: UInt64
     let workflow: Workflow
+    /// See `ExecutionTerms.requestDigest`.
+    let requestDigest: Basis
     /// The key of the `ExecutionStart` that counts, and the other starts.
-    var startKey: Name?
+    let startKey: Name
     var lostStarts: [ExecutionStart] = []
 
     // The fields of the document. Decisions and results whose basis does not hold are void.
@@ -151,6 +153,9 @@ struct Execution: Sendable {
     ) throws(NodeError) {
         (self.id, self.terms, self.workflow, self.created) = (id, terms, workflow, created)
         (createdMs, parent) = (fields.wallMs(of: created), ExecutionIndex.ParentLink(terms))
+        let request = terms.requestDigest
+        requestDigest = request
+        startKey = terms.startKey(withRequest: request)
         for field in fields { _ = try read(field, meter) }
         fold(meter)
         // `Tasks` has nothing to do about a finished task, unless both sides of a partition have decided about it.
@@ -210,6 +215,7 @@ struct Execution: Sendable {
             return part
         case .result:
             var result = try value(PartResult.jsonType)
+            if let start = result.start, start != startKey { return nil }
             (result.writer, result.stamp, result.atMs) = (writer, field.stamp, field.wallMs)
             let others = (results[part] ?? []) + (voidResults.removeValue(forKey: part) ?? [])
             results[part] = others.filter { $0.writer != writer } + [result]

@@ -207,8 +207,9 @@ struct PartResult: Equatable, JSONRecord {
     var value = JSONValue.null
     /// The parts and the metadata that an agent has returned.
     var parts: [TaskPart] = [], metadata: JSONValue?
-    /// Nil for a result that a fork began with, which always counts.
+    /// Nil for a result that a fork began with. That counts if `start` is the key of the `ExecutionStart` that counts.
     var basis: Basis?
+    var start: Name?
     /// A hash of `value`. It is stored, so that reading an execution does not encode its results.
     var digest = Basis.start
     /// A timer has ended the part. Any other result outranks this one.
@@ -224,6 +225,7 @@ struct PartResult: Equatable, JSONRecord {
         .field("parts", \.parts, TaskPart.list).omitting(json: "[]"), .ifSet("metadata", \.metadata, .object),
         .field("digest", \.digest, .record), .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout),
         .ifSet("child", \.childEnding, .record), .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"),
+        .ifSet("start", \.start, .anyName),
     ]
 
     /// Its JSON, with the digest of its value.

@@ -11,7 +11,9 @@ import Tasks
 /// inputs. Each is kept in a field of its own. The start under which the execution first ended counts, so a retry
 /// cannot reopen it. Until there is an ending the latest counts, because a client retries after a failed request.
 ///
-/// The steps that only a lost version has are added to the workflow as skipped steps, so the usual rules undo them.
+/// A `Basis` covers the request and the step's definition, so the work of a lost start counts only if it is the same
+/// work. The rest is void and is reported. The usual rules undo it if its undo is the same (`Execution.undoTag`). For
+/// that, the steps that only a lost version has are added to the workflow as skipped steps.
 struct ExecutionStart: Sendable {
     /// See `ExecutionTerms.key`.
     let key: Name
@@ -32,17 +34,30 @@ struct ExecutionStart: Sendable {
 }
 
 extension ExecutionTerms {
-    /// The name of its field, after the prefix. Of two starts with the same key, the later overwrites the earlier.
+    /// A hash of the work that was requested, without the version of the workflow.
     ///
     /// A child's input is left out: it comes from its parent's results, which do not count for a `Basis` either.
-    var key: String {
-        let identity: [JSONValue] = [.name(workflow), .string(version), parent == nil ? input : JSONValue.null]
-        return Basis(digesting: JSONValue.array(identity)).text
+    var requestDigest: Basis {
+        let request: [JSONValue] = [.name(workflow), parent == nil ? input : JSONValue.null]
+        return Basis(meaningOf: JSONValue.array(request)).adding(forkDigest ?? Basis.start)
     }
 
-    /// Whether two starts ask for the same work, possibly with different versions of the workflow.
-    func isSameRequest(as other: ExecutionTerms) -> Bool {
-        workflow == other.workflow && (parent != nil || input.means(other.input))
+    /// A hash of the caller who, besides operators, may answer an approval without `by`. It is left out for a call,
+    /// which each attempt at the parent's step may start as another caller.
+    var approver: Basis {
+        guard call == nil, let account = definer.account else { return Basis.start }
+        let names: [JSONValue] = [.name(account), .name(definer.subject)]
+        return Basis(digesting: JSONValue.array(names))
+    }
+
+    /// The name of its field, after the prefix. Of two starts with the same key, the later overwrites the earlier, so
+    /// the key covers everything in the terms on which a `Basis` depends.
+    var key: String { startKey(withRequest: requestDigest).text }
+
+    /// `key`, for a caller that already has the `requestDigest`.
+    func startKey(withRequest request: Basis) -> Name {
+        let versionDigest = Basis(digesting: JSONValue.string(version))
+        return Name(request.adding(versionDigest).adding(approver).text)
     }
 
     var workflowAndVersion: String { "workflow \(workflow), version \(version)" }
@@ -55,14 +70,13 @@ extension Execution {
     ) throws(NodeError) {
         var (terms, workflow) = (starts[0].terms, starts[0].workflow)
         // An undo is rendered with the input that counts, so the steps of a different request are only reported.
-        for lost in starts.dropFirst() where lost.terms.isSameRequest(as: starts[0].terms) {
+        for lost in starts.dropFirst() where lost.terms.requestDigest == starts[0].terms.requestDigest {
             guard workflow.addUndoableSteps(of: lost.workflow) else { continue }
             // The added undos must not gain the rights of other authors.
             terms.definers += [lost.terms.author] + lost.terms.definers
             terms.definers = terms.definers(adding: starts[0].terms.definer)
         }
         try self.init(id, terms, workflow, created: created, fields, meter)
-        startKey = starts[0].key
         lostStarts = Array(starts.dropFirst())
     }
 
@@ -72,45 +86,49 @@ extension Execution {
             || !lostStarts.isEmpty && field.name.utf8.starts(with: ExecutionStart.ends.prefix.utf8)
     }
 
-    /// Each lost start, and its finished steps with an undo that the start that counts does not cover. A step has a
-    /// report of its own, because its result may arrive later.
+    /// Each lost start, and its steps with work that has begun and does not count. A step has a report of its own,
+    /// because its fields may arrive later.
     var overruledStarts: [Overruled] {
         guard !lostStarts.isEmpty else { return [] }
-        let finished = Set(begunParts.filter(hasAnyResult).map { part in String(part.prefix { $0 != "." }) })
-        let covered = Set(workflow.steps.prefix(workflow.ownStepCount).filter { $0.undo != nil }.map(\.id))
+        var begun: [String: Set<Basis>] = [:]
+        for part in begunParts {
+            let step = String(part.prefix { $0 != "." })
+            begun[step, default: []].formUnion(begunBases(of: part))
+        }
+        for at in 0..<workflow.ownStepCount { begun[workflow.steps[at].id]?.remove(steps[at].basis) }
         var found: [Overruled] = []
         for start in lostStarts {
-            let isSameRequest = start.terms.isSameRequest(as: terms)
-            // The inputs differ only in their spelling.
-            if isSameRequest, start.terms.version == terms.version { continue }
-            let hasOtherInput = !isSameRequest && !start.terms.input.means(terms.input)
+            let request = start.terms.requestDigest
+            let hasOtherInput = request != requestDigest && !start.terms.input.means(terms.input)
             let lost = start.terms.workflowAndVersion + (hasOtherInput ? ", with another input" : "")
             found.append(.start(key: start.key.text, step: "", lost: lost))
-            for step in start.workflow.steps where step.undo != nil && finished.contains(step.id) {
-                if isSameRequest, covered.contains(step.id) { continue }
+            for step in start.workflow.steps where step.work.isTask || step.work.isChild || step.undo != nil {
+                let tag = request.adding(step.undoLineage)
+                guard let bases = begun[step.id], bases.contains(where: { $0.hasTag(tag) }) else { continue }
                 found.append(.start(key: start.key.text, step: step.id, lost: lost))
             }
         }
         return found
     }
 
-    /// Whether a part was finished on any basis.
-    private func hasAnyResult(_ part: String) -> Bool {
-        if results[part]?.isEmpty == false || voidResults[part]?.isEmpty == false { return true }
-        return tasks[part]?.records.values.contains { !$0.results.isEmpty } ?? false
+    /// The bases on which a part was handed out, begun or finished. They may repeat, and are in no fixed order.
+    func begunBases(of part: String) -> [Basis] {
+        var found: [Basis] = []
+        for (basis, record) in tasks[part]?.records ?? [:] {
+            if Execution.wasHandedOut(record) || !record.results.isEmpty { found.append(basis) }
+        }
+        for decision in decisions[part] ?? [] { found.append(decision.basis) }
+        for decision in voidDecisions[part] ?? [] { found.append(decision.basis) }
+        found += (results[part] ?? []).compactMap(\.basis)
+        found += (voidResults[part] ?? []).compactMap(\.basis)
+        return found
     }
 
     /// The basis for a step of a lost start: one on which it was begun, so that a running attempt can still report the
     /// result that has to be undone.
-    func basis(ofLostParts parts: [String]) -> Basis {
+    func lostBasis(of parts: [String], tag: Basis) -> Basis {
         var found: [Basis] = []
-        for part in parts {
-            if let records = tasks[part]?.records { found += records.keys }
-            for decision in decisions[part] ?? [] { found.append(decision.basis) }
-            for decision in voidDecisions[part] ?? [] { found.append(decision.basis) }
-            found += (results[part] ?? []).compactMap(\.basis)
-            found += (voidResults[part] ?? []).compactMap(\.basis)
-        }
+        for part in parts { found += begunBases(of: part).filter { $0.hasTag(tag) } }
         return found.min { $0.text < $1.text } ?? .start
     }
 }

@@ -89,9 +89,30 @@ struct Step: Sendable {
     var dependsOn: Set<Int> = []
     var rescues: Set<Int> = []
 
+    /// A hash of its definition, without the settings that change neither the work nor its meaning.
+    let digest: Basis
+    /// A hash of the fields that determine how its results are undone.
+    let undoDigest: Basis
+    /// Set by `Workflow`: `digest` combined with the lineage of its dependencies, and `undoDigest` combined with the
+    /// lineage of the other steps that its undo uses.
+    var lineage = Basis.start
+    var undoLineage = Basis.start
+
+    /// A merge patch that removes the fields that `digest` ignores.
+    private static let withoutTuning: JSONValue = .object([
+        ("name", JSONValue.null), ("retry", JSONValue.null), ("timeout_ms", JSONValue.null),
+        ("max_parallel", JSONValue.null),
+    ])
+
     init(_ value: JSONValue) throws(NodeError) {
         let given = try StepDefinition(json: value)
         id = given.id
+        digest = Basis(meaningOf: value.merging(Step.withoutTuning))
+        let undoFields: [JSONValue] = [
+            value["undo"] ?? JSONValue.null, JSONValue.optional(given.forEach),
+            JSONValue.bool(given.action.approve != nil),
+        ]
+        undoDigest = Basis(meaningOf: JSONValue.array(undoFields))
         // The id must be a valid name in expressions.
         guard id.utf8.allSatisfy(\.isInStepID), id.utf8.first?.isInName == true, id.utf8.first?.isDigit != true else {
             throw .invalid(field: "id", "expected a letter or _, then letters, digits, _ and -, as in write_report")

@@ -84,7 +84,14 @@ struct Workflow: Sendable {
                 steps[rescue].rescues.insert(at)
             }
         }
-        order = try Self.sorted(steps)
+        let sortedSteps = try Self.sorted(steps)
+        for at in sortedSteps {
+            var lineage = steps[at].digest
+            for other in steps[at].dependsOn { lineage = lineage.including(steps[other].lineage) }
+            steps[at].lineage = lineage
+        }
+        Self.setUndoLineages(&steps, numbers)
+        order = sortedSteps
         (self.steps, self.numbers) = (steps, numbers)
         ownStepCount = steps.count
         agents = Set(steps.compactMap(\.agentName))
@@ -108,7 +115,21 @@ struct Workflow: Sendable {
             order.append(steps.count)
             steps.append(step)
         }
+        // If an added undo uses a step that this version defines differently, its lineage changes, and it never runs.
+        let allNumbers = numbers
+        Self.setUndoLineages(&steps, allNumbers)
         return true
+    }
+
+    private static func setUndoLineages(_ steps: inout [Step], _ numbers: [String: Int]) {
+        for at in steps.indices {
+            let names = steps[at].undoNames
+            var used: Set<Int> = names.contains("previous_steps") ? steps[at].dependsOn : []
+            for name in names { if let other = numbers[name], other != at { used.insert(other) } }
+            var lineage = steps[at].undoDigest
+            for other in used { lineage = lineage.including(steps[other].lineage) }
+            steps[at].undoLineage = lineage
+        }
     }
 
     /// The bytes from each `{{` to its `}}` in the texts of a value.

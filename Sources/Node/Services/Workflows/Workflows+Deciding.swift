@@ -88,6 +88,10 @@ extension Workflows {
             }
             return .unchanged
         }
+        // Report a lost start first, because a new decision or result may overwrite the field that shows its work.
+        if let reportMs, execution.unreportedEndings(tx).contains(where: { $0.isStart }) {
+            return NextCheck(atMs: reportMs, isLive: true)
+        }
         var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
             if let reportMs { return NextCheck(atMs: reportMs, isLive: true) }
@@ -267,8 +271,7 @@ extension Workflows {
     /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same
     /// basis.
     static func child(for part: Execution.Part, _ execution: Execution) -> Name {
-        let basis = execution.basis(part)
-        return id(of: "\(execution.id)/\(part.name)\(basis == .start ? "" : "/\(basis.text)")")
+        id(of: "\(execution.id)/\(part.name)/\(execution.basis(part).text)")
     }
 
 }

@@ -81,9 +81,10 @@ extension Workflows {
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
         let new = request.newID ?? Name(tx.newID().text)
+        let startKey = Name(terms.key)
         let fields = results.map { part, result in
-
             var free = result
+            free.start = startKey
             (free.basis, free.childEnding) = (nil, nil)
             return DocumentMap.Change.set(field: ExecutionField.result.own(part, tx), value: free.stored)
         }
