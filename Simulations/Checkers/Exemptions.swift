@@ -260,6 +260,13 @@ extension Cluster {
         return holder.idsSinceMembership.contains { operatorState.unrefusedRemovals.contains($0) }
     }
 
+    /// Whether `holder` may still have been off the roster when another node polled the members for a report that it
+    /// sends now. The poll is as old as the request's wait, or up to a second old if that wait is shorter.
+    func wasOffRosterAtPoll(_ holder: Node, by node: Node) -> Bool {
+        guard holder !== node, let readmittedAt = holder.readmittedAt else { return false }
+        return now <= readmittedAt + max(Cluster.clockWaitMs, 1_000) * 1_000
+    }
+
     /// The indices of the machines of which a node knows, or can learn by waiting for those that it knows. A machine is
     /// missing if it has joined out of the node's reach, and all who could tell have lost their state or were removed.
     func discoverableMachines(from node: Node) -> Set<Int> {

@@ -73,6 +73,7 @@ extension Cluster {
         operatorState.clusterID = id
         (node.standing, node.commitsAtJoin) = (.member, node.commitsRequested)
         (node.hasEverJoined, node.joinedAt) = (true, now)
+        if isOffRoster(node) { node.readmittedAt = now }
         noteSources()
     }
 

@@ -38,6 +38,7 @@ extension Cluster {
     private func holder(awaitedBy node: Node, where hasCopy: (VersionVector) -> Bool) -> Node? {
         let discoverable = discoverableMachines(from: node)
         return nodes.first { other in
+            if wasOffRosterAtPoll(other, by: node) { return false }
             let mayBeUnknown = other !== node && joinedAfterImage(node) && joinedAfterImage(other)
             return hasCopy(other.read) && !isOffRoster(other) && !mayBeUnknown && discoverable.contains(other.index)
         }

@@ -55,6 +55,8 @@ final class Node {
     var hasEverJoined = false
     /// The last time at which the machine became a member, in microseconds.
     var joinedAt: UInt64 = 0
+    /// The last time at which the machine became a member with the data of a removed one, in microseconds.
+    var readmittedAt: UInt64?
     /// The value of `commitsRequested` when the current process joined; nil if it has not.
     var commitsAtJoin: Int?
     /// The cluster to which the machine's data belong.
