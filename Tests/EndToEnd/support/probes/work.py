@@ -100,6 +100,16 @@ def workflow_versions(t):
     assert outcome(t, "e") == "completed", "a version is kept while an execution uses it"
 
 
+@probe("versions of a workflow that may not have reached all members", peer=True)
+def unsettled_workflow_versions(t):
+    def define(number):
+        return PUT("/api/workflows/w", {"steps": [WORK | {"input": number}]})
+
+    with t.frozen_peer():
+        t.fill(1_000, define, 507)
+    poll(lambda: t.exchange(define(1_000)).status == 201, 60, "the versions have reached the peer")
+
+
 @probe(WORKFLOW_SIZES)
 def workflow_steps(t):
     """Each step depends on the 50 steps before it."""
