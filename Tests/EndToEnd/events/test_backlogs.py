@@ -194,6 +194,30 @@ def test_a_backlog_in_a_lost_file_is_delivered_once_the_file_is_back(make_cluste
     assert sorted(received + consume(node, "builders", "jobs", len(jobs) - len(received))) == sorted(jobs)
 
 
+def test_jobs_that_stay_pinned_after_the_loss_of_a_file_do_not_stop_publishers(make_cluster):
+    cluster = make_cluster(1, durable=True, extra=("--log-bytes", "4MiB")).start()
+    node, jobs = cluster[0], []
+    create_group(node, "builders", "jobs")
+    # Too few jobs are evicted for a spill. The telemetry between them is then only in the archive.
+    for _ in range(68):
+        jobs += publish(node, "jobs", 10, size=8_000)
+        publish(node, "telemetry", 1, size=10)
+    poll(lambda: node.metric("hypha_pinned_bytes") > MIB, PATIENCE_S, "the oldest jobs are pinned")
+    node.end()
+    for path in segments(node.data):
+        path.unlink()
+    node.command[node.command.index("--log-bytes") + 1] = "1MiB"
+    cluster.start()
+    poll(lambda: segments_with(node.data, jobs[0]) and node.metric("hypha_pinned_bytes") > 4 * MIB, PATIENCE_S,
+         "the jobs are archived again, and exceed the group's share of the memory")
+    assert node.metric("hypha_archive_missing_entries") > 0
+
+    for _ in range(30):
+        jobs += poll(lambda: publish(node, "jobs", 10, size=8_000), 5, "the node accepts jobs")
+    poll(lambda: node.metric("hypha_spilled_total") > 100, PATIENCE_S, "the new jobs leave the memory")
+    assert sorted(consume(node, "builders", "jobs", len(jobs))) == sorted(jobs)
+
+
 def test_the_name_of_a_lost_file_is_not_reused(make_cluster):
     cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
     node = cluster[0]

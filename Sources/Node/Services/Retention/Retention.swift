@@ -55,7 +55,7 @@ package struct Retention: Service {
     /// The backlogs that the last sweep has found full.
     private var ownBacklogs: [FullBacklog] = []
     private var overflows = Overflows()
-    /// The groups whose last spill has released nothing.
+    /// `Spill.stuck` of the last spill.
     private var stuck: Set<Consumer> = []
     /// The result of the last sweep, and the bytes that were tracked since it began.
     private var last = Sweep.Totals()
@@ -295,6 +295,8 @@ package struct Retention: Service {
         spill?.advance(&tx)
         guard spill?.isDone == true, let done = spill.take() else { return }
         if done.releasedCount > 0 || done.stuck != stuck { scheduleSweep(at: mayResweep) }
+        // The missing entries may arrive from a peer.
+        if done.hasUnmarked { scheduleSweep(at: tx.now.advanced(milliseconds: 1_000)) }
         stuck = done.stuck
         spilled += done.releasedCount
     }

@@ -14,8 +14,11 @@ struct Spill: Sendable {
     private var unchecked: ArraySlice<Int>
     private var checking: [Int]?
     private var confirmed: ArraySlice<Int> = []
-    /// The groups for which nothing was released so far.
+    /// The groups for which the archive has confirmed no event that may be spilled. Their publishers have to stop.
     private(set) var stuck: Set<Consumer>
+    /// Whether a confirmed event stays in memory for lack of a mark, usually because this node lacks an earlier entry
+    /// of its log. That does not make its group stuck, because the events of other logs can still be spilled.
+    private(set) var hasUnmarked = false
     private(set) var releasedCount = 0
 
     init(_ positions: [Consumer: [Int]]) {
@@ -62,10 +65,12 @@ struct Spill: Sendable {
         }
         for (group, last) in lasts.sorted(by: { $0.key < $1.key }) {
             consumers.spill(group, through: last, &tx)
+            stuck.remove(group)
         }
+        let count = events.count
         events.removeAll { position, groups in !groups.allSatisfy { consumers.isSpilled(position, of: $0, tx) } }
         tx.retention.release(events.map(\.position))
         releasedCount += events.count
-        for event in events where !stuck.isEmpty { stuck.subtract(event.groups) }
+        if events.count < count { hasUnmarked = true }
     }
 }

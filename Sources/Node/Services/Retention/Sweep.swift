@@ -73,7 +73,7 @@ struct Sweep: Sendable {
 
     /// By group: the kept events that could be read from the archive instead, newest first.
     private var spillable: [Consumer: [Int]] = [:]
-    /// The groups whose last spill has released nothing.
+    /// `Spill.stuck` of the last spill.
     private let stuck: Set<Consumer>
     /// The size of each group's events in the archive, by rule and as its share of `archiveLimit`.
     private var archivedBytes: [Backlog: Int] = [:]
