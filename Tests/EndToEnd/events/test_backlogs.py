@@ -228,7 +228,9 @@ def test_the_name_of_a_lost_file_is_not_reused(make_cluster):
     for path in lost:
         path.unlink()
     cluster.start()
-    publish(node, "jobs", 300, size=8_000)
+    # The lost files must be replaced before their events can leave the memory. Until then, publishers may get 507.
+    for _ in range(30):
+        poll(lambda: publish(node, "jobs", 10, size=8_000), PATIENCE_S, "the node accepts jobs")
     assert poll(lambda: segments(node.data), PATIENCE_S, "the node has written a file")[0] > lost[-1]
 
 
