@@ -30,7 +30,7 @@ struct MissingDefinitionTests {
         #expect(world.send(0, .get("/api/executions/e")).status == 200)
     }
 
-    @Test("A version that one node makes current again survives the deletion of its earlier copy")
+    @Test("A revert wins over a concurrent deletion of the same version")
     mutating func revertedElsewhere() throws {
         define(version: 0)
         let first = try #require(versions.first)

@@ -197,8 +197,8 @@ package struct ReconcileQueue: Sendable {
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = tx.cluster.clockDoubtMs { return doubtMs }
         // Keep the document until all members have passed the end of its retention period. Otherwise a partitioned node
-        // could still write to it during that period, and the write would be lost. In a large cluster, wait only for
-        // the last write: there `settledMs` does not advance while nobody writes.
+        // could still write to it during that period, and the write would be lost. A large cluster waits only for
+        // the last write, because its `settledMs` advances only with new writes.
         let untilMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
         guard held.hold(key, untilMs: untilMs, bytes: fields.byteCount, tx.cluster.stability) else { return nil }
         releaseAt = releaseAt ?? tx.now.advanced(milliseconds: Self.retryMs)
