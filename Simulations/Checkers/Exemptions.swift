@@ -22,6 +22,8 @@ struct DiskImage {
     var clusterID: ClusterID?
     /// The time of the copy, in microseconds; nil if it was not recorded.
     var takenAt: UInt64?
+    /// The contacts that the original had on its disk (`Node.syncedContacts`).
+    var contacts: Set<Address> = []
 }
 
 /// The conditions under which checkers relax an invariant. Each must follow from the injected faults and the options,
@@ -52,6 +54,7 @@ extension Cluster {
     func takeImage(of node: Node) -> DiskImage {
         var image = DiskImage(disk: node.disk!.image(), read: written(to: node), clusterID: node.clusterID)
         image.takenAt = now
+        image.contacts = node.syncedContacts.intersection(node.contacts)
         for damage in damages where damage.node == node.index && !node.read.covers(damage.read) {
             image.read.merge(damage.read)
             image.isDamaged = true
@@ -274,8 +277,6 @@ extension Cluster {
         var witnesses = [node]
         while let witness = witnesses.popLast() {
             for other in nodes where witness.contacts.contains(other.address) && !found.contains(other.index) {
-                // The witness may have been set back to an image from before their contact.
-                if let takenAt = witness.setBackTo, other.joinedAt >= takenAt { continue }
                 found.insert(other.index)
                 if !other.isRetired, !isOffRoster(other) { witnesses.append(other) }
             }

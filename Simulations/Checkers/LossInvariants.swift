@@ -33,15 +33,11 @@ extension Cluster {
         }
     }
 
-    /// A machine for which a node has to wait, and whose entries satisfy `hasCopy`. A node that has its roster from a
-    /// disk image cannot wait for machines that have joined since the image was taken.
+    /// A machine for which a node has to wait, and whose entries satisfy `hasCopy`.
     private func holder(awaitedBy node: Node, where hasCopy: (VersionVector) -> Bool) -> Node? {
         // The other machines may have received their copies from it since the poll.
         if nodes.contains(where: { hasCopy($0.read) && wasOffRosterAtPoll($0, by: node) }) { return nil }
         let discoverable = discoverableMachines(from: node)
-        return nodes.first { other in
-            let mayBeUnknown = other !== node && joinedAfterImage(node) && joinedAfterImage(other)
-            return hasCopy(other.read) && !isOffRoster(other) && !mayBeUnknown && discoverable.contains(other.index)
-        }
+        return nodes.first { hasCopy($0.read) && !isOffRoster($0) && discoverable.contains($0.index) }
     }
 }

@@ -79,7 +79,6 @@ extension Cluster {
             markRestored(node, as: .restored)
         } else if let takenAt = images[image].takenAt {
             oldestStartedImageAt = min(oldestStartedImageAt ?? takenAt, takenAt)
-            node.setBackTo = min(node.setBackTo ?? takenAt, takenAt)
         }
     }
 
@@ -91,11 +90,15 @@ extension Cluster {
         (node.standing, node.clusterID, node.diskDamage.source) = (.newcomer(Newcomer()), nil, .own)
     }
 
-    /// Replaces the content of a machine's disk.
+    /// Replaces the content of a machine's disk, and its contacts. If the node starts as a restore, `start` clears the
+    /// contacts, because `--join` takes precedence over the roster of a backup.
     func install(_ image: DiskImage, on node: Node) {
         node.disk!.adopt(image.disk)
         markDamaged(node)
         (node.diskDamage.copied, node.diskDamage.source, node.clusterID) = (image.read, .own, image.clusterID)
+        // The image may list an earlier node at an address. It cannot know a successor that has joined since.
+        let unchanged = nodes.filter { $0.isMember && $0.joinedAt < (image.takenAt ?? .max) }
+        node.contacts = image.contacts.intersection(unchanged.map(\.address))
         if image.isDamaged { noteDamage(node) }
     }
 
@@ -115,6 +118,7 @@ extension Cluster {
         trace.line(at: now, "the disk of n\(node.index) is damaged")
         node.history += 1
         node.standing = .unknown
+        node.syncedContacts = []
         (node.readAtEnd, node.diskDamage.copied) = (VersionVector(), VersionVector())
         node.diskDamage.isDamaged = true
         node.diskDamage.wasEverDamaged = true

@@ -35,9 +35,10 @@ extension Cluster {
         try run(milliseconds: 1_000)
     }
 
-    /// Kills a node and starts it from an earlier image of its disk.
+    /// Kills a node and starts it from an earlier image of its disk. The image must be from after the node had met
+    /// all its peers.
     func restart(_ node: Int, from image: Disk) throws(Violation) {
-        images.append(DiskImage(disk: image))
+        images.append(DiskImage(disk: image, contacts: nodes[node].contacts))
         setBack(nodes[node], to: images.count - 1, downMs: 100, isReported: false)
         if !nodes[node].isRunning { start(node) }
         try run(milliseconds: 10_000)

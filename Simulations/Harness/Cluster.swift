@@ -259,6 +259,7 @@ final class Cluster {
         if wasVoter, node.core?.engine.admission != .voter { summonOperator() }
         if !node.isMember { checkJoining(node) }
         node.noteID()
+        if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
         if node.disk != nil { inputTaken(input, node) }
     }
 

@@ -74,10 +74,12 @@ final class Node {
     var replica = ReplicaID(0)
     /// The id under which the machine was last a member, followed by those of its later nodes that have not joined.
     private(set) var idsSinceMembership: [ReplicaID] = []
-    /// The addresses from which the machine has received frames, since it last started as a newcomer.
+    /// The addresses from which the machine has received frames, since it last started as a newcomer. A disk image
+    /// replaces them with its own.
     var contacts: Set<Address> = []
-    /// When the oldest image was taken to which this machine was set back without being told, in microseconds.
-    var setBackTo: UInt64?
+    /// The contacts at the last moment when the node was a member and had synced all its records. A copy of the disk
+    /// may lack later ones.
+    var syncedContacts: Set<Address> = []
     /// The logs that the current process has written, with the current log last.
     var logs: [UInt64] = []
     /// The number of snapshots that the current process has merged.

@@ -146,6 +146,30 @@ struct FaultTests {
         #expect(cluster.nodes[1].skewMs == Plan.maxClockErrorMs)
     }
 
+    @Test("A node that was set back must wait for the members in its image, and for later ones once it meets them")
+    func contactsOfImage() throws {
+        var options = Options()
+        (options.size, options.profile, options.disks, options.statesSize) = (3, .fast, 7, false)
+        let cluster = Simulate.Cluster(seed: 4, options: options)
+        let (node, late) = (cluster.nodes[0], cluster.nodes[2])
+        for index in 0..<2 { cluster.start(index) }
+        try cluster.run(milliseconds: 5_000)
+        cluster.images.append(cluster.takeImage(of: node))
+        cluster.start(2)
+        try cluster.run(milliseconds: 5_000)
+        #expect(node.contacts.contains(late.address))
+
+        cluster.cut(Cut.between([0], [1, 2]))
+        cluster.setBack(node, to: 0, downMs: 100, isReported: false)
+        try cluster.run(milliseconds: 1_000)
+        #expect(node.contacts == [cluster.nodes[1].address])
+
+        cluster.heal()
+        try cluster.awaitMoment("the nodes meet again") { node.contacts.contains(late.address) }
+        cluster.nodes[1].contacts = []
+        #expect(cluster.discoverableMachines(from: node) == [0, 1, 2])
+    }
+
     @Test("A clock that changes its speed does not jump")
     func drift() {
         let node = Node(index: 0, skewMs: 0, driftPpm: 100, clockBase: 7_000_000)
