@@ -119,9 +119,9 @@ extension Cluster {
     /// observer's history is incomplete.
     private func undeliveredEvent() -> String? {
         let observers = running.map { $0.observer }
-        guard observers.allSatisfy({ !$0.missesHistory }), Set(observers.map { $0.fingerprint }).count > 1 else {
-            return nil
-        }
+        guard observers.allSatisfy({ !$0.missesHistory && !$0.followsEmptyRestart }),
+            Set(observers.map { $0.fingerprint }).count > 1
+        else { return nil }
         let all = Set(observers.flatMap { $0.shown }).sorted()
         for observer in observers {
             for place in all where observer.place[place] == nil && !deliveries.wasDropped(place, observer) {

@@ -67,11 +67,16 @@ extension Cluster {
         let diskDamage = node.diskDamage
         feed(node, .tick)
         guard node.isRunning else { return }
-        // A node publishes some events during its start, before any client can subscribe. A machine's first node lists none,
-        // because it is joining. That must not make its observer count as incomplete.
+        // A node publishes some events during its start, before any client can subscribe. A joining node lists no
+        // events, so its observer is complete only if the node cannot have any: it is the machine's first, or has
+        // recovered no entry from an intact disk.
         if node.disk != nil { recovered = recoveredEvents(node) ?? (last == nil ? [] : nil) }
+        let isEmptyRestart =
+            node.disk != nil && recovered == nil && !diskDamage.wasEverDamaged && node.read.entries.isEmpty
+        if isEmptyRestart { recovered = [] }
         openSession(at: node, filter: nil, interests: [.events, .bus])
         if node.disk != nil { recall(node, recovered, after: previous, diskDamage, was: last) }
+        if isEmptyRestart { node.observer.followsEmptyRestart = true }
         // After disk damage, no observer session is a valid reference for the next recovery: the earlier one has seen
         // events that are now lost, and the new one may list events that are not synced yet.
         if diskDamage.isDamaged { node.lastObserver = nil }

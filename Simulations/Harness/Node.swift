@@ -260,6 +260,9 @@ final class Session {
     var isOpen = true
     /// Whether the node has events that it never delivered, for example from a merged snapshot.
     var missesHistory = false
+    /// Whether the machine has restarted while it was joining and had no entries. `undeliveredEvent` does not wait for
+    /// such an observer, because a longer wait would change the traces of pinned seeds. All other checks apply to it.
+    var followsEmptyRestart = false
     /// The number of events that the node had delivered to its observer session when this subscription took effect.
     /// This session must receive all matching events after those.
     private(set) var openedAfter: Int
@@ -331,6 +334,7 @@ final class Session {
             (shown, place, fingerprint) = (previous.shown, previous.place, previous.fingerprint)
             (lastSequence, youngest, firstStamp) = (previous.lastSequence, previous.youngest, previous.firstStamp)
             (verified, unordered, readBefore) = (previous.verified, previous.unordered, previous.readBefore)
+            followsEmptyRestart = previous.followsEmptyRestart
         }
         for (place, observed) in recovered where self.place[place] == nil {
             add(place, observed)

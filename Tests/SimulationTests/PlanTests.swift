@@ -170,6 +170,23 @@ struct FaultTests {
         #expect(cluster.discoverableMachines(from: node) == [0, 1, 2])
     }
 
+    @Test("A node that restarts empty while it is joining is still checked for causal order")
+    func emptyRestart() throws {
+        var options = Options()
+        (options.size, options.profile, options.disks, options.statesSize) = (2, .fast, 3, false)
+        let cluster = Simulate.Cluster(seed: 4, options: options)
+        cluster.start(0)
+        try cluster.run(milliseconds: 1_000)
+        cluster.cut(Cut.between([0], [1]))
+        cluster.start(1)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.restartNow(1)
+        #expect(!cluster.nodes[1].isMember)
+        cluster.heal()
+        try cluster.awaitJoin(of: 1)
+        #expect(!cluster.nodes[1].observer.missesHistory)
+    }
+
     @Test("A clock that changes its speed does not jump")
     func drift() {
         let node = Node(index: 0, skewMs: 0, driftPpm: 100, clockBase: 7_000_000)
