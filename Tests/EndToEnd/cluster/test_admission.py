@@ -234,7 +234,9 @@ def test_a_majority_that_is_replaced_at_once_votes_only_by_force(world, is_old):
     late = c.request("PUT", f"{SETTINGS}?ack=majority", json={"value": 1})
     assert late.status_code == 504 and remedy in late.json()["message"]
 
-    assert c.request("DELETE", "/api/cluster/members/a").status_code == 409
+    for node, name in (c, "a"), (a, "a"), (a, "c"):
+        refused = node.request("DELETE", f"/api/cluster/members/{name}")
+        assert refused.status_code == 409 and remedy in refused.json()["message"]
     printed = succeeded(hypha("members", "remove", "a", "--force", "--node", c.url))
     assert printed == "gave up the earlier disk of a; the running node stays a member\n"
     await_voters(nodes)

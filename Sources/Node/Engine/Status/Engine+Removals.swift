@@ -50,13 +50,17 @@ extension Engine {
             return successor.name
         }
         let named = others(named: name)
+        let gone = named.filter { !$0.isPresent }
+        let isMe = name == settings.name || name == replica.description
+        if gone.isEmpty, isMe || !named.isEmpty, majority.isLost {
+            throw .conflict("\(name.shown) is running and cannot be removed; \(Majority.lostAdvice)")
+        }
         guard name != settings.name || !named.isEmpty else {
             throw .conflict("\(name.shown) is the node that received this request, and it is alive")
         }
         guard !named.isEmpty else {
             throw .notFound("no member is named \(name.shown); GET /api/cluster lists the members")
         }
-        let gone = named.filter { !$0.isPresent }
         guard let member = gone.first else {
             throw .conflict("\(name.shown) is \(named[0].state), and only dead members can be removed; stop it first")
         }
