@@ -34,20 +34,20 @@ extension Execution {
     }
 
     /// The elements of `overruled` that no node is known to have reported.
-    func unreportedEndings(_ tx: borrowing Transaction) -> [Overruled] {
+    func unreportedOverruled(_ tx: borrowing Transaction) -> [Overruled] {
         overruled.filter { !tx.isReported($0.key, in: DocumentKind.execution.name(id)) }
     }
 
-    func reportEndings(_ tx: inout Transaction) throws(NodeError) {
-        for ending in unreportedEndings(tx) {
+    func reportOverruled(_ tx: inout Transaction) throws(NodeError) {
+        for change in unreportedOverruled(tx) {
             let (kind, detail, kept, lost): (Conflict.Kind, String, String, String) =
-                switch ending {
+                switch change {
                 case .status(let status): (.overruledEnding, "status", expectedStatus.rawValue, status.rawValue)
                 case .output: (.overruledEnding, "output", "its current output", "another output")
                 case .start(_, let step, let other): (.doubleStart, step, terms.workflowAndVersion, other)
                 }
             let conflict = Conflict(kind: kind, subject: id.text, detail: detail, kept: kept, lost: lost)
-            try tx.report(conflict, in: DocumentKind.execution.name(id), as: ending.key)
+            try tx.report(conflict, in: DocumentKind.execution.name(id), as: change.key)
         }
     }
 

@@ -65,7 +65,7 @@ extension Workflows {
         NextCheck(
             atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs },
             isLive: execution.end == nil || isUnneeded(execution.id, execution, tx) != execution.isOrphan
-                || !execution.unreportedEndings(tx).isEmpty)
+                || !execution.unreportedOverruled(tx).isEmpty)
     }
 
     /// Reports an execution's conflicts and, as its coordinator, makes the decisions that are due.
@@ -82,14 +82,14 @@ extension Workflows {
         guard Self.coordinates(name, tx) else { return nextCheck(elsewhere: execution, keptUntilMs, tx) }
         let reportMs = reportTimeMs(of: execution, tx)
         if let reportMs, reportMs <= max(timerMs ?? 0, tx.nowMs) {
-            do throws(NodeError) { try execution.reportEndings(&tx) } catch {
+            do throws(NodeError) { try execution.reportOverruled(&tx) } catch {
                 tx.log(.warning, "execution \(key.shown): \(error.message)")
                 return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
             }
             return .unchanged
         }
         // Report a lost start first, because a new decision or result may overwrite the field that shows its work.
-        if let reportMs, execution.unreportedEndings(tx).contains(where: { $0.isStart }) {
+        if let reportMs, execution.unreportedOverruled(tx).contains(where: { $0.isStart }) {
             return NextCheck(atMs: reportMs, isLive: true)
         }
         var agenda = loaded.agenda
@@ -128,9 +128,9 @@ extension Workflows {
         return NextCheck(atMs: dueMs, isLive: execution.end == nil || reportMs != nil)
     }
 
-    /// When to report an execution's overruled endings; nil if there are no new ones.
+    /// When to report an execution's overruled starts and endings; nil if there are no new ones.
     private mutating func reportTimeMs(of execution: Execution, _ tx: borrowing Transaction) -> UInt64? {
-        guard !execution.unreportedEndings(tx).isEmpty else {
+        guard !execution.unreportedOverruled(tx).isEmpty else {
             if !dueReports.isEmpty { dueReports[execution.id] = nil }
             return nil
         }
