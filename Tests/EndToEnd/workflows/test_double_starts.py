@@ -3,7 +3,7 @@
 import pytest
 
 from support.cluster import poll
-from support.world import call, settle
+from support.world import call, respond, settle
 
 SHIP = {"id": "ship", "agent_id": "nobody"}
 
@@ -130,3 +130,92 @@ def test_an_identical_step_of_a_lost_start_is_not_repeated(world):
     settle([a, b])
     assert statuses(a)["x"] == "completed"
     expect_reports(a, {""})
+
+
+def report(node, agent: str, task: dict, verb: str = "complete", **fields) -> int:
+    return respond(node, "POST", f"/api/tasks/{task['id']}/{verb}", {"agent_id": agent, "token": task["token"]} | fields).status_code
+
+
+ONCE = {"input": "{{input}}", "retry": {"attempts": 1}}
+
+
+@pytest.mark.parametrize("verb, fields", [("complete", {"result": 5}), ("fail", {"retry": False})], ids=["result", "failure"])
+def test_a_token_that_both_sides_issued_for_different_work_counts_for_neither(world, verb, fields):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    start(b, [undoable("x") | ONCE], 5)
+    lost = claim(b, "x")
+    start(a, [undoable("x") | ONCE], 5000)
+    assert claim(a, "x")["token"] == lost["token"]
+    world.heal()
+    settle([a, b])
+    assert report(b, "x", lost, verb, **fields) == 409
+    again = claim(a, "x")
+    assert (again["input"], again["attempt"]) == (5000, 1) and again["token"] > lost["token"]
+    assert report(a, "x", again, result=5000) == 200
+    assert reach(a, "completed")["output"] == 5000
+
+
+def test_an_undo_of_a_lost_start_does_not_count_for_the_other_undo(world):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    undos = []
+    for node, amount in (b, 5), (a, 5000):
+        start(node, [undoable("x"), SHIP], amount)
+        assert report(node, "x", claim(node, "x"), result=amount) == 200
+        call(node, "POST", "/api/executions/e/cancel")
+        undos.append(claim(node, "undo_x"))
+    assert undos[0]["token"] == undos[1]["token"]
+    world.heal()
+    settle([a, b])
+    assert report(b, "undo_x", undos[0], result=5) == 409
+    again = claim(a, "undo_x")
+    assert again["input"] == 5000
+    complete(a, "undo_x", again)
+    reach(a, "cancelled")
+
+
+def test_a_request_that_both_sides_sent_under_one_correlation_id_is_sent_again(world):
+    def answer(correlation, amount):
+        event = {"topic": "action-results", "type": "pay.done", "source": "bank", "correlation_id": correlation}
+        call(a, "POST", "/api/events", event | {"data": {"result": amount}})
+
+    def repeated():
+        return [event for event in call(a, "GET", "/api/events/topic/action-requests") if event["correlation_id"] != "e:x"]
+
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    for node, amount in (b, 5), (a, 5000):
+        start(node, [{"id": "x", "event": "pay"} | ONCE], amount)
+        poll(lambda: call(node, "GET", "/api/events/topic/action-requests"), 20, "the request is sent")
+    world.heal()
+    settle([a, b])
+    answer("e:x", 5)
+    request = poll(repeated, 20, "the request is sent again")[0]
+    assert request["data"]["input"] == 5000
+    answer(request["correlation_id"], 5000)
+    assert reach(a, "completed")["output"] == 5000
+
+
+@pytest.mark.parametrize("is_ambiguous", [False, True])
+def test_a_void_result_that_arrives_after_the_merge_is_undone(world, is_ambiguous):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    start(b, [undoable("x") | {"input": 1}, SHIP])
+    tasks = [claim(b, "x")]
+    start(a, [undoable("x") | {"input": 2}, SHIP])
+    if is_ambiguous:
+        tasks.append(claim(a, "x"))
+    world.heal()
+    settle([a, b])
+    for task in tasks * 2:
+        assert report(a, "x", task, result=task["input"]) == 409
+    assert statuses(a)["x"] != "completed"
+    call(a, "POST", "/api/executions/e/cancel")
+    undone = []
+    for _ in tasks:
+        undo = claim(a, "undo_x")
+        undone.append(undo["input"])
+        complete(a, "undo_x", undo)
+    assert sorted(undone) == [task["input"] for task in tasks]
+    reach(a, "cancelled")

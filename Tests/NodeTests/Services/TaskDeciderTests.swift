@@ -93,6 +93,34 @@ private struct Desk {
 
 @Suite("The task state machine")
 struct TaskDeciderTests {
+    @Test("A claim whose token was also issued for void work is not counted", arguments: [false, true])
+    func ambiguousClaim(isStrict: Bool) throws {
+        var desk = Desk(isStrict ? #""strict":true"# : "")
+        #expect(desk.claim("x") == nil)
+        desk.feed(.confirm)
+        let first = try #require(desk.state.claimed)
+        // The other side has made two attempts.
+        var second = TaskAttempt(first)
+        second.token = FencingToken.next(after: (first.token, ada), by: ada)
+        second.lastToken = second.token
+        var offer = Offer(desk.state.address, execution: "e", workflow: "w", step: "t")
+        offer.voidAttempts = [TaskAttempt(first), second]
+        offer.lastVoidToken = second.token
+        desk.state = TaskState(desk.state.terms, created: desk.state.created, desk.state.record, offer: offer)
+
+        desk.feed(.check(agentHasRetired: false))
+        if isStrict {
+            #expect(desk.state.status == .claimed, "its agent may still work")
+            desk.wait()
+        }
+        #expect(desk.state.status == .open)
+        #expect(desk.claim("x") == nil)
+        desk.feed(.confirm)
+        let again = try #require(desk.state.claimed)
+        #expect(again.attempt == 1 && again.firstToken > second.token)
+        #expect(!desk.state.isAmbiguous)
+    }
+
     @Test("The token holder claims, renews and completes a task once, and the completion is counted")
     func work() {
         var desk = Desk()

@@ -111,10 +111,12 @@ struct TaskDecider: Sendable {
         // A gateway may claim a step on behalf of its agent.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
         let until = lease(forMs: leaseMs ?? settings.leaseMs(hasHeartbeats: false), startedMs: cluster.nowMs)
+        let token = state.offer?.unambiguous(nextToken, for: agent) ?? nextToken
         var claim = TaskClaim(
-            node: cluster.me, agent: agent, token: nextToken, lease: until, state: .claimed,
+            node: cluster.me, agent: agent, token: token, lease: until, state: .claimed,
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
         (claim.seat, claim.losses) = (seat, state.highest?.losses ?? 0)
+        if let offer = state.offer { claim.namesBasis = offer.isDispatched && !offer.voidAttempts.isEmpty }
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
         if isAward { claim.ending = Ending(after: state.highest, lacksMajority: false) }
@@ -433,6 +435,8 @@ struct TaskDecider: Sendable {
         } else if let claimed {
             if state.isCancelledBySource {
                 end(claimed, "its execution was cancelled", into: &effects)
+            } else if state.isAmbiguous {
+                reopenAmbiguous(into: &effects)
             } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {
                 end(claimed, "timeout", into: &effects)
             } else if claimed.hasHeartbeats {
@@ -502,6 +506,15 @@ struct TaskDecider: Sendable {
             reopen("\(claimed.agent.shown) has retired", into: &effects)
         } else if state.isReturned {
             returnTask("\(claimed.agent.shown) stopped waiting for the task", into: &effects)
+        } else if state.isAmbiguous, !state.terms.strict {
+            reopenAmbiguous(into: &effects)
+        }
+    }
+
+    /// The attempt is recorded, but does not count. A strict one first keeps its lease, because its agent may still work.
+    private mutating func reopenAmbiguous(into effects: inout [Effect]) {
+        reopen("the other side of a partition has handed out other work under its id", into: &effects) {
+            $0.attempt -= 1
         }
     }
 
@@ -602,6 +615,7 @@ struct TaskDecider: Sendable {
                 highest.revision, highest.losses, highest.hasHeartbeats
             )
             (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
+            claim.namesBasis = highest.namesBasis
         }
         if new == .claimed || new == .cancelled {
             claim.revision += 1

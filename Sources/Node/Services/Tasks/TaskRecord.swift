@@ -148,7 +148,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// The attempt for which an agent was given a token.
     func attempt(of agent: Name, _ token: FencingToken) -> TaskAttempt? {
         if usage.isEmpty, let claimed, claimed.isGranted, claimed.covers(agent, token) { return TaskAttempt(claimed) }
-        return attempts.last { $0.agent == agent && $0.token <= token && token <= $0.lastToken }
+        return attempts.last { $0.covers(agent, token) }
     }
 
     func hasEnded(_ attempt: TaskAttempt) -> Bool {

@@ -89,6 +89,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     private var earlierToken: FencingToken?, earlierMs: UInt64?
     /// Whether the agent has sent a heartbeat in this attempt.
     var hasHeartbeats = false
+    /// Whether the source has dispatched this attempt under a correlation id that differs from those of void work.
+    package internal(set) var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
     package internal(set) var isReported = false
     package var seen = SeenTokens()
@@ -148,7 +150,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .field("ends", \.ending, .optional(.record)).omittingNull,
-        .field("confirmed", \.confirmed, .optional(.record)).omittingNull,
+        .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
     ]
 
     package init() {}
@@ -174,7 +176,7 @@ package struct TaskResult: Equatable, JSONRecord {
     package internal(set) var startedMs: UInt64 = 0
     package internal(set) var atMs: UInt64 = 0
     package internal(set) var output = TaskOutput()
-    /// It arrived after the task had failed, and does not complete it (`Offer.acceptsLateResult`).
+    /// It does not complete the task: it came after a failure (`Offer.acceptsLateResult`), or for a `VoidClaim`.
     package internal(set) var isLate = false
     /// Another node accepted an earlier result, and this one was revoked.
     var isSuperseded = false
@@ -202,7 +204,7 @@ package struct TaskResult: Equatable, JSONRecord {
 /// The time during which one agent held a task.
 package struct TaskAttempt: Equatable, JSONRecord {
     /// Starts at 1. An attempt whose agent was lost has the same number as the next one.
-    var number = 1
+    package internal(set) var number = 1
     package internal(set) var agent: Name = ""
     /// The first and the last token that the agent was given.
     var token = FencingToken.lowest, lastToken = FencingToken.lowest
@@ -211,20 +213,27 @@ package struct TaskAttempt: Equatable, JSONRecord {
     package internal(set) var endedMs: UInt64?
     package internal(set) var error: String?
     package internal(set) var usage: [Usage] = []
+    /// See `TaskClaim.namesBasis`.
+    package internal(set) var namesBasis = false
 
     package static let fields: [JSONField<Self>] = [
         .field("number", \.number, .integer), .required("agent", \.agent, .anyName),
         .required("token", \.token, .record),
         .required("last", \.lastToken, .record), .field("started", \.startedMs, .moment),
         .ifSet("ended", \.endedMs, .moment), .ifSet("error", \.error, .text),
-
+        .flag("names_basis", \.namesBasis),
     ]
 
     package init() {}
 
     init(_ claim: TaskClaim) {
         (number, agent, startedMs) = (claim.attempt, claim.agent, claim.startedMs)
-        (token, lastToken) = (claim.firstToken, claim.token)
+        (token, lastToken, namesBasis) = (claim.firstToken, claim.token, claim.namesBasis)
+    }
+
+    /// Whether an agent may report with a token for this attempt.
+    package func covers(_ agent: Name, _ token: FencingToken) -> Bool {
+        self.agent == agent && self.token <= token && token <= lastToken
     }
 
     func isSame(as other: TaskAttempt) -> Bool { token == other.token && agent == other.agent }

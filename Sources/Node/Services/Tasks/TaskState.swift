@@ -95,6 +95,11 @@ package struct TaskState: Equatable, Sendable {
     var needsAttention: Bool { status.isFinal || question != nil }
     /// The claim did not reach its agent.
     var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
+    /// A report about the claim could also be about void work (`VoidClaim`).
+    var isAmbiguous: Bool {
+        guard let offer, !offer.voidAttempts.isEmpty, let claimed, claimed.isGranted else { return false }
+        return offer.isAmbiguous(TaskAttempt(claimed))
+    }
     /// The agent that does it, or did it last; nil while it is open.
     var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
     /// Whether the next agent may claim it now.

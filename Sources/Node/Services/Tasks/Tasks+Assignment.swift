@@ -114,8 +114,9 @@ extension Tasks {
     {
         let state = decider.state
         guard state.results.isEmpty, let attempt = state.record.attempts.last else { return false }
+        if state.offer?.isAmbiguous(attempt) == true { return false }
         let isRunning = state.claimed?.firstToken == attempt.token
-        switch source?.response(to: state.id, attempt: attempt.number, tx) {
+        switch source?.response(to: state.id, attempt: attempt, tx) {
         case .result(let value):
             do throws(NodeError) {
                 return try apply(.complete(attempt.agent, attempt.token, TaskOutput(value: value)), to: &decider, &tx)

@@ -153,6 +153,9 @@ extension Tasks {
     private mutating func accept<Body>(_ report: TaskReport<Body>, _ tx: inout Transaction) throws -> HybridTimestamp? {
         let (task, agent) = (report.task, try Self.reporter(report.agent, tx))
         try check([.write, .read], task, tx)
+        if let given = report.body.token {
+            try checkIsNotVoid(report.body.statement, about: task, by: agent, given, &tx)
+        }
         guard let state = try find(task, tx) else {
             throw NodeError.conflict(
                 "\(agent.shown) was not given \(task.shown); if it was claimed at another node, send "

@@ -20,6 +20,10 @@ package protocol WorkSource: Sendable {
     /// The current state of a task; nil if it has not been offered.
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState?
 
+    /// Nil unless an agent was given this token for work that a merge has made void. The task need not be offered now.
+    func voidClaim(of task: Name, _ agent: Name, _ token: FencingToken, _ tx: borrowing Transaction) throws(NodeError)
+        -> VoidClaim?
+
     /// Computes a task's input. An error fails the task.
     func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput
 
@@ -31,7 +35,7 @@ package protocol WorkSource: Sendable {
     func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError)
 
     /// The agent's response to a task that the source has dispatched; nil if there is none yet.
-    func response(to task: Name, attempt: Int, _ tx: borrowing Transaction) -> DispatchResponse?
+    func response(to task: Name, attempt: TaskAttempt, _ tx: borrowing Transaction) -> DispatchResponse?
 
     /// The tasks whose state may have changed since the last call.
     func takeChanges() -> SourceChanges
@@ -105,6 +109,8 @@ package struct Offer: Equatable, Sendable {
     package var acceptsLateResult = false
     /// The highest token that was issued under this id for work that a merge has made void.
     package var lastVoidToken: FencingToken?
+    /// The attempts at that work, in no fixed order. See `VoidClaim`.
+    package var voidAttempts: [TaskAttempt] = []
     /// Whether no model call has been counted for the document yet.
     package var isWithoutUsage = false
 

@@ -1,4 +1,5 @@
 import JSON
+import Kit
 import Tasks
 
 /// Compensation after a failure, a cancellation or a deadline (Garcia-Molina and Salem, "Sagas", SIGMOD 1987).
@@ -58,6 +59,20 @@ extension Execution {
         let tag = undoTag(ofStep: at)
         found = found.filter { $0.key.hasTag(tag) }
         return found.map { ($0.key, $0.value) }.sorted { $0.0.text < $1.0.text }
+    }
+
+    /// The bases on which a result for a `VoidClaim` may be stored, so that it is undone. There are none if it may come
+    /// from work that the step's undo cannot reverse, or if the execution has ended for good.
+    func undoableBases(of part: String, _ agent: Name, _ token: FencingToken) -> [Basis] {
+        guard let (at, isUndo, _) = parse(part), !isUndo, workflow.steps[at].undo != nil else { return [] }
+        if let end, end.status == .completed || end.isAbort { return [] }
+        let tag = undoTag(ofStep: at)
+        var bases = voidBases(of: part, agent, token)
+        guard bases.allSatisfy({ $0.hasTag(tag) }) else { return [] }
+        // A request event takes no response once its task has a late result.
+        if case .request = workflow.steps[at].work { return bases }
+        if task(part)?.attempts.contains(where: { $0.covers(agent, token) }) == true { bases.append(steps[at].basis) }
+        return bases
     }
 
     /// Fills `voidUndos` and `repeatedUndos`. A part that was finished on several bases has one undo for each, under the

@@ -30,7 +30,7 @@ extension Execution {
                         topic: text(topic, part, of: step).asTopic,
                         correlation: correlation.map { text($0, part, of: step) }))
             } else if case .request = work, let part, let claim = task(part.name)?.claimed {
-                let asked = correlation(part, attempt: claim.attempt)
+                let asked = correlation(part, attempt: claim.attempt, namesBasis: claim.namesBasis)
                 all.insert(AwaitedEvent(topic: .exactly(Workflows.answerTopic), correlation: .exactly(asked)))
             }
         }
@@ -49,13 +49,10 @@ extension Execution {
     func waitDeadlineMs(_ part: String) -> UInt64? { decision(part).flatMap { $0.untilMs > 0 ? $0.untilMs : nil } }
 
     /// The correlation id of a request event: the task's id, and the number of any attempt after the first.
-    /// The basis follows if a lost start has sent a different request, so that the response to that does not count.
-    func correlation(_ part: Part, attempt: Int) -> Name {
+    /// The basis follows if the sender knew of a request on another basis, so that the response to that does not count.
+    func correlation(_ part: Part, attempt: Int, namesBasis: Bool) -> Name {
         var text = "\(id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")"
-        let current: Basis = basis(part)
-        if !lostStarts.isEmpty, begunBases(of: part.name).contains(where: { $0 != current }) {
-            text += ":\(current.text)"
-        }
+        if namesBasis { text += ":\(basis(part).text)" }
         return Name(text)
     }
 

@@ -271,6 +271,16 @@ struct Execution: Sendable {
     /// The record of a part's task; nil if nothing was written about it on the basis that holds.
     func task(_ part: String) -> TaskRecord? { tasks[part].flatMap { all in all.basis.flatMap { all.records[$0] } } }
 
+    /// The bases that do not hold on which an agent was given a token for a part, in a fixed order.
+    func voidBases(of part: String, _ agent: Name, _ token: FencingToken) -> [Basis] {
+        let current: Basis? = basis(ofPart: part)
+        var found: [Basis] = []
+        for (other, record) in tasks[part]?.records ?? [:] where other != current {
+            if record.attempts.contains(where: { $0.covers(agent, token) }) { found.append(other) }
+        }
+        return found.sorted { $0.text < $1.text }
+    }
+
     /// The decision about a part that counts. A provisional one is ignored if there is a higher revision. Of the
     /// others, a failure is final, and otherwise the highest token counts.
     func decision(_ part: String) -> PartDecision? {

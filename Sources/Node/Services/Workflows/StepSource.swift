@@ -47,6 +47,20 @@ struct StepSource: WorkSource {
             execution.task(part.name) ?? TaskRecord(), offer: offer(part, execution, tx))
     }
 
+    func voidClaim(of task: Name, _ agent: Name, _ token: FencingToken, _ tx: borrowing Transaction) throws(NodeError)
+        -> VoidClaim?
+    {
+        guard let (execution, name) = try execution(of: task, tx) else { return nil }
+        guard !execution.voidBases(of: name, agent, token).isEmpty else { return nil }
+        var claim = VoidClaim()
+        for basis in execution.undoableBases(of: name, agent, token) {
+            guard let record = execution.tasks[name]?.records[basis] else { continue }
+            let address = TaskAddress(.execution, execution.id, prefix: ExecutionField.taskPrefix(name, basis))
+            claim.undoable.append((address: address, record: record))
+        }
+        return claim
+    }
+
     /// A step's timeout and retries are its own, or else those of the agent that it names.
     private func terms(_ task: Name, _ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction)
         -> TaskTerms
@@ -79,6 +93,9 @@ struct StepSource: WorkSource {
             execution.end.map { offer.acceptsLateResult && $0.status != .completed && !$0.isAbort } ?? true
         offer.lastVoidToken = execution.tasks[part.name]?.records.filter { $0.key != basis }.flatMap(\.value.claims)
             .map(\.token).max()
+        for (other, record) in execution.tasks[part.name]?.records ?? [:] where other != basis {
+            offer.voidAttempts += record.attempts
+        }
         offer.isWithoutUsage = !execution.hasUsage
         guard execution.openParts[part.name] != nil else { return offer }
         guard let mandate = try? workflows.service.mandate(of: execution.terms, tx) else {
@@ -151,12 +168,12 @@ struct StepSource: WorkSource {
         }
     }
 
-    func response(to task: Name, attempt: Int, _ tx: borrowing Transaction) -> DispatchResponse? {
+    func response(to task: Name, attempt: TaskAttempt, _ tx: borrowing Transaction) -> DispatchResponse? {
         guard let (execution, part) = try? find(task, tx),
             let mandate = try? workflows.service.mandate(of: execution.terms, tx)
         else { return nil }
         var events = EventFinder(forResponsesTo: execution, mandate)
-        let asked = execution.correlation(part, attempt: attempt)
+        let asked = execution.correlation(part, attempt: attempt.number, namesBasis: attempt.namesBasis)
         let event = events.first(
             on: Workflows.answerTopic, correlation: asked, from: part.target, &workflows.service.archivedWaits, tx)
         guard let data = event?["data"] else { return nil }
@@ -174,7 +191,8 @@ struct StepSource: WorkSource {
         let input = try execution.input(part, tx.meter)
         var data: [(key: String, value: JSONValue)] = [("input", input)]
         if case .object(let members) = input { data = members }
-        let asked = execution.correlation(part, attempt: attempt)
+        let namesBasis = execution.task(part.name)?.claimed?.namesBasis == true
+        let asked = execution.correlation(part, attempt: attempt, namesBasis: namesBasis)
         var more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]
         if let agent = part.target { more.append(("assigned_to", .name(agent))) }
         data = more.filter { member in !data.contains { $0.key == member.key } } + data

@@ -77,7 +77,9 @@ extension Workflows {
         let (execution, part) = try step(request.task, tx)
         try tx.check(.write, .task, execution.terms.workflow)
         let agent = try tx.agent(or: request.agent)
-        guard execution.openParts[part.name] != nil, execution.task(part.name)?.isHeld(by: agent, request.token) == true
+        guard execution.openParts[part.name] != nil,
+            execution.task(part.name)?.isHeld(by: agent, request.token) == true,
+            execution.voidBases(of: part.name, agent, request.token).isEmpty
         else {
             throw .conflict(
                 "\(agent.shown) does not hold task \(request.task.shown) under this token; if it was "
