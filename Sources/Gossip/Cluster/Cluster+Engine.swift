@@ -18,10 +18,10 @@ extension Cluster {
     package func unsentBytes(to peer: ReplicaID) -> Int { mesh.link(to: peer).flatMap { sentBytes[$0] } ?? 0 }
 
     /// Sends a frame of the engine to a peer. Returns false if there is no link to it. In a large cluster, the frame
-    /// waits for a link. It is lost if the link closes.
+    /// waits for a link, and is dropped if none opens before `deadline`. It is lost if the link closes.
     package mutating func send(
-        _ type: Frame.FrameType, to peer: ReplicaID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
-        _ body: (inout [UInt8]) -> Void
+        _ type: Frame.FrameType, to peer: ReplicaID, until deadline: Instant? = nil, now: Instant,
+        into effects: inout [Effect], _ out: inout [UInt8], _ body: (inout [UInt8]) -> Void
     ) -> Bool {
         let start = Frame.begin(type, into: &out)
         body(&out)
@@ -31,7 +31,7 @@ extension Cluster {
         }
         let range = Frame.end(start, into: &out)
         guard let link = mesh.link(to: peer), !outbox.holds(peer) else {
-            return keep(Array(out[range]), for: peer, now: now)
+            return keep(Array(out[range]), for: peer, until: deadline, now: now)
         }
         if !mesh.isFull, !mesh.isNeeded(peer), let member = membership.member(peer),
             mesh.connect(member, for: .frames, now: now) != nil

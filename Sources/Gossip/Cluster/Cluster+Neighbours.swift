@@ -11,12 +11,12 @@ extension Cluster {
         static let maximumBytes = 16 << 20
 
         private(set) var bytes = 0
-        private var frames: [ReplicaID: [[UInt8]]] = [:]
+        private var frames: [ReplicaID: [(frame: [UInt8], deadline: Instant?)]] = [:]
 
-        mutating func add(_ frame: [UInt8], to peer: ReplicaID) -> Bool {
+        mutating func add(_ frame: [UInt8], to peer: ReplicaID, until deadline: Instant?) -> Bool {
             guard bytes + frame.count <= Self.maximumBytes else { return false }
             bytes += frame.count
-            frames[peer, default: []].append(frame)
+            frames[peer, default: []].append((frame: frame, deadline: deadline))
             return true
         }
 
@@ -24,10 +24,20 @@ extension Cluster {
 
         var peers: [ReplicaID] { frames.keys.sorted() }
 
-        mutating func take(_ peer: ReplicaID) -> [[UInt8]] {
-            let taken = frames.removeValue(forKey: peer) ?? []
-            bytes -= taken.reduce(0) { $0 + $1.count }
+        /// Removes all frames for a peer, and returns those whose deadline has not passed.
+        mutating func take(_ peer: ReplicaID, now: Instant) -> [[UInt8]] {
+            let queued = frames[peer] ?? []
+            discard(peer)
+            var taken: [[UInt8]] = []
+            for (frame, deadline) in queued {
+                if let deadline, deadline <= now { continue }
+                taken.append(frame)
+            }
             return taken
+        }
+
+        mutating func discard(_ peer: ReplicaID) {
+            for (frame, _) in frames.removeValue(forKey: peer) ?? [] { bytes -= frame.count }
         }
     }
 
@@ -124,7 +134,7 @@ extension Cluster {
             member.isPresent != wasPresent || member.state == .alive
         else { return }
         if member.isPresent { return reach(member, into: &effects) }
-        _ = outbox.take(member.replica)
+        outbox.discard(member.replica)
         effects.append(.unlinked(member.replica))
     }
 
@@ -161,11 +171,11 @@ extension Cluster {
 
     /// Sends the frames that were queued for links which are now open. Call it after the engine has introduced this
     /// node to new peers.
-    package mutating func sendWaiting(into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func sendWaiting(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard outbox.bytes > 0 else { return }
         for peer in outbox.peers {
             guard let link = mesh.link(to: peer) else { continue }
-            for frame in outbox.take(peer) {
+            for frame in outbox.take(peer, now: now) {
                 let start = out.count
                 out += frame
                 effects.append(.write(link, start..<out.count))
@@ -184,10 +194,10 @@ extension Cluster {
     }
 
     /// Queues a frame for a member without a link, and requests a link. Returns false if the frame cannot be queued.
-    mutating func keep(_ frame: [UInt8], for peer: ReplicaID, now: Instant) -> Bool {
+    mutating func keep(_ frame: [UInt8], for peer: ReplicaID, until deadline: Instant?, now: Instant) -> Bool {
         guard !mesh.isFull, let member = membership.member(peer), member.isPresent else { return false }
         _ = mesh.connect(member, for: .frames, now: now)
-        return outbox.add(frame, to: peer)
+        return outbox.add(frame, to: peer, until: deadline)
     }
 
     /// Requests links to `count` members, so that they can acknowledge that they have replicated this node's writes.

@@ -240,7 +240,7 @@ package struct Engine: ~Copyable, Sendable {
     /// `wake` is the deadline of the services.
     package mutating func finish(_ wake: Instant?, _ reaction: inout Reaction) {
         if presence.hasDelta { sendPresence(&reaction) }
-        cluster.sendWaiting(into: &clusterEffects, &reaction.bytes)
+        cluster.sendWaiting(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         // Compute the minimum without allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster

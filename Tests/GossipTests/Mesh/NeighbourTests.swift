@@ -42,6 +42,18 @@ struct NeighbourTests {
         #expect(world.agrees)
     }
 
+    @Test("A frame that waits for a link is dropped at its deadline, and the others keep their order")
+    func expiredFrames() {
+        var outbox = Cluster.Outbox()
+        let peer = ReplicaID(2)
+        _ = outbox.add([1], to: peer, until: Instant(milliseconds: 700))
+        _ = outbox.add([2], to: peer, until: nil)
+        _ = outbox.add([3], to: peer, until: Instant(milliseconds: 701))
+        let taken = outbox.take(peer, now: Instant(milliseconds: 700))
+        #expect(taken == [[2], [3]])
+        #expect(outbox.bytes == 0 && !outbox.holds(peer))
+    }
+
     @Test("When nodes die, others take their places in the trees")
     func treeRepair() {
         var world = Self.world()

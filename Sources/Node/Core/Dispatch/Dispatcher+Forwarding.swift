@@ -53,7 +53,10 @@ extension Dispatcher {
             let request = ForwardFrame.Forwarded(
                 key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
                 attachment: entry.attachment, read: entry.read)
-            if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) { entry.unanswered += 1 }
+            // A link may open long after the client has got its 503. The coordinator must not run the request then.
+            if send(.request(number, request), to: entry.coordinator.node, until: entry.deadline, &engine, &reaction) {
+                entry.unanswered += 1
+            }
             return
         }
         guard engine.allows(.coordinate), !(entry.coordinator.needsLease && engine.awaitsLease(at: reaction.now)) else {
@@ -225,10 +228,11 @@ extension Dispatcher {
 
     /// Returns false if the peer is unreachable.
     @discardableResult
-    private func send(_ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction)
-        -> Bool
-    {
-        engine.send(ForwardFrame.type, to: peer, &reaction) { frame.encode(into: &$0) }
+    private func send(
+        _ frame: ForwardFrame, to peer: ReplicaID, until deadline: Instant? = nil, _ engine: inout Engine,
+        _ reaction: inout Reaction
+    ) -> Bool {
+        engine.send(ForwardFrame.type, to: peer, until: deadline, &reaction) { frame.encode(into: &$0) }
     }
 
     mutating func receive(_ bytes: [UInt8], from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {

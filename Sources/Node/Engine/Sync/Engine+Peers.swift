@@ -71,12 +71,15 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Sends a frame to a peer. Returns false if the peer is unreachable.
+    /// Sends a frame to a peer. Returns false if the peer is unreachable. A frame that has to wait for a link is
+    /// dropped if none opens before `deadline`.
     @discardableResult
     package mutating func send(
-        _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ body: (inout [UInt8]) -> Void
+        _ type: Frame.FrameType, to peer: ReplicaID, until deadline: Instant? = nil, _ reaction: inout Reaction,
+        _ body: (inout [UInt8]) -> Void
     ) -> Bool {
-        let isSent = cluster.send(type, to: peer, now: reaction.now, into: &clusterEffects, &reaction.bytes, body)
+        let isSent = cluster.send(
+            type, to: peer, until: deadline, now: reaction.now, into: &clusterEffects, &reaction.bytes, body)
         flushCluster(RawSpan(), &reaction)
         return isSent
     }
