@@ -129,12 +129,13 @@ extension Cluster {
     /// In a large cluster, notifies the engine that a member has joined, is gone, or may have restarted without being
     /// suspected.
     mutating func followMember(_ member: Member, was: MemberState?, into effects: inout [Effect]) {
+        // Also in a full mesh, because frames may remain from before the switch.
+        if !member.isPresent { outbox.discard(member.replica) }
         let wasPresent = was.map { $0 <= .suspect } ?? false
         guard !mesh.isFull, member.replica != membership.me.replica,
             member.isPresent != wasPresent || member.state == .alive
         else { return }
         if member.isPresent { return reach(member, into: &effects) }
-        outbox.discard(member.replica)
         effects.append(.unlinked(member.replica))
     }
 
