@@ -121,6 +121,19 @@ struct TaskDeciderTests {
         #expect(!desk.state.isAmbiguous)
     }
 
+    @Test("A report that was stored as late completes the task if it is repeated when its work counts again")
+    func repeatedLateResult() throws {
+        var desk = Desk()
+        #expect(desk.claim("x") == nil)
+        let claimed = try #require(desk.state.claimed)
+        var late = TaskResult(of: TaskAttempt(claimed), TaskOutput(value: .string("done by x")), at: desk.nowMs)
+        late.isLate = true
+        desk.state.record.set(late)
+
+        #expect(desk.complete("x", claimed.token) == nil)
+        #expect(desk.state.status == .completed)
+    }
+
     @Test("The token holder claims, renews and completes a task once, and the completion is counted")
     func work() {
         var desk = Desk()

@@ -236,7 +236,9 @@ struct TaskDecider: Sendable {
 
     private func arrival(ofResultFor attempt: TaskAttempt, isLate: Bool) -> ResultArrival {
         let own = state.results.filter { $0.agent == attempt.agent && $0.token == attempt.token }
-        if own.contains(where: { !$0.isSuperseded }) { return .repeated }
+        // A late result has not completed the task, so it must not stand for a report that can do so now.
+        let isOver = isLate || state.result != nil
+        if own.contains(where: { !$0.isSuperseded && (isOver || !$0.isLate) }) { return .repeated }
         if state.result != nil { return .afterAnotherResult }
         if state.offer?.acceptsResult == false { return .unwanted }
         guard isLate else { return .inTime }
