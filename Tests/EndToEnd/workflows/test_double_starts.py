@@ -219,3 +219,22 @@ def test_a_void_result_that_arrives_after_the_merge_is_undone(world, is_ambiguou
         complete(a, "undo_x", undo)
     assert sorted(undone) == [task["input"] for task in tasks]
     reach(a, "cancelled")
+
+
+def test_a_late_result_does_not_displace_a_running_undo(world):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    start(b, [undoable("x") | {"input": 1}, SHIP])
+    assert report(b, "x", claim(b, "x"), result=1) == 200
+    start(a, [undoable("x") | {"input": 2}, SHIP])
+    world.heal()
+    settle([a, b])
+    slow = claim(a, "x")
+    call(a, "POST", "/api/executions/e/cancel")
+    first = claim(a, "undo_x")
+    assert report(a, "x", slow, result=2) == 200
+    assert report(a, "undo_x", first) == 200
+    second = claim(a, "undo_x")
+    assert (first["input"], second["input"]) == (1, 2)
+    complete(a, "undo_x", second)
+    reach(a, "cancelled")

@@ -76,7 +76,8 @@ extension Execution {
     }
 
     /// Fills `voidUndos` and `repeatedUndos`. A part that was finished on several bases has one undo for each, under the
-    /// same name. The name stands for the first that is not over, or else for one that has failed.
+    /// same name. The name stands for one that is claimed, or else for the first that is not over, or else for one that
+    /// has failed.
     mutating func findVoidWork(in parts: [String], ofStep at: Int, _ budget: Budget) {
         guard workflow.steps[at].undo != nil else { return }
         let found = parts.map { part in
@@ -90,7 +91,9 @@ extension Execution {
             let bases = (hasWorkToUndo(part, ofStep: at) ? [current] : []) + void.map(\.basis).filter { $0 != current }
             if bases.count > 1 { repeatedUndos.insert(undo) }
             var (unfinished, failed): (Basis?, Basis?) = (nil, nil)
-            for basis in bases where unfinished == nil {
+            // A late result must not take the name from a running undo, whose report would then be refused.
+            let claimed: [Basis] = bases.filter { tasks[undo]?.records[$0]?.claimed != nil }
+            for basis in claimed + bases where unfinished == nil {
                 setAsideVoid(undo, keeping: basis)
                 if !isOver(undo) { unfinished = basis } else if failure(undo) != nil { failed = basis }
             }
