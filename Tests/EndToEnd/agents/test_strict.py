@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 
-from support.agents import Worker
+from support.agents import Worker, introduce
 from support.cluster import poll
 
 
@@ -51,6 +51,54 @@ def test_strict_work_stays_with_a_worker_that_is_cut_off(hosts, cluster):
     assert eve.receive(60)["data"]["id"] == "ordinary"
     with pytest.raises(TimeoutError):
         eve.receive(3)
+
+
+def start_strict_work(cluster) -> Worker:
+    """Gives a strict task and a strict step to bob, who is connected to the last node."""
+    introduce(cluster[0], "ada")
+    introduce(cluster[0], "bob", "sums")
+    bob = Worker(cluster[2], "bob", capacity=4)
+    post(cluster[0], "strict")
+    steps = [{"id": "s", "capability": "sums", "strict": True}]
+    assert cluster[0].post("/api/executions?wait_ms=0", {"id": "x", "steps": steps}).status_code == 202
+    assert {bob.receive(20)["data"]["id"] for _ in range(2)} == {"strict", "x:s"}
+    return bob
+
+
+def finish_strict_work(node, bob: Worker):
+    """Checks that bob receives both again, and completes them in their first attempts."""
+    tasks = [bob.receive(20)["data"] for _ in range(2)]
+    assert {task["id"] for task in tasks} == {"strict", "x:s"}
+    for task in tasks:
+        done = node.post(f"/api/tasks/{task['id']}/complete", {"agent_id": "bob", "token": task["token"]})
+        assert done.status_code == 200 and len(done.json()["attempts"]) == 1, done.text
+
+
+def test_strict_work_follows_a_worker_whose_node_has_left(make_cluster):
+    cluster = make_cluster(3, durable=True).start()
+    with start_strict_work(cluster).socket:
+        cluster[2].end()
+    finish_strict_work(cluster[1], Worker(cluster[1], "bob", capacity=4))
+
+
+@pytest.mark.parametrize("fate", ["restarted", "replaced", "removed"])
+def test_strict_work_follows_a_worker_once_its_dead_node_cannot_be_running(make_cluster, fate):
+    cluster = make_cluster(3, durable=True).start()
+    with start_strict_work(cluster).socket:
+        cluster[2].kill()
+    cluster[0].wait_for_output("is dead", 30)
+    # The node may only be cut off, and this may be a second process.
+    bob = Worker(cluster[1], "bob", capacity=4)
+    with pytest.raises(TimeoutError):
+        bob.receive(2)
+    if fate == "removed":
+        path = f"/api/cluster/members/{cluster[2].name}"
+        poll(lambda: cluster[0].request("DELETE", path).status_code == 204, 30, "the node is removed")
+    else:
+        if fate == "replaced":
+            cluster[2].wipe()
+        cluster[2].start()
+    finish_strict_work(cluster[1], bob)
 
 
 def test_no_work_is_left_with_a_request_that_has_ended(cluster):

@@ -47,6 +47,12 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether a node is a member that is alive or suspect.
     package func isPresent(_ node: ReplicaID) -> Bool { engine.isPresent(node) }
 
+    /// Whether a node may still serve clients although it is not present. A dead member may only be cut off. One that
+    /// has left in order has closed its connections, and one that was replaced or removed is no longer on the roster.
+    package func mayBeCutOff(_ node: ReplicaID) -> Bool {
+        !isPresent(node) && engine.awayMembers.contains { $0.replica == node && $0.state != .left }
+    }
+
     /// Whether an operator has removed a node from the cluster.
     package func isRemoved(_ node: ReplicaID) -> Bool { engine.cluster.removed.contains(node) }
 

@@ -94,8 +94,9 @@ extension Tasks {
             }
             let other = workers.connection(of: worker.agent)
             // An agent that seems gone may still work on a strict task, which therefore stays with it until the lease
-            // ends.
-            if state.terms.strict, other == nil || !tx.cluster.isPresent(worker.connection.node) { return nil }
+            // ends. Its other connection may belong to a second process, so the task moves there only if the first
+            // connection has closed.
+            if state.terms.strict, other == nil || tx.cluster.mayBeCutOff(worker.connection.node) { return nil }
             if let other {
                 try apply(.claim(worker.agent, leaseMs: nil, at: other), to: &decider, &tx)
             } else if let absentUntilMs, absentUntilMs == timerMs {
