@@ -53,11 +53,29 @@ def test_strict_work_stays_with_a_worker_that_is_cut_off(hosts, cluster):
         eve.receive(3)
 
 
-def start_strict_work(cluster) -> Worker:
+def test_strict_work_stays_with_its_process_when_a_partition_heals(hosts, cluster):
+    first = Worker(cluster[2], "bob", capacity=4, instance="first")
+    for number in range(3):
+        post(cluster[number], f"t{number}", assigned_to="bob", lease_ms=300_000)
+    assert {first.receive(20)["data"]["id"] for _ in range(3)} == {"t0", "t1", "t2"}
+    second = Worker(cluster[1], "bob", capacity=4, instance="second")
+    hosts.cut(2)
+    # This outlasts the time for a reconnection, and the time for which the other nodes remember the first connection.
+    with pytest.raises(TimeoutError):
+        second.receive(12)
+    hosts.join(2)
+    cluster.wait_ready(60)
+    with pytest.raises(TimeoutError):
+        second.receive(12)
+    with pytest.raises(TimeoutError):
+        first.receive(0.1)
+
+
+def start_strict_work(cluster, **fields) -> Worker:
     """Gives a strict task and a strict step to bob, who is connected to the last node."""
     introduce(cluster[0], "ada")
     introduce(cluster[0], "bob", "sums")
-    bob = Worker(cluster[2], "bob", capacity=4)
+    bob = Worker(cluster[2], "bob", capacity=4, **fields)
     post(cluster[0], "strict")
     steps = [{"id": "s", "capability": "sums", "strict": True}]
     assert cluster[0].post("/api/executions?wait_ms=0", {"id": "x", "steps": steps}).status_code == 202
@@ -79,6 +97,22 @@ def test_strict_work_follows_a_worker_whose_node_has_left(make_cluster):
     with start_strict_work(cluster).socket:
         cluster[2].end()
     finish_strict_work(cluster[1], Worker(cluster[1], "bob", capacity=4))
+
+
+def test_strict_work_follows_its_process_although_its_node_is_dead(make_cluster):
+    cluster = make_cluster(3, durable=True).start()
+    with start_strict_work(cluster, instance="first").socket:
+        cluster[2].kill()
+    finish_strict_work(cluster[1], Worker(cluster[1], "bob", capacity=4, instance="first"))
+
+
+def test_strict_work_goes_to_another_process_after_the_time_for_a_reconnection(make_cluster):
+    cluster = make_cluster(3).start()
+    with start_strict_work(cluster, instance="first").socket:
+        second = Worker(cluster[1], "bob", capacity=4, instance="second")
+    with pytest.raises(TimeoutError):
+        second.receive(5)
+    finish_strict_work(cluster[1], second)
 
 
 @pytest.mark.parametrize("fate", ["restarted", "replaced", "removed"])

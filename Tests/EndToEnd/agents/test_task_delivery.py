@@ -100,6 +100,32 @@ def test_the_task_of_an_agent_that_is_gone(cluster):
     eve.socket.close()
 
 
+def test_a_process_does_not_get_the_task_of_another_with_its_session_id(make_cluster):
+    cluster = make_cluster(1, durable=True).start()
+    for agent in "ada", "bob":
+        assert cluster[0].request("PUT", f"/api/agents/{agent}", json={}).ok
+    cluster[0].end()
+    cluster.start()
+    # After each start, the first connection gets the same session id.
+    first = Worker(cluster[0], "bob", instance="first")
+    post(cluster[0], "t1", assigned_to="bob")
+    task = first.receive()["data"]
+    cluster[0].end()
+    cluster.start()
+    second = Worker(cluster[0], "bob", instance="second")
+    with pytest.raises(TimeoutError):
+        second.receive(1)
+    again = Worker(cluster[0], "bob", instance="first").receive()["data"]
+    assert (again["id"], again["attempt"]) == (task["id"], 1)
+
+
+def test_the_instance_of_a_connection_cannot_change(cluster):
+    bob = Worker(cluster[0], "bob", instance="first")
+    for fields, reply in ({"instance": "second"}, "error"), ({"instance": "é"}, "error"), ({}, "working"), ({"instance": "first"}, "working"):
+        bob.send("work", max=0, **fields)
+        assert bob.receive()["type"] == reply, fields
+
+
 def test_a_task_survives_the_death_of_its_coordinator(cluster):
     post(cluster[0], "t1", skills_required=["sums"])
     poll(lambda: cluster[1].get("/api/tasks/t1").status_code == 200, 5, "node 2 has the task")

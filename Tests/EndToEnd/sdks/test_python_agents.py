@@ -262,6 +262,31 @@ def test_a_running_task_survives_the_node_of_its_worker(hypha_cluster):
     assert hypha_cluster.client.result(execution.id) is True and runs == [1]
 
 
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_restart_of_its_node_does_not_give_a_running_task_to_a_second_worker(hypha_cluster, strict):
+    runs, release = [], threading.Event()
+
+    def work(_):
+        runs.append(1)
+        return release.wait(60)
+
+    def post(node):
+        task = {"created_by": "ada", "description": "work", "assigned_to": "slow", "strict": strict}
+        return node.client("ada").request("POST", "/api/tasks", task)["id"]
+
+    nodes = hypha_cluster.nodes
+    # The first worker knows only one node, so it is disconnected for as long as that restarts.
+    hypha_cluster.serve(agent(name="slow")(work), at=nodes[0])
+    tasks = [post(node) for node in nodes]
+    eventually(lambda: len(runs) == 3, "they have begun")
+    hypha_cluster.serve(agent(name="slow")(lambda _: runs.append(2)), at=nodes[1])
+    nodes[0].restart()
+    eventually(lambda: any(not session["node_gone"] and session["node"] == "node-1" for session in
+                           nodes[1].client().request("GET", "/api/presence/slow")["sessions"]), "it has reconnected")
+    release.set()
+    assert [hypha_cluster.client.wait_for_task(id).result for id in tasks] == [True] * 3 and runs == [1] * 3
+
+
 @pytest.mark.parametrize("drain", [True, False])
 def test_a_stopping_worker_finishes_or_returns_its_tasks(hypha_node, drain):
     began, release = threading.Event(), threading.Event()

@@ -28,9 +28,9 @@ def places(node, agent: str) -> list[tuple[str, str]]:
 class Worker:
     """An agent on `/ws` that does nothing by itself."""
 
-    def __init__(self, node, name: str, capacity: int = 1):
+    def __init__(self, node, name: str, capacity: int = 1, **fields):
         self.socket = connect(f"{node.ws_url}?agent={name}", proxy=None)
-        self.send("work", max=capacity)
+        self.send("work", max=capacity, **fields)
         assert self.receive()["type"] == "working"
 
     def send(self, type: str, **members):

@@ -387,10 +387,11 @@ struct TaskDeciderTests {
     func goneAgents() {
         var desk = Desk("\"max_attempts\":1")
         let seat = ConsumerID(node: bob, session: SessionID(.max - 5))
-        #expect(desk.feed(.claim("x", leaseMs: nil, at: seat)) == nil)
+        let worker = Workers.Worker(connection: seat, agent: "x", instance: WorkerInstance(text: "first"))
+        #expect(desk.feed(.claim("x", leaseMs: nil, at: worker)) == nil)
         #expect(desk.state.claimed?.seat == seat && desk.state.claimed?.attempt == 1)
         // Renewed by a request, the claim still belongs to the connection.
-        #expect(desk.claim("x") == nil && desk.state.claimed?.seat == seat)
+        #expect(desk.claim("x") == nil && desk.state.worker == worker)
         let token = desk.token
         #expect(desk.feed(.lost) == nil && desk.state.status == .open && desk.merits.isEmpty)
         #expect(desk.feed(.lost) == nil && desk.state.status == .open, "nobody has it")

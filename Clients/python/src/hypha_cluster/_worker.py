@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -26,6 +27,8 @@ _REMEMBERED_COMPLETIONS = 1000
 _AUTH_RETRY_TIME = 5.0
 #: How long a stopping worker waits for its functions and for a node to take their tasks back, in seconds.
 _RETURN_TIME = 7.0
+#: How long a stopping worker waits for assignments that were already on their way, in seconds.
+_ARRIVAL_TIME = 0.05
 
 
 class Observer:
@@ -117,7 +120,7 @@ class Worker:
             deadline = time.monotonic() + self._drain_timeout
             await asyncio.gather(*(agent.drain() for agent in agents))
             # The first pause lets assignments arrive that were already on their way.
-            while not await wait_until_set(self._aborting, 0.05) and time.monotonic() < deadline:
+            while not await wait_until_set(self._aborting, _ARRIVAL_TIME) and time.monotonic() < deadline:
                 if not any(agent.running for agent in agents):
                     return
 
@@ -128,8 +131,13 @@ class Worker:
             for job in done:
                 job.result()
         finally:
-            for job in (announcer, jobs[0], *receivers):
-                job.cancel()
+            announcer.cancel()
+            jobs[0].cancel()
+            try:
+                await asyncio.gather(*(agent.return_tasks() for agent in agents))
+            finally:
+                for receiver in receivers:
+                    receiver.cancel()
             await asyncio.gather(*(agent.close() for agent in agents))
             await asyncio.gather(*jobs, return_exceptions=True)
 
@@ -160,6 +168,8 @@ class _AgentWorker:
         self._user_loop, self._observer = user_loop, observer
         self._session = Session(transport, self._handshake)
         self._capacity = definition.concurrency
+        #: Lets the cluster tell this worker from others of the same agent when it reconnects.
+        self._instance = secrets.token_hex(8)
         self._is_closing = False
         self._completed: dict[str, None] = {}
         self.connected = asyncio.Event()
@@ -177,7 +187,7 @@ class _AgentWorker:
             await self._transport.json("PUT", f"/api/agents/{name}", manifest | definition._manifest)
             if (workflow := definition._stored_workflow()) is not None:
                 await self._transport.json("PUT", f"/api/workflows/{name}", workflow)
-        return [{"type": "unsubscribe"}, {"type": "work", "max": self._capacity}]
+        return [{"type": "unsubscribe"}, {"type": "work", "max": self._capacity, "instance": self._instance}]
 
     async def receive(self) -> None:
         """Returns when a client has retired the agent."""
@@ -219,16 +229,25 @@ class _AgentWorker:
             run.attempt.is_draining = True
         await self._session.send({"type": "work", "max": 0})
 
-    async def close(self) -> None:
-        """Returns the unfinished tasks."""
+    async def return_tasks(self) -> None:
+        """Returns the unfinished tasks, and those that still arrive. The cluster would keep them for a reconnection."""
         self._is_closing = True
         # Otherwise the cluster would assign the returned tasks to this worker again.
         await self.drain()
         for run in self.running.values():
             run.withdrawn.set()
-        if jobs := [run.job for run in self.running.values()]:
-            for job in (await asyncio.wait(jobs, timeout=_RETURN_TIME))[1]:
-                job.cancel()
+        deadline = time.monotonic() + _RETURN_TIME
+        while (remaining := deadline - time.monotonic()) > 0:
+            if jobs := [run.job for run in self.running.values()]:
+                await asyncio.wait(jobs, timeout=remaining)
+            await asyncio.sleep(_ARRIVAL_TIME)
+            if not self.running:
+                return
+
+    async def close(self) -> None:
+        for run in self.running.values():
+            run.successor = None
+            run.job.cancel()
         await self._session.aclose()
 
     def _assign(self, assignment: dict[str, Any]) -> None:
@@ -253,7 +272,7 @@ class _AgentWorker:
         try:
             # A node that has not replicated a result yet may assign its task again.
             if attempt.id not in self._completed or not await attempt.has_ended():
-                await self._report(run, await self._invoke(run))
+                await self._report(run, None if self._is_closing else await self._invoke(run))
         except Conflict as error:
             logger.info("%s: the outcome of task %s is no longer needed: %s", name, attempt.id, error)
         except HyphaError as error:
@@ -262,7 +281,7 @@ class _AgentWorker:
             heartbeats.cancel()
             self._observer.ended(name, attempt)
             del self.running[attempt.id]
-            if run.successor is not None and not self._is_closing:
+            if run.successor is not None:
                 self._assign(run.successor)
 
     async def _invoke(self, run: _Run) -> Outcome | None:

@@ -21,6 +21,8 @@ public actor Worker {
 
     private let client: Client
     private let handler: Handler
+    /// Lets the cluster tell this worker from others of the same agent when it reconnects.
+    private let instance = Client.randomID()
     private var concurrency: Int
     private var running: [String: Running] = [:]
     /// The running tasks whose failure is being reported. The cluster may assign them again at any moment.
@@ -90,7 +92,9 @@ public actor Worker {
     /// Whether no task is running or being reported.
     public var isIdle: Bool { running.isEmpty }
 
-    private var capacityMessage: JSONValue { ["type": "work", "max": JSONValue(concurrency), "ref": 1] }
+    private var capacityMessage: JSONValue {
+        ["type": "work", "max": JSONValue(concurrency), "instance": .string(instance), "ref": 1]
+    }
 
     private func stop(_ session: Session) async {
         self.session = nil

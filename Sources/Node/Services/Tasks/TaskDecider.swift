@@ -17,7 +17,7 @@ struct TaskDecider: Sendable {
         case due(UInt64)
         /// An agent with the required skills claims the task or renews its claim. A nil `leaseMs` means the task's
         /// default. `at` is the connection of an agent that waits for work.
-        case claim(Name, leaseMs: UInt64?, at: ConsumerID? = nil)
+        case claim(Name, leaseMs: UInt64?, at: Workers.Worker? = nil)
         /// The task is reserved for a bidder that is not connected.
         case award(Name)
         /// A majority has stored the proposed claim.
@@ -65,7 +65,7 @@ struct TaskDecider: Sendable {
         switch input {
         case .check(let hasRetired): check(hasRetired, into: &effects)
         case .due(let moment): due(moment, into: &effects)
-        case .claim(let agent, let leaseMs, let seat): try claim(agent, leaseMs, seat, into: &effects)
+        case .claim(let agent, let leaseMs, let worker): try claim(agent, leaseMs, worker, into: &effects)
         case .award(let agent): try claim(agent, nil, nil, isAward: true, into: &effects)
         case .confirm: confirm(into: &effects)
         case .lost:
@@ -84,7 +84,8 @@ struct TaskDecider: Sendable {
     // MARK: - Commands
 
     private mutating func claim(
-        _ agent: Name, _ leaseMs: UInt64?, _ seat: ConsumerID?, isAward: Bool = false, into effects: inout [Effect]
+        _ agent: Name, _ leaseMs: UInt64?, _ worker: Workers.Worker?, isAward: Bool = false,
+        into effects: inout [Effect]
     ) throws(NodeError) {
         try checkNotOver()
 
@@ -94,7 +95,7 @@ struct TaskDecider: Sendable {
                     "task \(id.shown) is claimed by \(claimed.agent.shown) until \(claimed.lease.text); claim another "
                         + "task, or retry after that time")
             }
-            return try renew(claimed, forMs: leaseMs, at: seat, into: &effects)
+            return try renew(claimed, forMs: leaseMs, at: worker, into: &effects)
         }
         if state.status == .waiting, let highest = state.highest {
             throw .conflict(
@@ -115,7 +116,7 @@ struct TaskDecider: Sendable {
         var claim = TaskClaim(
             node: cluster.me, agent: agent, token: token, lease: until, state: .claimed,
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
-        (claim.seat, claim.losses) = (seat, state.highest?.losses ?? 0)
+        (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
         if let offer = state.offer { claim.namesBasis = offer.isDispatched && !offer.voidAttempts.isEmpty }
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
@@ -132,12 +133,13 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func renew(
-        _ claimed: TaskClaim, forMs ms: UInt64? = nil, at seat: ConsumerID? = nil, isHeartbeat: Bool = false,
+        _ claimed: TaskClaim, forMs ms: UInt64? = nil, at worker: Workers.Worker? = nil, isHeartbeat: Bool = false,
         into effects: inout [Effect]
     ) throws(NodeError) {
         try checkMajority()
         var renewed = decision(.claimed)
-        (renewed.seat, renewed.hasHeartbeats) = (seat ?? claimed.seat, claimed.hasHeartbeats || isHeartbeat)
+        if let worker { (renewed.seat, renewed.instance) = (worker.connection, worker.instance) }
+        renewed.hasHeartbeats = claimed.hasHeartbeats || isHeartbeat
         renewed.lease = lease(
             forMs: ms ?? settings.leaseMs(hasHeartbeats: renewed.hasHeartbeats), startedMs: claimed.startedMs)
         guard state.terms.strict else { return write(renewed, into: &effects) }
@@ -162,10 +164,8 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func reaffirm(into effects: inout [Effect]) {
-        guard let claimed = state.claimed, !state.terms.strict else { return }
-        var same = decision(.claimed)
-        same.seat = claimed.seat
-        write(same, into: &effects)
+        guard state.claimed != nil, !state.terms.strict else { return }
+        write(decision(.claimed), into: &effects)
     }
 
     private mutating func propose(_ claim: TaskClaim, as kind: TaskClaim.Proposal, into effects: inout [Effect]) {
@@ -184,7 +184,6 @@ struct TaskDecider: Sendable {
         case .claim, .renewal: break
         }
         var claim = decision(.claimed)
-        claim.seat = proposed.seat
         if kind == .claim { claim.startedMs = cluster.nowMs }
         claim.lease = lease(
             forMs: proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs), startedMs: claim.startedMs)
@@ -618,6 +617,7 @@ struct TaskDecider: Sendable {
             )
             (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
             claim.namesBasis = highest.namesBasis
+            if new == .claimed { (claim.seat, claim.instance) = (highest.seat, highest.instance) }
         }
         if new == .claimed || new == .cancelled {
             claim.revision += 1

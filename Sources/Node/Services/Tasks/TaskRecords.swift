@@ -95,6 +95,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package internal(set) var isReported = false
     package var seen = SeenTokens()
     var connection = GrantConnection()
+    /// The process at the other end of `connection`, if it has named itself.
+    var instance: WorkerInstance?
     /// Nil unless this claim of a strict task waits for its confirmation.
     var proposal: Proposal?
     package var revision = 0
@@ -137,6 +139,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         set { connection = GrantConnection(newValue) }
     }
 
+    var worker: Workers.Worker? { seat.map { Workers.Worker(connection: $0, agent: agent, instance: instance) } }
+
     package static let fields: [JSONField<Self>] = [
         .field("agent", \.agent, .anyName), .required("token", \.token, .record),
         .required(
@@ -151,6 +155,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
+        .ifSet("instance", \.instance, WorkerInstance.type),
     ]
 
     package init() {}

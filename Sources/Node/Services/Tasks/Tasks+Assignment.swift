@@ -17,14 +17,12 @@ extension TaskState {
     }
 
     /// The connection over which its agent received it; nil if the agent has claimed it by its id.
-    var worker: Workers.Worker? {
-        claimed.flatMap { claim in claim.seat.map { .init(connection: $0, agent: claim.agent) } }
-    }
+    var worker: Workers.Worker? { claimed?.worker }
 }
 
 /// The coordinator's part in matching tasks with the agents that wait for work.
 extension Tasks {
-    /// How long an agent whose WebSocket has closed keeps its tasks, in milliseconds.
+    /// How long a process whose WebSocket has closed keeps its tasks, in milliseconds.
     private static let reconnectMs: UInt64 = 10_000
 
     /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
@@ -54,7 +52,7 @@ extension Tasks {
     /// Gives an open task to an agent, or fails it if its input cannot be computed. Without a connection, the task is
     /// reserved for the agent.
     private mutating func grant(
-        to agent: Name, at connection: ConsumerID?, _ decider: inout TaskDecider, _ tx: inout Transaction
+        to agent: Name, at connection: Workers.Worker?, _ decider: inout TaskDecider, _ tx: inout Transaction
     ) throws(NodeError) {
         guard try hasValidInput(&decider, &tx) else { return }
         let isAward = connection == nil && decider.state.offer == nil
@@ -92,14 +90,19 @@ extension Tasks {
                 if unaffirmed.remove(state.id) != nil { try apply(.reaffirm, to: &decider, &tx) }
                 return nil
             }
-            let other = workers.connection(of: worker.agent)
-            // An agent that seems gone may still work on a strict task, which therefore stays with it until the lease
-            // ends. Its other connection may belong to a second process, so the task moves there only if the first
-            // connection has closed.
-            if state.terms.strict, other == nil || tx.cluster.mayBeCutOff(worker.connection.node) { return nil }
-            if let other {
-                try apply(.claim(worker.agent, leaseMs: nil, at: other), to: &decider, &tx)
-            } else if let absentUntilMs, absentUntilMs == timerMs {
+            let (same, other) = (workers.reconnection(of: worker), workers.connection(of: worker.agent))
+            // A process that seems gone may still work on a strict task, which therefore stays with it until the lease
+            // ends. Unless the instance shows that another connection belongs to the same process, the task moves there
+            // only if the first connection has closed.
+            let hasReconnected = same?.instance != nil
+            if state.terms.strict, !hasReconnected, other == nil || tx.cluster.mayBeCutOff(worker.connection.node) {
+                return nil
+            }
+            // Another process would start the work again, so it has to wait until the holder has had time to return.
+            let isOverdue = absentUntilMs != nil && absentUntilMs == timerMs
+            if let successor = same ?? (isOverdue ? other : nil) {
+                try apply(.claim(worker.agent, leaseMs: nil, at: successor), to: &decider, &tx)
+            } else if isOverdue {
                 try apply(.lost, to: &decider, &tx)
                 counters.lost += 1
             } else {
@@ -154,17 +157,19 @@ extension Tasks {
     }
 
     /// Chooses one of the agents that fit a task and have capacity. The agent that held it last is the last choice.
-    private func choose(for state: TaskState, _ tx: borrowing Transaction) -> (connection: ConsumerID?, agent: Name)? {
+    private func choose(
+        for state: TaskState, _ tx: borrowing Transaction
+    ) -> (connection: Workers.Worker?, agent: Name)? {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
         let all = workers.free(need, tx)
         let others = all.filter { $0.worker.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {
-            let connection = free.first { $0.worker.agent == bid.agent }?.worker.connection
+            let connection = free.first { $0.worker.agent == bid.agent }?.worker
             // A bidder that is not connected has to claim the task.
             if connection != nil || !workers.isConnected(bid.agent) { return (connection, bid.agent) }
         }
-        guard free.count > 1 else { return free.first.map { ($0.worker.connection, $0.worker.agent) } }
+        guard free.count > 1 else { return free.first.map { ($0.worker, $0.worker.agent) } }
         guard terms.choice == .signals else {
             // Reputations that differ little count as equal, or one agent would get everything.
             let ranked = free.map { worker, load in
@@ -175,7 +180,7 @@ extension Tasks {
                     worker: worker
                 )
             }
-            return ranked.min { $0.rank < $1.rank }.map { ($0.worker.connection, $0.worker.agent) }
+            return ranked.min { $0.rank < $1.rank }.map { ($0.worker, $0.worker.agent) }
         }
         // The choice is random, but every node makes the same one.
         let text = Array("\(terms.id)\u{0}\(state.attempts)".utf8)
@@ -183,8 +188,8 @@ extension Tasks {
         var point = Double(XXH64.hash(text.span.bytes) >> 11) / Double(1 << 53) * weights.reduce(0, +)
         for (one, weight) in zip(free, weights) {
             point -= weight
-            if point < 0 { return (one.worker.connection, one.worker.agent) }
+            if point < 0 { return (one.worker, one.worker.agent) }
         }
-        return free.last.map { ($0.worker.connection, $0.worker.agent) }
+        return free.last.map { ($0.worker, $0.worker.agent) }
     }
 }

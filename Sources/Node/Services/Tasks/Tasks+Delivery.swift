@@ -96,14 +96,21 @@ extension Tasks {
 
     private struct Capacity: JSONRecord {
         var most = 1
+        var instance: WorkerInstance?
 
-        static let fields: [JSONField<Self>] = [.field("max", \.most, .integer(0...Presence.maximumLimit))]
+        static let fields: [JSONField<Self>] = [
+            .field("max", \.most, .integer(0...Presence.maximumLimit)),
+            .ifSet(
+                "instance", \.instance, WorkerInstance.type,
+                "A random id of the worker's process, the same on each of its connections. After a disconnection, "
+                    + "its tasks wait 10 seconds for it before another process of the agent gets them."),
+        ]
     }
 
     package static let commands = [workCommand] + reportCommands
 
     private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: working) {
-        (service: inout Self, capacity: Capacity, tx) in try service.work(atMost: capacity.most, &tx)
+        (service: inout Self, capacity: Capacity, tx) in try service.work(capacity, &tx)
     }
 
     /// The session of a command, and its agent.
@@ -115,11 +122,19 @@ extension Tasks {
         return (session, agent)
     }
 
-    private mutating func work(atMost most: Int, _ tx: inout Transaction) throws -> Response<NoContent> {
+    private mutating func work(_ capacity: Capacity, _ tx: inout Transaction) throws -> Response<NoContent> {
         let (session, agent) = try Self.worker(tx)
         if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
+        var instance = capacity.instance
+        if let earlier = tx.clients.presence.mine[session]?.work {
+            guard instance == nil || instance == earlier.instance else {
+                throw NodeError.invalid(
+                    field: "instance", "differs from the first work command of this connection; open a new connection")
+            }
+            instance = earlier.instance
+        }
         // With 0, the session stays in the group, so that it keeps the tasks that it has.
-        tx.clients.presence.join(session, Workers.group, limit: most)
+        tx.clients.presence.join(session, instance?.group ?? Workers.group, limit: capacity.most)
         workers.notePresenceChanged()
         return .noContent()
     }
@@ -199,6 +214,8 @@ extension Tasks {
             tx.wake(Self.work(for: session))
         } else {
             guard tx.clients.sessions[session]?.agent == claim.agent else { return }
+            // After a restart, the session's id may belong to another process of the agent.
+            guard tx.clients.presence.mine[session]?.work?.instance == claim.instance else { return }
             guard state.demand != .blocked else {
                 if claim.mayBeUndelivered { giveBack(claim, of: state, &tx) }
                 return

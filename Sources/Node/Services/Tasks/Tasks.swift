@@ -518,6 +518,8 @@ package struct Tasks: Service {
             if error.status != 503 { tx.log(.warning, "task \(task.shown): \(error.message)") }
             superviseMs = tx.nowMs + Self.retryMs
         }
+        // This node would not notice that the process returns, so the wait begins again if it coordinates again.
+        if !decides, state.worker?.instance != nil { absent[task] = nil }
         let (new, status) = (decider.state, decider.state.status)
         if new.demand == .blocked { superviseMs = tx.nowMs + Self.retryMs }
         // The timer is set again when the majority is back.

@@ -12,10 +12,11 @@ package struct Workers: Sendable {
     /// The presence group that sessions join to take work. No queue group can have this name.
     package static let group = "\u{27e8}work\u{27e9}"
 
-    /// A connection of an agent. A restarted node may give the same connection id to another agent.
+    /// A connection of an agent. A restarted node may give the same connection id to another agent or process.
     struct Worker: Hashable, Sendable {
         let connection: ConsumerID
         let agent: Name
+        let instance: WorkerInstance?
     }
 
     /// The agents that can do a task.
@@ -64,7 +65,7 @@ package struct Workers: Sendable {
     }
 
     /// The number of tasks that each connection of each agent takes at a time.
-    private var limits: [Name: [ConsumerID: Int]] = [:]
+    private var limits: [Name: [Worker: Int]] = [:]
     package private(set) var count = 0
     private var holders: [Name: Worker] = [:]
     private var load: [Worker: Int] = [:]
@@ -96,15 +97,22 @@ package struct Workers: Sendable {
     package var agents: some Collection<Name> { limits.keys }
 
     package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
-    func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker.connection] != nil }
+    func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker] != nil }
     /// Whether the WebSocket over which an agent received a claim has closed.
     package func hasDisconnected(_ claim: TaskClaim) -> Bool {
-        claim.seat.map { !$0.session.isPoll && limits[claim.agent]?[$0] == nil } ?? false
+        claim.worker.map { !$0.connection.session.isPoll && !isConnected($0) } ?? false
     }
 
     /// A connection of an agent, preferably one that takes new work.
-    func connection(of agent: Name) -> ConsumerID? {
-        limits[agent]?.min { ($1.value, $0.key) < ($0.value, $1.key) }?.key
+    func connection(of agent: Name) -> Worker? { Self.preferred(among: limits[agent] ?? [:]) }
+
+    /// A connection of the same process. An agent's connections without an instance count as one process.
+    func reconnection(of worker: Worker) -> Worker? {
+        Self.preferred(among: (limits[worker.agent] ?? [:]).filter { $0.key.instance == worker.instance })
+    }
+
+    private static func preferred(among limits: [Worker: Int]) -> Worker? {
+        limits.min { ($1.value, $0.key.connection) < ($0.value, $1.key.connection) }?.key
     }
 
     // MARK: - Connections
@@ -124,16 +132,16 @@ package struct Workers: Sendable {
         let before = exchange(&limits, with: [:])
         count = 0
         for (connection, session, isGone) in sessions where !isGone {
-            guard let limit = session.groups[Self.group], let agent = session.agent else { continue }
-            limits[agent, default: [:]][connection] = limit
+            guard let (limit, instance) = session.work, let agent = session.agent else { continue }
+            limits[agent, default: [:]][Worker(connection: connection, agent: agent, instance: instance)] = limit
             if limit > 0 { count += 1 }
         }
         var concerned: [Name] = []
         for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
             noteCapacity(of: agent)
             for task in tasksByAgent[agent] ?? [] {
-                guard let connection = holders[task]?.connection, !connection.session.isPoll,
-                    before[agent]?[connection] == nil || limits[agent]?[connection] == nil
+                guard let holder = holders[task], !holder.connection.session.isPoll,
+                    before[agent]?[holder] == nil || limits[agent]?[holder] == nil
                 else { continue }
                 concerned.append(task)
             }
@@ -174,8 +182,8 @@ package struct Workers: Sendable {
     func free(_ need: Need, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
-            let ranked = (limits[agent] ?? [:]).map { connection, limit in
-                let worker = Worker(connection: connection, agent: agent)
+            let ranked = (limits[agent] ?? [:]).map { worker, limit in
+                let connection = worker.connection
                 return (
                     worker: worker, rank: (load[worker, default: 0] - limit, connection.node == me ? 0 : 1, connection)
                 )
