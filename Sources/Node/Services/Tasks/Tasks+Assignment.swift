@@ -98,11 +98,15 @@ extension Tasks {
             if state.terms.strict, !hasReconnected, other == nil || tx.cluster.mayBeCutOff(worker.connection.node) {
                 return nil
             }
-            // Another process would start the work again, so it has to wait until the holder has had time to return.
-            let isOverdue = absentUntilMs != nil && absentUntilMs == timerMs
-            if let successor = same ?? (isOverdue ? other : nil) {
-                try apply(.claim(worker.agent, leaseMs: nil, at: successor), to: &decider, &tx)
-            } else if isOverdue {
+            if let same {
+                try apply(.claim(worker.agent, leaseMs: nil, at: same), to: &decider, &tx)
+            } else if let other, let absentUntilMs, absentUntilMs <= max(tx.nowMs, timerMs ?? 0) {
+                // Another process starts the work again, so the holder has had time to return. A strict move is refused
+                // until the majority has renewed this node's lease, and the retry must not start the wait again.
+                absent[state.id] = absentUntilMs
+                try apply(.claim(worker.agent, leaseMs: nil, at: other), to: &decider, &tx)
+                absent[state.id] = nil
+            } else if let absentUntilMs, absentUntilMs == timerMs {
                 try apply(.lost, to: &decider, &tx)
                 counters.lost += 1
             } else {
