@@ -235,7 +235,7 @@ struct TaskDecider: Sendable {
 
     private func arrival(ofResultFor attempt: TaskAttempt, isLate: Bool) -> ResultArrival {
         let own = state.results.filter { $0.agent == attempt.agent && $0.token == attempt.token }
-        // A late result has not completed the task, so it must not stand for a report that can do so now.
+        // A report that can complete the task now is no repetition of an earlier late result.
         let isOver = isLate || state.result != nil
         if own.contains(where: { !$0.isSuperseded && (isOver || !$0.isLate) }) { return .repeated }
         if state.result != nil { return .afterAnotherResult }

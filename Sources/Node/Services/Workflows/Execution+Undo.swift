@@ -76,8 +76,8 @@ extension Execution {
     }
 
     /// Fills `voidUndos` and `repeatedUndos`. A part that was finished on several bases has one undo for each, under the
-    /// same name. The name stands for one that is claimed, or else for the first that is not over, or else for one that
-    /// has failed.
+    /// same name. The name refers to a claimed undo if there is one. Otherwise it refers to the first unfinished undo,
+    /// and if all have ended, to a failed one.
     mutating func findVoidWork(in parts: [String], ofStep at: Int, _ budget: Budget) {
         guard workflow.steps[at].undo != nil else { return }
         let found = parts.map { part in
