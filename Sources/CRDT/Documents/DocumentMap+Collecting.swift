@@ -60,7 +60,7 @@ extension DocumentMap {
     mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
         guard document.first == noSlot, document.created == .never, document.removed == .never else { return }
-        assign(document: slot, to: 0)
+        charge(document, sign: -1)
         texts.remove(document.text)
         documents[slot].text = noSlot
         documents.remove(slot)

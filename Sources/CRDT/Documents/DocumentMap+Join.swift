@@ -49,10 +49,11 @@ extension DocumentMap {
     public mutating func merge(chunk bytes: RawSpan, _ join: inout Join) throws(DecodeError) {
         try Self.check(chunk: bytes)
         var (name, hash, slot) = (0..<0, UInt64(0), noSlot)
-        var cursor = ByteCursor(bytes)
+        var (cursor, owner) = (ByteCursor(bytes), UInt32(0))
         while cursor.remaining > 0 {
             switch try Item(&cursor, bytes) {
-            case .document(let document, let created, let removed, let owner):
+            case .owner(let range): owner = usage.open(bytes.extracting(range))
+            case .document(let document, let created, let removed):
                 (name, hash) = (document, XXH64.hash(bytes.extracting(document)))
                 slot = find(bytes.extracting(name), hash)
                 let isNew = [created, removed].map { $0 > .never && !join.mine.covers($0) }
@@ -64,7 +65,7 @@ extension DocumentMap {
                     _ = remove(slot, at: removed, by: owner)
                 }
                 if documents[slot].created == created { join.sharedDocuments.insert(slot) }
-            case .field(let range, let stamp, let value, let owner):
+            case .field(let range, let stamp, let value):
                 let field = bytes.extracting(range)
                 if stamp > .never, !join.mine.covers(stamp) {
                     if slot == noSlot { slot = self.slot(ofDocument: bytes.extracting(name), hash) }

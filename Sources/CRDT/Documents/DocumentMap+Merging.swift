@@ -6,7 +6,7 @@
 /// | 0 | a document: its name as varint length and UTF-8, when it was last created and last removed, 16 bytes each |
 /// | 1 | a field of that document: its name, stamp, and value as varint length and bytes |
 /// | 2 | a removed field of that document: its name and stamp |
-/// | 3 | the owner of the next item, if that has one: 4 bytes |
+/// | 3 | the owner of the following items: its name, which is empty for none, as at the start of a chunk |
 ///
 /// A stamp is 8 bytes of hybrid clock time followed by 8 bytes of replica id. All zeros means "never".
 extension DocumentMap {
@@ -19,6 +19,8 @@ extension DocumentMap {
         fileprivate var slot: UInt32 = 0
         /// The slot of the next field to encode in the current document, or nil to start at its first field.
         fileprivate var field: UInt32?
+        /// The owner of the current chunk's last item.
+        fileprivate var owner: UInt32 = 0
 
         /// Creates a walk that starts at the first document.
         public init() {}
@@ -34,6 +36,7 @@ extension DocumentMap {
     /// empty even if more follow. Decode the chunks with ``merge(chunk:_:)``.
     public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
         let start = out.count
+        walk.owner = 0
         for _ in 0..<Self.documentsPerChunk {
             guard Int(walk.slot) < documents.end else { return false }
             let document = documents[walk.slot]
@@ -53,7 +56,7 @@ extension DocumentMap {
     ) -> Bool {
         var at = walk.field ?? document.first
         let head = out.count
-        out.append(owner: document.owner)
+        append(owner: document.owner, &walk, into: &out)
         out.append(0)
         append(nameOf: document.text, into: &out)
         out.append(document.created)
@@ -66,6 +69,7 @@ extension DocumentMap {
         while at != noSlot {
             let register = registers[at]
             let before = out.count
+            append(owner: register.owner, &walk, into: &out)
             append(register, into: &out)
             if out.count - start > limit, hasField || head > start {
                 out.removeSubrange((hasField ? before : head)...)
@@ -78,8 +82,16 @@ extension DocumentMap {
         return true
     }
 
+    private func append(owner: UInt32, _ walk: inout Walk, into out: inout [UInt8]) {
+        guard owner != walk.owner else { return }
+        walk.owner = owner
+        let name = usage.accounts[Int(owner)].name
+        out.append(3)
+        out.append(varint: UInt64(name.count))
+        out += name
+    }
+
     private func append(_ register: Register, into out: inout [UInt8]) {
-        out.append(owner: register.owner)
         out.append(register.isRemoved ? 2 : 1)
         append(nameOf: register.text, into: &out)
         out.append(register.stamp)
@@ -103,27 +115,29 @@ extension DocumentMap {
     package static func check(chunk bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         guard cursor.remaining > 0 else { return }
-        guard case .document = try Item(&cursor, bytes) else { throw .badValue(field: "first item of a chunk") }
+        var first = try Item(&cursor, bytes)
+        if case .owner = first { first = try Item(&cursor, bytes) }
+        guard case .document = first else { throw .badValue(field: "first item of a chunk") }
         while cursor.remaining > 0 { _ = try Item(&cursor, bytes) }
     }
 
     /// A decoded item of a chunk. Ranges point into the chunk.
     enum Item {
-        case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp, owner: UInt32)
-        case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?, owner: UInt32)
+        case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp)
+        case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?)
+        case owner(Range<Int>)
 
         init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
-            var (kind, owner) = (try cursor.u8(bytes), UInt32(0))
-            if kind == 3 { (owner, kind) = (try cursor.u32(bytes), try cursor.u8(bytes)) }
-            guard kind <= 2 else { throw .badValue(field: "item of a chunk") }
+            let kind = try cursor.u8(bytes)
+            guard kind <= 3 else { throw .badValue(field: "item of a chunk") }
             let name = try DocumentMap.name(&cursor, bytes)
-            let stamp = try cursor.stamp(bytes)
             switch kind {
-            case 0: self = .document(name, created: stamp, removed: try cursor.stamp(bytes), owner: owner)
+            case 0: self = .document(name, created: try cursor.stamp(bytes), removed: try cursor.stamp(bytes))
             case 1:
-                self = .field(
-                    name, stamp: stamp, value: try cursor.block(bytes, limit: maximumValueBytes), owner: owner)
-            default: self = .field(name, stamp: stamp, value: nil, owner: owner)
+                let stamp = try cursor.stamp(bytes)
+                self = .field(name, stamp: stamp, value: try cursor.block(bytes, limit: maximumValueBytes))
+            case 2: self = .field(name, stamp: try cursor.stamp(bytes), value: nil)
+            default: self = .owner(name)
             }
         }
     }
@@ -140,16 +154,18 @@ extension DocumentMap {
             let document = other.documents[theirs]
             guard document.text != noSlot else { continue }
             let slot = other.texts.name(document.text) { self.slot(ofDocument: $0, document.hash) }
-            if create(slot, at: document.created, by: document.owner) { changed = true }
-            if remove(slot, at: document.removed, by: document.owner) { changed = true }
+            let creator = usage.open(other.usage.accounts[Int(document.owner)].name)
+            if create(slot, at: document.created, by: creator) { changed = true }
+            if remove(slot, at: document.removed, by: creator) { changed = true }
             var at = document.first
             while at != noSlot {
                 let register = other.registers[at]
+                let writer = usage.open(other.usage.accounts[Int(register.owner)].name)
                 let didChange = other.texts.name(register.text) { name in
                     other.texts.value(register.text) { value in
                         write(
                             slot, document.hash, name, register.isRemoved ? nil : value, at: register.stamp,
-                            by: register.owner)
+                            by: writer)
                     }
                 }
                 if didChange { changed = true }
@@ -202,12 +218,6 @@ extension ByteCursor {
 }
 
 extension [UInt8] {
-    fileprivate mutating func append(owner: UInt32) {
-        guard owner != 0 else { return }
-        append(3)
-        append(littleEndian: owner)
-    }
-
     fileprivate mutating func append(_ stamp: HybridTimestamp) {
         append(littleEndian: stamp.time)
         append(replica: stamp.replica)

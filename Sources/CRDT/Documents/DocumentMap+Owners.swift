@@ -1,47 +1,107 @@
-/// Accounts memory to writers, so that the caller can enforce quotas.
+/// Counts documents and memory by kind and by owner, so that the caller can enforce quotas.
 ///
 /// A put may name an owner. A field is charged to the owner of its last write, and a document's own record to the owner
 /// of its last creation or removal. Tombstones are charged until they are collected. Chunks include the owners, so
 /// replicas with the same writes compute the same usage.
+///
+/// A document's *kind* is its name up to the first slash. Names without a slash, and all kinds after the first 255,
+/// have the empty kind.
 extension DocumentMap {
-    /// A writer to whom memory is charged, identified by a 32-bit hash of its name.
+    /// A writer to whom documents and memory are charged.
     public struct Owner: Hashable, Sendable {
-        /// Never zero, because zero encodes "no owner".
-        let rawValue: UInt32
+        let bytes: [UInt8]
 
-        /// Creates the owner with this name. Names with the same hash share one account.
-        public init(name: String) {
-            rawValue = max(1, UInt32(truncatingIfNeeded: XXH64.hash(Array(name.utf8).span.bytes)))
+        /// Creates the owner with this name, which must have 1 to ``DocumentMap/maximumNameBytes`` bytes.
+        public init(name: String) { bytes = Array(name.utf8) }
+
+        init?(_ account: UsageTable.Account) {
+            guard !account.name.isEmpty else { return nil }
+            bytes = account.name
         }
+
+        /// The owner's name. Names are compared as UTF-8 bytes.
+        public var name: String { String(decoding: bytes, as: UTF8.self) }
+    }
+
+    package struct Usage: Equatable, Sendable {
+        /// The number of documents that exist.
+        package var count = 0
+        /// The memory of documents, fields and tombstones.
+        package var bytes = 0
+
+        package init(count: Int = 0, bytes: Int = 0) { (self.count, self.bytes) = (count, bytes) }
+
+        package mutating func add(_ other: Usage) { (count, bytes) = (count + other.count, bytes + other.bytes) }
     }
 
     /// The fixed cost of a field or document: its record, its hash buckets and its arena header.
     private static let overheadBytes = 96
 
+    /// The approximate memory in bytes of all fields, documents and tombstones. Unlike ``byteCount``, it leaves out
+    /// free space that awaits reuse, so every deletion lowers it at once.
+    package var usedBytes: Int { usage.bytes }
+
     /// Returns the approximate memory in bytes used by the fields, documents and tombstones of `owner`.
-    public func byteCount(of owner: Owner) -> Int { usage[owner.rawValue] ?? 0 }
+    public func byteCount(of owner: Owner) -> Int { account(of: owner)?.bytes ?? 0 }
 
-    /// Adds the memory size of a field to the usage of the writer that it is charged to, or subtracts it if `sign` is
-    /// -1.
-    mutating func account(register at: UInt32, sign: Int) {
-        let register = registers[at]
+    package func usage(ofKind kind: String) -> Usage { usage.kind(named: kind).map { usage.totals[$0] } ?? Usage() }
+
+    package func usage(ofKind kind: String, by owner: Owner) -> Usage {
+        guard let at = usage.kind(named: kind), let kinds = account(of: owner)?.kinds, at < kinds.count else {
+            return Usage()
+        }
+        return kinds[at]
+    }
+
+    /// Calls `visit` for each pair of an owner and a kind that uses anything, in no particular order.
+    package func forEachUsage(_ visit: (Owner?, _ kind: String, Usage) -> Void) {
+        let kinds = usage.kindNames.map { String(decoding: $0, as: UTF8.self) }
+        var unowned = usage.totals
+        for account in usage.accounts {
+            for (at, used) in account.kinds.enumerated() where used != Usage() {
+                visit(Owner(account), kinds[at], used)
+                unowned[at].add(Usage(count: -used.count, bytes: -used.bytes))
+            }
+        }
+        for (at, used) in unowned.enumerated() where used != Usage() { visit(nil, kinds[at], used) }
+    }
+
+    /// The owner of a document's last creation; nil if that had none, or if the document does not exist.
+    package func owner(of document: String) -> Owner? {
+        existing(document).flatMap { Owner(usage.accounts[Int(documents[$0].owner)]) }
+    }
+
+    /// Counts the fields of a document whose names have a prefix, and those among them that `owner` wrote last. The
+    /// time is linear in the number of all its fields.
+    package func fieldCounts(of document: String, prefix: String = "", by owner: Owner?) -> (held: Int, total: Int) {
+        let (number, prefix) = (owner.map { usage.numbers[$0.bytes] } ?? 0, Array(prefix.utf8))
+        var (at, held, total) = (existing(document).map { documents[$0].first } ?? noSlot, 0, 0)
+        while at != noSlot {
+            let register = registers[at]
+            if !register.isRemoved, prefix.isEmpty || has(register.text, prefix: prefix) {
+                total += 1
+                if register.owner == number { held += 1 }
+            }
+            at = register.following
+        }
+        return (held, total)
+    }
+
+    private func account(of owner: Owner) -> UsageTable.Account? {
+        usage.numbers[owner.bytes].map { usage.accounts[Int($0)] }
+    }
+
+    /// Charges a field to its owner, or releases it if `sign` is -1.
+    mutating func charge(_ register: Register, sign: Int) {
         let valueBytes = register.isRemoved ? 0 : texts.value(register.text) { $0.byteCount }
-        charge(
-            sign * (Self.overheadBytes + texts.name(register.text) { $0.byteCount } + valueBytes), to: register.owner)
+        let bytes = Self.overheadBytes + texts.name(register.text) { $0.byteCount } + valueBytes
+        usage.charge(Usage(bytes: sign * bytes), kind: documents[register.document].kind, owner: register.owner)
     }
 
-    mutating func assign(document slot: UInt32, to owner: UInt32) {
-        let document = documents[slot]
-        guard document.owner != owner else { return }
+    /// Charges a document's own record to its owner, or releases it if `sign` is -1.
+    mutating func charge(_ document: Document, sign: Int) {
         let bytes = Self.overheadBytes + texts.name(document.text) { $0.byteCount }
-        charge(-bytes, to: document.owner)
-        charge(bytes, to: owner)
-        documents[slot].owner = owner
-    }
-
-    private mutating func charge(_ bytes: Int, to owner: UInt32) {
-        guard owner != 0 else { return }
-        let sum = (usage[owner] ?? 0) + bytes
-        usage[owner] = sum == 0 ? nil : sum
+        let amount = Usage(count: document.exists ? sign : 0, bytes: sign * bytes)
+        usage.charge(amount, kind: document.kind, owner: document.owner)
     }
 }

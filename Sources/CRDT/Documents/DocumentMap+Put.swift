@@ -10,7 +10,7 @@
 /// | 3 | remove a field: its name |
 /// | 4 | expire a write: its field's name, and 8 bytes each of its stamp's time and replica |
 /// | 5 | expire the document: 8 bytes each of a stamp's time and replica |
-/// | owner | 4 bytes, if the put has one |
+/// | owner | varint length and UTF-8, if the put has one |
 extension DocumentMap {
     /// One change to a document. A list of changes that is applied under one stamp is called a *put*.
     public enum Change: Equatable, Sendable {
@@ -63,7 +63,7 @@ extension DocumentMap {
                 out.append(replica: written.replica)
             }
         }
-        if let owner { out.append(littleEndian: owner.rawValue) }
+        if let owner { out.append(text: owner.name) }
     }
 
     /// Decodes a list of changes to one document without applying it. The writer that is charged for the memory is not
@@ -105,9 +105,10 @@ extension DocumentMap {
         let start = cursor
         var change = RawChange.create
         for _ in 0..<count { change = try RawChange(&cursor, put) }
-        let owner = cursor.remaining == 4 ? try cursor.u32(put) : 0
-        guard cursor.remaining == 0 else { throw .badValue(field: "end of the put") }
+        let ownerName = cursor.remaining > 0 ? try Self.name(&cursor, put) : nil
+        guard cursor.remaining == 0, ownerName?.isEmpty != true else { throw .badValue(field: "end of the put") }
         guard count > 0, .never < stamp else { return }
+        let owner = usage.open(put.extracting(ownerName ?? 0..<0))
         let hash = XXH64.hash(put.extracting(name))
         let slot = slot(ofDocument: put.extracting(name), hash)
         guard count > 1 else { return apply(change, put, to: slot, hash, at: stamp, by: owner) }

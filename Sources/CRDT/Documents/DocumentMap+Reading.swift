@@ -177,7 +177,7 @@ extension DocumentMap {
         return slot != noSlot && documents[slot].exists ? slot : nil
     }
 
-    private func has(_ place: ByteArena.Place, prefix: [UInt8]) -> Bool {
+    func has(_ place: ByteArena.Place, prefix: [UInt8]) -> Bool {
         texts.name(place) { name in
             name.byteCount >= prefix.count && name.extracting(0..<prefix.count).isEqual(to: prefix)
         }

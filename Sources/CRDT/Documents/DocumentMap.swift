@@ -39,6 +39,8 @@ public struct DocumentMap: Mergeable, Sendable {
         var first = noSlot
         var last = noSlot
         var isQueued = false
+        /// The number of its kind in the `UsageTable`.
+        let kind: UInt8
         /// The writer whose memory quota is charged for this record: the one that last created or removed the document.
         /// Zero for none.
         var owner: UInt32 = 0
@@ -95,8 +97,7 @@ public struct DocumentMap: Mergeable, Sendable {
     var registers = LinkedTable<Register>()
     var texts = ByteArena()
     var tombstones = TombstoneQueue()
-    /// The memory in bytes that is charged to each writer, for quotas.
-    var usage: [UInt32: Int] = [:]
+    var usage = UsageTable()
     /// Converts the hybrid timestamps of fields to wall-clock time when they are read. This is local state, which
     /// merging and comparison ignore.
     package var leads = Leads()
@@ -123,9 +124,10 @@ public struct DocumentMap: Mergeable, Sendable {
     mutating func slot(ofDocument name: RawSpan, _ hash: UInt64) -> UInt32 {
         let known = find(name, hash)
         if known != noSlot { return known }
-        let slot = documents.insert(Document(hash: hash, text: 0))
+        let slot = documents.insert(Document(hash: hash, text: 0, kind: usage.kind(ofDocument: name)))
         let place = texts.insert(owner: slot | Self.documentOwner, name: name, value: nil)
         documents[slot].text = place
+        charge(documents[slot], sign: 1)
         if texts.isCompactionDue { compact() }
         return slot
     }
@@ -135,7 +137,7 @@ public struct DocumentMap: Mergeable, Sendable {
         let document = documents[slot]
         guard max(document.created, document.removed) < stamp else { return false }
         documents[slot].created = stamp
-        assign(document: slot, to: owner)
+        documents[slot].owner = owner
         note(document, documents[slot])
         return true
     }
@@ -148,7 +150,7 @@ public struct DocumentMap: Mergeable, Sendable {
         documents[slot].removed = stamp
         if document.created <= stamp {
             documents[slot].created = .never
-            assign(document: slot, to: owner)
+            documents[slot].owner = owner
         }
         // Delete the fields written before the removal. They need no tombstones, because the document's tombstone
         // rejects any write that old.
@@ -186,7 +188,7 @@ public struct DocumentMap: Mergeable, Sendable {
             registers[at].stamp = stamp
             moveToEnd(at, of: slot)
 
-            if old.owner != 0 { account(register: at, sign: -1) }
+            charge(old, sign: -1)
             if old.isRemoved { tombstoneCount -= 1 } else { delta = 0 &- Self.contribution(hash, old.stamp) }
             if !texts.replaceValue(old.text, value) {
                 let place = texts.insert(owner: at, name: field, value: value)
@@ -195,7 +197,7 @@ public struct DocumentMap: Mergeable, Sendable {
             }
         }
         (registers[at].isRemoved, registers[at].owner) = (value == nil, owner)
-        if owner != 0 { account(register: at, sign: 1) }
+        charge(registers[at], sign: 1)
         if value != nil {
             delta &+= Self.contribution(hash, stamp)
         } else {
@@ -242,7 +244,7 @@ public struct DocumentMap: Mergeable, Sendable {
     mutating func forget(_ at: UInt32) {
         let register = registers[at]
         let slot = register.document
-        if register.owner != 0 { account(register: at, sign: -1) }
+        charge(register, sign: -1)
         if register.isRemoved {
             tombstoneCount -= 1
         } else {
@@ -263,10 +265,12 @@ public struct DocumentMap: Mergeable, Sendable {
         registers.remove(at)
     }
 
-    /// Updates `count` and `hash` after a document changed from `before` to `after`.
+    /// Updates `count`, `hash` and `usage` after a document changed from `before` to `after`.
     mutating func note(_ before: Document, _ after: Document) {
         count += (after.exists ? 1 : 0) - (before.exists ? 1 : 0)
         hash &+= after.contribution &- before.contribution
+        charge(before, sign: -1)
+        charge(after, sign: 1)
     }
 
     // MARK: - Finding

@@ -30,6 +30,7 @@ package struct Caller: Equatable, Sendable {
     /// The caller's grants; nil for an operator, who needs none.
     package var grants: Grants? { rights.grants }
     package var isOperator: Bool { rights.isOperator }
+    package var owner: Owner { rights.owner }
     /// Whether it has presented a valid credential.
     package var isAuthenticated: Bool { rights.isAuthenticated }
     /// The caller's name in chats. It is nil for an operator who names no agent. For a caller who may not act as any
@@ -40,7 +41,8 @@ package struct Caller: Equatable, Sendable {
     package func granted(_ more: [Grant]) -> Caller {
         guard let grants else { return self }
         let rights = Rights(
-            subject: rights.subject, isAuthenticated: isAuthenticated, grants: Grants(grants.all + more))
+            subject: rights.subject, isAuthenticated: isAuthenticated, grants: Grants(grants.all + more),
+            limits: self.rights.limits)
         return Caller(agent, credential: nil, rights: rights)
     }
 
@@ -61,6 +63,8 @@ package final class Rights: Equatable, Sendable {
     package let subject: String
     package let isAuthenticated: Bool
     package let isOperator: Bool
+    /// The account that its usage is charged to.
+    package let owner: Owner
     /// Nil for an operator.
     package let grants: Grants?
     /// The grants that determine which public events the caller may read; nil if it may read all.
@@ -82,15 +86,17 @@ package final class Rights: Equatable, Sendable {
     ) {
         (self.subject, self.isAuthenticated, self.limits, self.untilMs) = (subject, isAuthenticated, limits, untilMs)
         (isOperator, self.grants, reading, self.audience) = (false, grants, grants.reading, audience)
+        owner = Owner(subject: subject, isAuthenticated: isAuthenticated)
     }
 
     package init(operator subject: String, isAuthenticated: Bool, untilMs: UInt64 = .max) {
         (self.subject, self.isAuthenticated, limits, self.untilMs) = (subject, isAuthenticated, Limits(), untilMs)
         (isOperator, grants, reading, audience) = (true, nil, nil, nil)
+        owner = .operator
     }
 
-    /// The name under which its usage is counted. Callers without a credential choose their names freely, so they
-    /// share one account.
+    /// The name that log entries record as their writer. It is empty without a credential, because such callers choose
+    /// their names freely.
     package var account: String { isAuthenticated ? subject : "" }
 
     /// Throws 403 if the credential is only for another API than `api`, which is nil for the native one.

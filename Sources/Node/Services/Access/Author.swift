@@ -60,9 +60,14 @@ package struct Author: Hashable, JSONRecord {
     /// Whether the author is an operator whose access cannot be revoked.
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
-    /// The name under which the author's usage is counted, as in `Rights.account`. It is empty for anonymous clients,
+    /// The author's verified name, as in `Rights.account`. It is empty for anonymous clients,
     /// and nil for an operator.
     package var account: Name? { roles.contains("operator") ? nil : isAuthenticated ? subject : "" }
+
+    /// The account that the author's work is charged to.
+    package var owner: Owner {
+        roles.contains("operator") ? .operator : Owner(subject: subject.text, isAuthenticated: isAuthenticated)
+    }
 }
 
 /// Looks up the current rights of authors, and caches them until a token, role or key changes.

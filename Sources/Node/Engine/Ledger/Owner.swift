@@ -1,0 +1,39 @@
+import CRDT
+import JSON
+
+/// The account to which memory, items, buffers and processor time are charged.
+///
+/// An owner is normally the subject of a credential, so all tokens of one agent share it. Callers who can make up
+/// names must not gain a share with each: those without a credential are one owner, and so are the subjects
+/// `TENANT.NAME` that the administrator of a Soorma tenant creates, where `TENANT` is a UUID.
+package struct Owner: Hashable, Comparable, Sendable {
+    /// The name that documents store. It is empty for `Owner.operator`.
+    package let key: Name
+
+    /// All operators, and the nodes themselves. This owner has no share, and may use the reserve of each `Quota`.
+    package static let `operator` = Owner(key: "")
+    package static let anonymous = Owner(key: "anonymous")
+
+    package init(key: Name) { self.key = key }
+
+    /// The owner of a caller who is not an operator.
+    package init(subject: String, isAuthenticated: Bool) {
+        guard isAuthenticated, !subject.isEmpty else {
+            self = .anonymous
+            return
+        }
+        let head = subject.utf8.prefix(37)
+        let isQualified =
+            head.last == UInt8(ascii: ".") && UUID(String(decoding: head.dropLast(), as: UTF8.self)) != nil
+        key = isQualified ? Name(bytes: head.dropLast()) : Name(subject)
+    }
+
+    package init(_ stored: DocumentMap.Owner?) { key = Name(stored?.name ?? "") }
+
+    package var stored: DocumentMap.Owner? { isOperator ? nil : DocumentMap.Owner(name: key.text) }
+    package var isOperator: Bool { key.isEmpty }
+    /// The name in errors and reports.
+    package var name: Name { isOperator ? "operator" : key }
+
+    package static func < (a: Owner, b: Owner) -> Bool { a.key < b.key }
+}

@@ -1,0 +1,58 @@
+import JSON
+
+/// The rule by which owners share a limit, in any unit. Every shared limit of the core uses it.
+///
+/// - Only operators may use the last sixteenth.
+/// - Any other owner may hold up to its share, which is half of the limit by default.
+/// - It may also not grow beyond twice the amount that is still free. As the limit comes near, the largest owner is
+///   therefore refused first, and a newcomer still finds room. This is the dynamic threshold of Choudhury and Hahne,
+///   "Dynamic queue length thresholds for shared-memory packet switches" (IEEE/ACM ToN, 1998), with α = 2.
+package struct Quota: Sendable {
+    package enum Share: Sendable {
+        /// The limit divided by this number, and less when the limit is near.
+        case part(of: Int)
+        /// An amount that an operator has set. It does not shrink when the limit is near.
+        case granted(Int)
+    }
+
+    package enum Refusal: Equatable, Sendable {
+        /// Nothing is left, or only the operators' reserve.
+        case limitReached
+        /// The owner may hold at most this amount now.
+        case shareUsed(Int)
+    }
+
+    package let limit: Int
+    private let share: Share
+
+    package init(_ limit: Int, share: Share = .part(of: 2)) { (self.limit, self.share) = (limit, share) }
+
+    /// The amount that all owners except operators may use together.
+    package var unreserved: Int { limit - limit / 16 }
+
+    /// The amount from which on an owner is refused, while all owners together hold `total`.
+    package func allowance(total: Int) -> Int {
+        switch share {
+        case .part(let parts): min(limit / parts, 2 * max(0, min(unreserved - total, .max / 2)))
+        case .granted(let amount): amount
+        }
+    }
+
+    /// The reason why an owner that holds `held` of `total` may not take `amount` more; nil if it may. Its last item
+    /// may exceed its share, so that a small share does not rule out a large item.
+    package func refusal(of amount: Int = 1, to owner: Owner, held: Int, total: Int) -> Refusal? {
+        guard total + amount <= (owner.isOperator ? limit : unreserved) else { return .limitReached }
+        guard !owner.isOperator, held > 0 else { return nil }
+        let allowance = allowance(total: total)
+        return held < allowance ? nil : .shareUsed(allowance)
+    }
+
+    /// The first half of an error message, to which the caller adds the remedy. `unit` is a plural, such as "chats".
+    package func describe(_ refusal: Refusal, to owner: Owner, unit: String) -> String {
+        switch refusal {
+        case .limitReached: "the limit of \(limit) \(unit) is reached"
+        case .shareUsed(let share):
+            "\(owner.name.shown) has filled its share of \(share) of the limit of \(limit) \(unit)"
+        }
+    }
+}
