@@ -122,6 +122,7 @@ final class GatewayListener: ClientHandler {
             }
             var headers: [Name: String] = [:]
             for name in Self.requestHeaders { headers[Name(name)] = head.values(of: name, in: bytes) }
+            headers["x-forwarded-for"] = remoteHost(connection, head, bytes).map { "\($0)" }
             if endpoint != nil { headers["content-length"] = "\(body.byteCount)" }
             let request = Forwarded(
                 line: "\(endpoint == nil ? "GET" : "POST") \(path)", headers: headers, body: body.array,
@@ -136,6 +137,12 @@ final class GatewayListener: ClientHandler {
         }
     }
 
+    /// The host of a client on another machine or behind a proxy; nil for a local client.
+    private func remoteHost(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> SocketAddress? {
+        let host = server.host(connection) ?? SocketAddress(high: 0, low: 0, port: 0)
+        return host.isLoopback ? head.forwardedHost(in: bytes) : host
+    }
+
     /// Refuses the clients that a node would mistake for a program on its own machine.
     private func check(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(NodeError) {
         guard head.header("origin", in: bytes) == nil else {
@@ -143,8 +150,10 @@ final class GatewayListener: ClientHandler {
         }
         let key = try ModelKey(
             authorization: head.values(of: "authorization", in: bytes), apiKey: head.values(of: "x-api-key", in: bytes))
-        guard key.token != nil || server.host(connection)?.isLoopback == true else {
-            throw NodeError(.unauthenticated, "clients on other machines need a token of the cluster as their API key")
+        guard key.token != nil || remoteHost(connection, head, bytes) == nil else {
+            throw NodeError(
+                .unauthenticated,
+                "clients on other machines or behind a proxy need a token of the cluster as their API key")
         }
     }
 

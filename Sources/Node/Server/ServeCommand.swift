@@ -112,7 +112,8 @@ struct ServeCommand: Command, Equatable {
             .value("key-file", "FILE", \.keyFile, "File with the cluster key; or use HYPHA_KEY or --data", Read.text),
             .toggle("key-optional", \.isKeyOptional, "Also accept peers without a key, while adding one"),
             .value(
-                "anonymous", "ROLE", \.anonymous, "Role of local clients without a token", default: "operator",
+                "anonymous", "ROLE", \.anonymous, "Role of local clients without a token",
+                default: "none with a key, else operator",
                 Read.choice(AnonymousRole.allCases.map { ($0.rawValue, $0) })),
             .value(
                 "network-anonymous", "ROLE", \.networkAnonymous, "Role of remote clients without a token",
@@ -254,8 +255,12 @@ struct ServeCommand: Command, Equatable {
                 + "network")
     }
 
-    /// The role of clients without a token on other machines. `--insecure` alone treats them like local operators.
-    var networkRole: AnonymousRole { networkAnonymous ?? (isInsecure && anonymous == nil ? .operator : .none) }
+    /// The roles of clients without a token. By default they have no rights in a cluster with a key. Without one, local
+    /// clients are operators, and `--insecure` alone extends that to the network.
+    func anonymousRoles(haveKey: Bool) -> (local: AnonymousRole, network: AnonymousRole) {
+        let standard: AnonymousRole = haveKey ? .none : .operator
+        return (anonymous ?? standard, networkAnonymous ?? (isInsecure && anonymous == nil ? standard : .none))
+    }
 
     /// Refuses a peer port that would let any host on the network join without a key.
     func checkPeers(haveKey: Bool) throws(UsageError) {
@@ -325,7 +330,7 @@ struct ServeCommand: Command, Equatable {
         let exposed = (clientAddresses + [gossip]).filter { !$0.isLoopback }
         guard isInsecure, !exposed.isEmpty else { return nil }
         let list = exposed.map(\.description).joined(separator: " and ")
-        return "--insecure: listening on \(list), beyond this machine; any client that reaches it can read and write "
-            + "everything"
+        return "--insecure: listening on \(list), beyond this machine; clients use no TLS, and without a cluster key "
+            + "any client that reaches it can read and write everything"
     }
 }

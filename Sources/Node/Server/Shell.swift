@@ -157,8 +157,9 @@ final class Shell {
         settings.isInsecure =
             options.isInsecure && !options.clientAddresses.allSatisfy(\.isLoopback)
             || !options.gossip.isLoopback && found.secrets?.isOptional ?? true
-        settings.anonymous = options.anonymous ?? .operator
-        settings.networkAnonymous = options.networkRole
+        (settings.anonymous, settings.networkAnonymous) = options.anonymousRoles(haveKey: found.secrets != nil)
+        clients.nats.settings.requiresToken =
+            settings.anonymous == .none || options.isInsecure && settings.networkAnonymous == .none
         settings.signers = [
             .certificates: certificates.clientAuthorities, .webTokens: try WebTokens(options.webTokens).signers,
         ]
@@ -225,9 +226,23 @@ final class Shell {
             let data = found.secrets == nil || options.data.isEmpty ? "" : " --data \(shellQuoted(options.data))"
             log(.info, "this node is empty; if it is the first of a new cluster, run `hypha init\(data)`")
         }
+        if found.secrets != nil, settings.anonymous == .none { logLoginInstructions(options, urls: urls) }
         if found.isNew, let key = found.secrets?.ring.live.first {
             printJoinInstructions(key, options, port: bound.port)
         }
+    }
+
+    /// Logs the command with which the operator logs in on this machine. It names the key's location, and no secret.
+    private func logLoginInstructions(_ options: ServeCommand, urls: [String]) {
+        guard let url = urls.first(where: { $0.hasPrefix("http://127.") }) ?? urls.first else { return }
+        let parts = url.split(separator: "/")
+        let address = try? SocketAddress(parsing: String(parts[1]))
+        let node = address.flatMap { $0.isUnspecified ? "\(parts[0])//127.0.0.1:\($0.port)" : nil } ?? url
+        let source = [("--data", options.data), ("--key-file", options.keyFile)].first { !$0.1.isEmpty }
+        let command =
+            source.map { "`hypha login \(node) \($0.0) \(shellQuoted($0.1))`" }
+            ?? "`hypha login \(node)` with the key in HYPHA_KEY"
+        log(.info, "clients need a token; to log in as the operator, run \(command)")
     }
 
     /// Prints how to join from another machine. The key is shown only on a terminal, because other people read logs.
@@ -374,8 +389,6 @@ final class Shell {
         clients.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
         clients.nats.settings.name = options.name
         clients.nats.settings.address = HostPort(pubSubAddress)
-        clients.nats.settings.requiresToken =
-            options.anonymous == .some(.none) || options.isInsecure && options.networkRole == .none
         clients.publicURL = options.publicURL
         clients.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
         return urls

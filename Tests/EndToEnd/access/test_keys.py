@@ -15,6 +15,7 @@ import time
 from websockets.sync.client import connect
 
 from support import netns
+from support.callers import operator_token, peers_only
 from support.cluster import clean_environment, hypha_binary, poll
 from support.machines import Machine, wait_healthy
 from support.workload import Agent
@@ -130,7 +131,7 @@ def test_the_key_is_typed_without_being_shown(machines, lan_hosts, tmp_path):
 def test_clients_get_no_loopback_addresses_of_other_nodes(machines, lan_hosts):
     """A node does not advertise its peers' loopback addresses to clients."""
     cluster = three(machines)
-    with netns.inside(lan_hosts.names[0]), connect("ws://127.0.0.1:5000/ws", proxy=None) as client:
+    with netns.inside(lan_hosts.names[0]), connect("ws://127.0.0.1:5000/ws?apiKey=" + cluster[0].token, proxy=None) as client:
         cluster[0].child.send_signal(signal.SIGTERM)
         while (message := json.loads(client.recv(10)))["type"] != "drain":
             pass
@@ -213,7 +214,7 @@ def test_an_evicted_node_cannot_rejoin(machines):
 def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
     key = tmp_path / "key"
     key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout)
-    cluster = make_cluster(4, durable=True, extra=("--key-file", str(key))).start()
+    cluster = make_cluster(4, durable=True, extra=peers_only(key)).start()
 
     def rotate(node):
         done = subprocess.run([hypha_binary(), "key", "rotate", "--node", node.url, "--key-file", str(key)],
@@ -266,8 +267,10 @@ def test_a_running_cluster_gets_its_first_key(make_cluster, tmp_path):
         node.child.send_signal(signal.SIGTERM)
         assert node.child.wait(10) == 0
         node.command += ["--config", str(config)]
+        node.session.headers["Authorization"] = f"Bearer {operator_token(key.read_text())}"
         node.start()
         cluster.wait_ready()
+        assert node.get("/api/events", headers={"Authorization": None}).status_code == 401
     assert [node.get("/health").json()["sealed"] for node in cluster] == [False] * 3
     config.write_text(f"key-file = {key}\n")
     for node in cluster:

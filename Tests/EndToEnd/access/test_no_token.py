@@ -80,7 +80,7 @@ def test_frames_sent_with_a_refused_upgrade_publish_nothing(secured, options):
 
 
 def test_frames_sent_to_the_tls_port_neither_publish_nor_send_nor_read(networked):
-    cluster, mark, hidden = networked(durable=True, anonymous=None), secret(), secret()
+    cluster, mark, hidden = networked(durable=True, anonymous="operator"), secret(), secret()
     operator = cluster.operator
     operator.ok("POST", "/api/events", event("pay.secret", hidden, correlation_id="c1"))
 
@@ -184,7 +184,7 @@ def test_the_anonymous_role_applies_to_loopback_only(networked, role):
 
 @pytest.mark.parametrize("flags", [["--anonymous", "agent"], ["--network-anonymous", "agent"]], ids=lambda flags: flags[0])
 def test_a_network_client_without_a_token_cannot_take_the_mail_of_an_agent_with_one(networked, flags):
-    cluster, mark = networked(*flags, anonymous=None), secret()
+    cluster, mark = networked(*flags, anonymous="operator"), secret()
     ada = cluster.agent("ada")
     cluster.operator.ok("POST", "/api/bus/messages", {"sender": "boss", "receiver": "ada", "message_type": "query", "content": mark})
     with upgrade(cluster.nobody, {"type": "take"}, wire=tls_wire(), path="/ws?agent=ada") as wire:

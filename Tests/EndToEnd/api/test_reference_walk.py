@@ -12,6 +12,7 @@ from urllib.parse import quote
 import schemathesis
 from websockets.sync.client import connect
 
+from support.callers import peers_only
 from support.cluster import clean_environment, hypha_binary, poll
 from support.gateways import HELLO
 from support.quarantine import poisoned
@@ -120,7 +121,7 @@ def quarantine(walk, make_cluster):
 def keys(walk, make_cluster, path):
     """Only the operator of a cluster with a key may change it."""
     path.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, check=True, env=clean_environment()).stdout)
-    node = make_cluster(1, extra=("--key-file", str(path))).start()[0]
+    node = make_cluster(1, extra=peers_only(path)).start()[0]
     assert node.get("/api/cluster/keys").status_code == 401
     shown = subprocess.run([hypha_binary(), "key", "show", "--token", "--key-file", str(path)], capture_output=True, text=True, env=clean_environment())
     node.session.headers["Authorization"] = f"Bearer {shown.stdout.strip()}"

@@ -17,12 +17,12 @@ WAITING = "this node is empty and has not found its cluster"
 
 def test_nodes_on_a_network_wait_for_init_which_works_only_once(machines):
     key = succeeded(hypha("key", "new")).strip()
-    first = machines(0, "--lan", "--anonymous", "none", key=key)
+    first = machines(0, "--lan", key=key)
     both = first, machines(1, "--lan", "--join", first.address, key=key)
     poll(lambda: both[1].sees(*both), 20, "the nodes have met")
     both[1].wait_for_output(WAITING)
     with pytest.raises(AssertionError, match="token"):
-        first.hypha("init")
+        first.hypha("init", token="")
     for machine in both:
         health = machine.health()
         assert health["status"] == "joining" and "hypha init" in health["reason"] and "cluster_id" not in health

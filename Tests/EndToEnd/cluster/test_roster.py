@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from support.callers import peers_only
 from support.cluster import clean_environment, hypha_binary, poll
 from support.events import bus
 from support.readers import Socket
@@ -311,7 +312,7 @@ def key(tmp_path) -> str:
 
 
 def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_disk, world, key):
-    full, = world.launch("full", "--key-file", key)
+    full, = world.launch("full", *peers_only(key))
     operator = {"Authorization": f"Bearer {hypha('key', 'show', '--token', '--key-file', key).split()[0]}"}
     acme = operator | {"Hypha-Tenant": "acme"}
     assert full.request("PUT", "/api/access/tenants/acme", headers=operator).status_code == 201
@@ -348,7 +349,7 @@ def test_a_lone_nodes_backup_takes_over_its_vote_and_its_share_under_another_nam
 
 @pytest.mark.parametrize("is_off", [False, True], ids=["running", "off"])
 def test_an_evicted_node_refuses_writes(world, key, is_off):
-    a, b, out = world.launch("a b out", "--key-file", key)
+    a, b, out = world.launch("a b out", *peers_only(key))
     if is_off:
         out.end()
         settle([a, b])
@@ -362,7 +363,7 @@ def test_an_evicted_node_refuses_writes(world, key, is_off):
 
 
 def test_an_evicted_node_is_locked_out_although_it_has_rotated_the_key(world, key):
-    a, b, out = world.launch("a b out", "--key-file", key)
+    a, b, out = world.launch("a b out", *peers_only(key))
     world.cut([a, b], [out])
     hypha("key", "rotate", "--data", str(out.data), "--node", out.url)
     hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
@@ -374,7 +375,7 @@ def test_an_evicted_node_is_locked_out_although_it_has_rotated_the_key(world, ke
 
 
 def test_a_forced_eviction_does_not_lock_out_the_majority(world, key):
-    a, b, laptop = world.launch("a b laptop", "--key-file", key)
+    a, b, laptop = world.launch("a b laptop", *peers_only(key))
     world.cut([a, b], [laptop])
     poll(lambda: call(laptop, "GET", "/api/cluster")["reachable"] == 1, 20, "the laptop is alone")
     operator = {"Authorization": "Bearer " + hypha("key", "show", "--token", "--data", str(laptop.data)).strip()}
@@ -390,7 +391,7 @@ def test_a_forced_eviction_does_not_lock_out_the_majority(world, key):
 
 
 def test_a_node_that_dropped_the_key_without_a_majority_locks_nobody_out(world, key):
-    a, b, laptop = world.launch("a b laptop", "--key-file", key)
+    a, b, laptop = world.launch("a b laptop", *peers_only(key))
     world.cut([a, b], [laptop])
     poll(lambda: call(laptop, "GET", "/api/cluster")["reachable"] == 1, 20, "the laptop is alone")
     hypha("key", "rotate", "--data", str(laptop.data), "--node", laptop.url, "--evict", "a", "--force")
@@ -406,7 +407,7 @@ def test_a_node_that_dropped_the_key_without_a_majority_locks_nobody_out(world, 
 
 
 def test_an_evicted_node_is_locked_out_by_the_last_running_member(world, key):
-    a, b, out = world.launch("a b out", "--key-file", key)
+    a, b, out = world.launch("a b out", *peers_only(key))
     out.end()
     settle([a, b])
     hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
@@ -416,7 +417,7 @@ def test_an_evicted_node_is_locked_out_by_the_last_running_member(world, key):
 
 
 def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(world, key):
-    a, b, c = nodes = world.launch("a b c", "--key-file", key, "--ack-timeout", "1s")
+    a, b, c = nodes = world.launch("a b c", *peers_only(key), "--ack-timeout", "1s")
     token = hypha("key", "show", "--token", "--key-file", key).split()[0]
     operator = {"Authorization": f"Bearer {token}"}
     twin = operator | {"Hypha-Tenant": "twin"}
@@ -461,7 +462,7 @@ def tenant_roles(node, headers) -> list[str]:
 
 
 def test_a_write_in_a_new_tenant_waits_for_the_members_that_do_not_serve_it_yet(world, key):
-    a, b, c = world.launch("a b c", "--key-file", key, "--ack-timeout", "15s")
+    a, b, c = world.launch("a b c", *peers_only(key), "--ack-timeout", "15s")
     world.cut([a], [b, c])
     acme = create_tenant(a, key)
     assert a.post("/api/events?ack=4", bus("jobs"), headers=acme).status_code == 409
@@ -471,7 +472,7 @@ def test_a_write_in_a_new_tenant_waits_for_the_members_that_do_not_serve_it_yet(
 
 
 def test_new_nodes_give_a_minority_no_majority_in_its_new_tenant(world, key):
-    flags = "--key-file", key, "--ack-timeout", "1s"
+    flags = *peers_only(key), "--ack-timeout", "1s"
     a, b, c = world.launch("a b c", *flags)
     poll(lambda: set(roles(a).values()) == {"voter"}, 20, "all vote")
     for node in b, c:
@@ -490,7 +491,7 @@ def test_new_nodes_give_a_minority_no_majority_in_its_new_tenant(world, key):
 
 
 def test_a_tenant_waits_for_the_write_of_a_member_that_it_has_never_met(world, key):
-    a, b = world.launch("a b", "--key-file", key)
+    a, b = world.launch("a b", *peers_only(key))
     world.cut([a], [b])
     acme = create_tenant(a, key)
     create_tenant(b, key)
@@ -501,7 +502,7 @@ def test_a_tenant_waits_for_the_write_of_a_member_that_it_has_never_met(world, k
 
 
 def test_a_removed_node_accepts_no_write_in_a_tenant_that_it_has_missed(world, key):
-    a, b, c = world.launch("a b c", "--key-file", key)
+    a, b, c = world.launch("a b c", *peers_only(key))
     c.kill()
     acme = create_tenant(a, key)
     poll(lambda: a.request("DELETE", "/api/cluster/members/c", headers={"Authorization": acme["Authorization"]}).ok, 30, "it is removed")
@@ -512,7 +513,7 @@ def test_a_removed_node_accepts_no_write_in_a_tenant_that_it_has_missed(world, k
 
 
 def test_a_node_that_starts_removed_still_sends_its_writes_in_a_tenant(world, key, tmp_path):
-    a, b, c = world.launch("a b c", "--key-file", key)
+    a, b, c = world.launch("a b c", *peers_only(key))
     acme = create_tenant(a, key)
     poll(lambda: tenant_roles(a, acme) == ["voter"] * 3, 30, "all serve the tenant")
     world.cut([a, b], [c])
@@ -533,7 +534,7 @@ def test_a_node_that_starts_removed_still_sends_its_writes_in_a_tenant(world, ke
 
 
 def test_a_voter_that_has_missed_a_tenants_creation_votes_there(world, key):
-    a, b, c = world.launch("a b c", "--key-file", key)
+    a, b, c = world.launch("a b c", *peers_only(key))
     poll(lambda: set(roles(c).values()) == {"voter"}, 20, "all vote")
     c.end()
     acme = create_tenant(a, key)
@@ -549,7 +550,7 @@ def test_a_voter_that_has_missed_a_tenants_creation_votes_there(world, key):
 
 
 def test_a_removal_reaches_a_tenant_that_only_the_removed_node_knew(world, key):
-    a, b, c = world.launch("a b c", "--key-file", key)
+    a, b, c = world.launch("a b c", *peers_only(key))
     poll(lambda: set(roles(b).values()) == {"voter"}, 20, "all vote")
     world.cut([a], [b, c])
     acme = create_tenant(a, key)
@@ -561,7 +562,7 @@ def test_a_removal_reaches_a_tenant_that_only_the_removed_node_knew(world, key):
 
 
 def test_a_tenant_that_is_newer_than_the_founders_backup_is_restored_from_another(world, key, tmp_path):
-    a, b = nodes = world.launch("a b", "--key-file", key)
+    a, b = nodes = world.launch("a b", *peers_only(key))
     hypha("data", "backup", a.data, tmp_path / "a")
     acme = create_tenant(b, key)
     hypha("data", "backup", b.data, tmp_path / "b")

@@ -54,7 +54,7 @@ def test_the_keys_of_hypha_cluster_show_on_the_page(page, sample):
 
 def test_hypha_cluster_becomes_ready_if_its_nodes_require_tokens(page, tmp_path):
     (tmp_path / "key").write_text(succeeded(hypha("key", "new")))
-    with demo(tmp_path, "--", "--anonymous", "none", "--key-file", str(tmp_path / "key")) as guarded:
+    with demo(tmp_path, "--", "--key-file", str(tmp_path / "key")) as guarded:
         page.goto(guarded.url)
         expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
 

@@ -25,7 +25,7 @@ class Guarded(Cluster):
         key = directory / "cluster.key"
         key.write_text(succeeded(hypha("key", "new")))
         self.key = str(key)
-        super().__init__(3, directory, extra=["--key-file", self.key, "--anonymous", "none", *extra], **options)
+        super().__init__(3, directory, extra=["--key-file", self.key, *extra], **options)
         for node in self.nodes:
             node.session.headers["Authorization"] = "Bearer " + succeeded(
                 hypha("key", "show", "--token", "--key-file", self.key)).strip()

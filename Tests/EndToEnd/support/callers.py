@@ -1,6 +1,7 @@
 """Clusters that require a token, and clients that use one credential over HTTP, streams, /ws and NATS."""
 
 import contextlib
+import functools
 import json
 import signal
 import ssl
@@ -31,6 +32,7 @@ def event(topic: str, data=None, source: str = "boss", **fields) -> dict:
     return {"topic": topic, "type": "t", "source": source, "data": data, **fields}
 
 
+@functools.cache
 def operator_token(key: str) -> str:
     return succeeded(hypha("key", "show", "--token", HYPHA_KEY=key)).strip()
 
@@ -167,10 +169,15 @@ def tls_wire(context: ssl.SSLContext | None = None, session: ssl.SSLSession | No
     return wire
 
 
+def peers_only(key_file) -> tuple[str, ...]:
+    """The flags of a node whose peers need a key, but whose local clients need no token."""
+    return "--key-file", str(key_file), "--anonymous", "operator"
+
+
 class Secured(Cluster):
     """Nodes with a key and a NATS port. `operator` and `nobody` are clients of the first node."""
 
-    def __init__(self, directory, size: int = 1, flags=(), anonymous: str | None = "none", **options):
+    def __init__(self, directory, size: int = 1, flags=(), anonymous: str | None = None, **options):
         self.key, self.key_file = succeeded(hypha("key", "new")).strip(), directory / "cluster.key"
         self.key_file.write_text(self.key)
         extra = ["--key-file", str(self.key_file), *(["--anonymous", anonymous] if anonymous else []), *flags]

@@ -1,6 +1,7 @@
 """Nodes on a LAN of network namespaces, and clients that log in to them over TLS."""
 
 import json
+import re
 import signal
 import subprocess
 
@@ -8,6 +9,7 @@ import pytest
 import requests
 
 from support import netns
+from support.callers import operator_token
 from support.cluster import Process, clean_environment, hypha_binary, poll
 
 
@@ -28,18 +30,27 @@ class Machine(Process):
                                           env=clean_environment(**variables))
         return self
 
-    def hypha(self, *arguments: str) -> str:
+    @property
+    def token(self) -> str:
+        """The operator's token for the key that the node uses now; empty if it has none."""
+        file = self.data / "keys"
+        return operator_token(re.search(r"hyk1_\S+", file.read_text())[0]) if file.exists() else ""
+
+    def hypha(self, *arguments: str, token: str | None = None) -> str:
+        variables = clean_environment(HYPHA_TOKEN=self.token if token is None else token)
         done = subprocess.run([*self.wrap, hypha_binary(), *arguments], capture_output=True, text=True, timeout=30,
-                              stdin=subprocess.DEVNULL, env=clean_environment())
+                              stdin=subprocess.DEVNULL, env=variables)
         assert done.returncode == 0, f"{arguments}: {done.stderr}\n{self.log(20)}"
         return done.stdout
 
     def operate(self, *arguments: str) -> str:
-        return self.hypha(*arguments, "--data", str(self.data))
+        return self.hypha(*arguments, "--data", str(self.data), token="")
 
     def request(self, method: str, path: str, **options) -> requests.Response:
         with netns.inside(self.namespace), requests.Session() as session:
             session.trust_env = False
+            if path != "/health" and self.token:
+                session.headers["Authorization"] = f"Bearer {self.token}"
             return session.request(method, f"http://127.0.0.1:5000{path}", timeout=20, **options)
 
     def health(self) -> dict:

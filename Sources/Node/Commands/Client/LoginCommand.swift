@@ -7,6 +7,7 @@ import Transport
 struct LoginCommand: AsyncCommand {
     var url = ""
     var usesSystemAuthorities = false
+    var source = KeySource()
 
     static let page = HelpPage(
         name: "login", summary: "Save a token for the other commands, and trust its cluster's certificate authority.",
@@ -15,8 +16,14 @@ struct LoginCommand: AsyncCommand {
             certificate authority, and is sent only after the node has presented a certificate from that authority.
             Public names and addresses are verified with the system's authorities instead. The login is saved in
             ~/.config/hypha, which only you can read.
+
+            With --data or --key-file, you log in as the operator, whose token is derived from the cluster key. For a
+            node on a loopback address, the key can also be in HYPHA_KEY.
             """,
-        examples: [("login https://10.0.0.5:5443", "then: eval \"$(hypha env)\"")])
+        examples: [
+            ("login https://10.0.0.5:5443", "then: eval \"$(hypha env)\""),
+            ("login http://127.0.0.1:5000 --data ~/hypha", "as the operator, on a node's machine"),
+        ])
     static var operands: [Operand<Self>] { [Operand("URL", \.url, "The URL of a node")] }
     static var flags: [Flag<Self>] {
         [
@@ -24,7 +31,7 @@ struct LoginCommand: AsyncCommand {
                 "system-ca", \.usesSystemAuthorities,
                 "Use the system's authorities to verify a node that has --tls-cert",
                 variable: false)
-        ]
+        ] + KeySource.flags(\.source, readsVariables: false)
     }
 
     func execute() async throws {
@@ -32,17 +39,11 @@ struct LoginCommand: AsyncCommand {
         guard node.isSecure || node.target.isLoopback else {
             throw Problem("\(node) cannot be verified without TLS, so the token is not sent; use its https:// address")
         }
-        let given = ProcessEnvironment.current.environment["HYPHA_TOKEN"] ?? ""
-        let token =
-            given.isEmpty
-            ? try Keyboard.secret(
-                "token: ",
-                else: Self.usageError("the token is missing: set HYPHA_TOKEN, or run this command in a terminal"))
-            : given
+        let (token, fingerprint) = try credential(for: node)
         var trust = Login.trust
         var authority: String?
         if node.isSecure {
-            let found = try await Self.fetchAuthority(of: token, from: node)
+            let found = try await Self.fetchAuthority(fingerprint, from: node)
             let isPrivate = NameConstraints([node.target.host]).permits(node.target.host)
             if usesSystemAuthorities || !isPrivate {
                 trust = .system(andFile: nil)
@@ -70,6 +71,22 @@ struct LoginCommand: AsyncCommand {
         printOutput("logged in as \(printable(me["subject"]?.plain ?? "anonymous")) at \(node)\n")
     }
 
+    /// The token, and the fingerprint of its cluster's authority. A key that merely is in the environment is not used
+    /// for another machine, which may belong to another cluster.
+    private func credential(for node: NodeURL) throws -> (token: String, fingerprint: String?) {
+        var token = ProcessEnvironment.current.environment["HYPHA_TOKEN"] ?? ""
+        let namesKey = !source.data.isEmpty || !source.keyFile.isEmpty
+        if namesKey || token.isEmpty && node.target.isLoopback, let key = try source.key() {
+            let authority = ClusterAuthority.make(try OpenSSL.shared.get(), key: key)
+            return (try OperatorToken.make(from: key), authority.fingerprint)
+        }
+        if token.isEmpty {
+            let advice = "set HYPHA_TOKEN, or run this command in a terminal; on a node's machine, pass --data DIR"
+            token = try Keyboard.secret("token: ", else: Self.usageError("the token is missing: \(advice)"))
+        }
+        return (token, Self.fingerprint(in: token))
+    }
+
     /// The fingerprint at the end of `hyt_[TENANT.]ID_SECRET.FINGERPRINT`; nil for other tokens.
     private static func fingerprint(in token: String) -> String? {
         let parts = token.split(separator: "_", maxSplits: 2, omittingEmptySubsequences: false)
@@ -78,10 +95,10 @@ struct LoginCommand: AsyncCommand {
         return ending.count == 2 ? String(ending[1]) : nil
     }
 
-    /// Downloads the certificate of the cluster's certificate authority, and verifies it against the fingerprint at the
-    /// end of the token. Returns it as PEM, or nil if the token has no fingerprint.
-    private static func fetchAuthority(of token: String, from node: NodeURL) async throws -> String? {
-        guard let wanted = fingerprint(in: token) else { return nil }
+    /// Downloads the certificate of the cluster's certificate authority, and verifies it against a fingerprint.
+    /// Returns it as PEM, or nil without a fingerprint.
+    private static func fetchAuthority(_ wanted: String?, from node: NodeURL) async throws -> String? {
+        guard let wanted else { return nil }
         let library = try OpenSSL.shared.get()
         let response = try await Client(nodes: [node], trust: .unverified).send(.init(.get, "/authority.pem"), to: node)
         guard response.status == 200,

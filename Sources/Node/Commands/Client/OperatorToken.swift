@@ -22,13 +22,16 @@ package struct KeySource {
 
     package init() {}
 
-    package static func flags<Settings>(_ path: WritableKeyPath<Settings, KeySource>) -> [Flag<Settings>] {
+    package static func flags<Settings>(_ path: WritableKeyPath<Settings, KeySource>, readsVariables: Bool = true)
+        -> [Flag<Settings>]
+    {
         [
             .value(
                 "data", "DIR", path.appending(path: \.data), "Read the cluster key from this local data directory",
-                Read.text),
+                variable: readsVariables, Read.text),
             .value(
-                "key-file", "FILE", path.appending(path: \.keyFile), "Read the cluster key from this file", Read.text),
+                "key-file", "FILE", path.appending(path: \.keyFile), "Read the cluster key from this file",
+                variable: readsVariables, Read.text),
         ]
     }
 

@@ -21,7 +21,7 @@ package struct Claim: Hashable, Sendable {
 package indirect enum Credential: Hashable, Sendable {
     /// No credential, from the node's own machine. `--anonymous` sets the role.
     case loopback
-    /// No credential, from another machine or over TLS. `--network-anonymous` sets the role.
+    /// No credential, from another machine, through a proxy or over TLS. `--network-anonymous` sets the role.
     case network
     /// The operator's token, derived from this key of the cluster. It is valid until the key is dropped.
     case key(ClusterKey.ID)

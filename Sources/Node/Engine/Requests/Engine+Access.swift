@@ -42,11 +42,17 @@ extension Engine {
         throw NodeError(
             currentRequest.caller.isAuthenticated ? .forbidden : .unauthenticated,
             !currentRequest.caller.isAuthenticated
-                ? "this node requires authentication; send a token as Authorization: Bearer (`hypha token create` "
-                    + "creates one)"
+                ? "this node requires authentication\(scopeOfAuthentication); send a token as Authorization: Bearer "
+                    + "(`hypha token create` creates one), or save it with `hypha login URL`"
+                    + (cluster.hasKeys ? ". On a node's machine, `hypha login URL --data DIR` needs no token" : "")
                 : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can add some with `hypha "
                     + "role set`"
         )
+    }
+
+    /// Explains a refusal by a node that serves local clients without a token.
+    private var scopeOfAuthentication: String {
+        settings.anonymous == .none ? "" : " from other machines and through proxies"
     }
 
     /// Refuses a request that the caller has no grant for.

@@ -40,6 +40,8 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// The connections that carry the chunked response of a model call.
     var relays: Set<ConnectionID> = []
     private var failures = FailedCredentials()
+    /// The hosts of the WebSocket clients that have connected through a proxy.
+    private var forwardedSockets: [ConnectionID: SocketAddress] = [:]
     /// The JSON Web Token keys last reported to the core, and when to check their file again, in microseconds.
     private var reportedSigners: Set<String> = []
     private var nextKeySetCheck: UInt64 = 0
@@ -99,7 +101,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private func authenticatedCredential(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
     ) throws(Refusal) -> Credential {
-        try check(connection) { () throws(Refusal) in
+        try check(connection, forwardedFor: head.forwardedHost(in: bytes)) { () throws(Refusal) in
             try credentials.read(head, bytes, query: key, isStream: isStream)
         }
     }
@@ -108,7 +110,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     func authenticatedCredential(
         _ connection: ConnectionID, _ key: ModelKey, _ head: HTTPRequestHead, _ bytes: RawSpan
     ) throws(Refusal) -> Credential {
-        try check(connection) { () throws(Refusal) in
+        try check(connection, forwardedFor: head.forwardedHost(in: bytes)) { () throws(Refusal) in
             // SDKs insist on some key. In a cluster with keys, a made-up one is refused like any invalid credential.
             if key.isPlaceholder, !credentials.operatorTokens.isEmpty {
                 throw Refusal(
@@ -121,21 +123,22 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     /// The credential of a NATS client, with or without a token.
     func authenticatedCredential(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential {
-        try check(connection) { () throws(Refusal) in
+        try check(connection, forwardedFor: forwardedSockets[connection]) { () throws(Refusal) in
             guard let token else { return nil }
             return try credentials.check(token)
         }
     }
 
     private func check(
-        _ connection: ConnectionID, _ read: () throws(Refusal) -> Credential?
+        _ connection: ConnectionID, forwardedFor forwarded: SocketAddress?, _ read: () throws(Refusal) -> Credential?
     ) throws(Refusal) -> Credential {
-        let host = server.host(connection)
+        // Only a proxy on this machine is trusted to name its client. Any other sender could evade the limit on failures.
+        let host = server.host(connection).map { $0.isLoopback ? forwarded ?? $0 : $0 }
         defer { reportWebTokens() }
         do throws(Refusal) {
             guard let credential = try read() else {
                 guard let peer = server.peer(connection) else {
-                    return server.isLocal(connection) ? .loopback : .network
+                    return server.isLocal(connection) && forwarded == nil ? .loopback : .network
                 }
                 return .statement(
                     .init(subject: peer.subject, roles: ["agent"], untilMs: peer.untilMs, signers: peer.authorities))
@@ -298,6 +301,7 @@ final class ClientSide: ClientHandler, LoopObserver {
             let credential = try authenticatedCredential(connection, head, bytes, query: query.token, isStream: true)
             failures.abandoned(connection)
             guard server.upgrade(connection, head, bytes) else { return }
+            forwardedSockets[connection] = head.forwardedHost(in: bytes)
             feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(query.agent, credential)), RawSpan())
             guard let command else { return }
             return feed(.sessionText(SessionID(connection.rawValue)), Array(command.utf8).span.bytes)
@@ -434,6 +438,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     func emptied(_ connection: ConnectionID) { feed(.sessionEmptied(SessionID(connection.rawValue)), RawSpan()) }
 
     func closed(_ connection: ConnectionID, code: UInt16) {
+        forwardedSockets[connection] = nil
         if exchanges.has(connection) { return exchanges.end(connection) }
         if nats.has(connection) { return nats.closed(connection) }
         if relays.remove(connection) != nil {
@@ -488,7 +493,7 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     /// Records the status of a response, which shows whether the client's credential was valid.
     func recordResponse(_ connection: ConnectionID, status: UInt16) {
-        failures.answered(connection, status: status, from: server.host(connection), at: loop.now)
+        failures.answered(connection, status: status, at: loop.now)
     }
 
     private func respond(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {

@@ -5,7 +5,7 @@ import Transport
 
 /// Counts invalid credentials by source host. A host with too many failures is refused without a check. Credentials
 /// that were accepted before keep working, so other clients on that host cannot lock their owners out. Loopback is not
-/// counted, because many agents share that address.
+/// counted, because many agents share that address. The clients of a local proxy count under their own addresses.
 struct FailedCredentials {
     private static let maximumPerMinute = 10
     private static let maximumRemembered = 4_096
@@ -15,7 +15,7 @@ struct FailedCredentials {
     /// The credentials that the core has accepted.
     private var accepted: Set<Credential> = []
     /// The credentials of requests that have no response yet.
-    private var asked: [ConnectionID: Credential] = [:]
+    private var asked: [ConnectionID: (credential: Credential, host: SocketAddress?)] = [:]
 
     /// Refuses a host that has failed too often. `now` is in microseconds.
     mutating func check(
@@ -28,15 +28,13 @@ struct FailedCredentials {
                 "too many invalid tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
             throw Refusal(error: NodeError(.rateLimited, message), header: ("Retry-After", "\(seconds)"))
         }
-        asked[connection] = credential
+        asked[connection] = (credential, host)
     }
 
     /// Records the request's credential as accepted, or as a failure if the status is 401.
-    mutating func answered(
-        _ connection: ConnectionID, status: UInt16, from host: @autoclosure () -> SocketAddress?, at now: UInt64
-    ) {
-        guard !asked.isEmpty, let credential = asked.removeValue(forKey: connection) else { return }
-        if status == 401 { return note(host(), at: now) }
+    mutating func answered(_ connection: ConnectionID, status: UInt16, at now: UInt64) {
+        guard !asked.isEmpty, let (credential, host) = asked.removeValue(forKey: connection) else { return }
+        if status == 401 { return note(host, at: now) }
         if accepted.count >= Self.maximumRemembered { accepted.removeAll() }
         accepted.insert(credential)
     }

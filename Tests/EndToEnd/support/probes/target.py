@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from support import nats_wire, schemas
+from support.callers import peers_only
 from support.clocks import compile_library
 from support.cluster import Cluster, Node, clean_environment, hypha_binary, poll
 from support.probes.inputs import GET, KIB, MINUTE, POST, bus, publish, semp
@@ -308,7 +309,7 @@ def running(probe: Probe, directory: Path):
     flags = probe.flags
     if probe.keyed:
         (directory / "key").write_text(hypha("key", "new"))
-        flags += ("--key-file", str(directory / "key"))
+        flags += peers_only(directory / "key")
     cluster = nats_wire.with_nats(Cluster(1 + probe.peer, directory, "lan", flags, wrap=lambda _: wrap, durable=probe.durable))
     with ExitStack() as cleanup:
         cleanup.callback(cluster.stop)

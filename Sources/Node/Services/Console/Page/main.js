@@ -55,7 +55,7 @@ function signInView(error) {
   };
   return h("main.sign-in", {}, h("form.card", { onsubmit },
     h("h1", {}, "Sign in to Hypha"),
-    h("p", {}, "This cluster needs a token. An operator can create one with ", code("hypha token create NAME --role reader"), "."),
+    h("p", {}, "This cluster needs a token. An operator can create one with ", code("hypha token create NAME --role reader --data DIR"), " on a node's machine."),
     token && problem(error), tokenField(), h("button.primary", {}, "Sign in")));
 }
 
