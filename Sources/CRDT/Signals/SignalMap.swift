@@ -55,7 +55,7 @@ package struct SignalMap: Sendable {
     /// Memory used, in bytes, without spare capacity: 32 bytes per operation, about 150 per signal, and the names.
     package var byteCount: Int {
         operationCount * MemoryLayout<Signal.Operation>.stride + nameBytes
-            + slots.count * (MemoryLayout<StoredSignal?>.stride + SignalQueue.bytesPerSignal)
+            + count * (MemoryLayout<StoredSignal?>.stride + SignalQueue.bytesPerSignal)
     }
 
     /// The earliest time that can be read, in milliseconds since the Unix epoch. Older history has been compacted into

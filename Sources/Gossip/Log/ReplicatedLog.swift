@@ -94,7 +94,7 @@ import CRDT
     private var firstSlab = 0
     private var kept: [Int: Kept] = [:]
     /// The positions in `kept` in ascending order, and some that have been released since.
-    private var keptOrder: [Int] = []
+    package private(set) var keptOrder: [Int] = []
     /// The positions of the held entries that are below their log's floor.
     private var unserved: [VersionVector.Entry: Int] = [:]
     /// The end of the log when it last skipped entries or got one below its floor. Before this position, positions are not

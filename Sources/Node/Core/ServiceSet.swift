@@ -140,6 +140,12 @@ struct ServiceSet: Sendable {
         }
     }
 
+    /// The levels of the ledger's limits, and of those that services count themselves.
+    func levels(_ engine: borrowing Engine) -> [Level] {
+        let settings = engine.settings
+        return engine.levels + hosts.flatMap { $0.levels(settings) }
+    }
+
     func measure(into out: inout MetricsWriter, _ engine: inout Engine, _ reaction: inout Reaction) {
         engine.withTransaction(directory, &reaction) { tx in for host in hosts { host.measure(into: &out, tx) } }
         dispatcher.measure(into: &out)
@@ -150,6 +156,7 @@ struct ServiceSet: Sendable {
 private protocol ServiceHost: AnyObject, Sendable {
     var type: ObjectIdentifier { get }
     var backlog: Int? { get }
+    func levels(_ settings: NodeSettings) -> [Level]
     func delaysHandover(_ tx: borrowing Transaction) -> Bool
     func follow(_ change: Change, _ tx: borrowing Transaction)
     func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
@@ -242,6 +249,8 @@ private final class Host<Owner: Service>: ServiceHost {
     }
 
     func checkInvariants(_ tx: borrowing Transaction) { inPlace { $0.checkInvariants(tx) } }
+
+    func levels(_ settings: NodeSettings) -> [Level] { inPlace { $0.levels(settings) } }
 
     func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         inPlace { service in

@@ -16,9 +16,13 @@ package struct Declarations: Sendable {
     /// Returns the callers whose access was revoked, each with the time of revocation. When a partition heals, writes
     /// that they made after that time are reported as conflicts.
     package var revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])?
-    /// Document kinds whose service enforces its own per-caller limit. They do not count towards a caller's memory
-    /// quota.
-    package var selfLimitedKinds: [DocumentKind] = []
+    /// The limits on numbers of items.
+    package var limits: [CountLimit] = []
+    /// Document kinds that record running work. All their fields are charged to the owner of the work, whoever writes
+    /// them. Their service keeps them within a part of the memory, so they do not count towards that owner's share.
+    package var workKinds: [DocumentKind] = []
+    /// Document kinds that operators can write at the memory limit, because they manage the cluster with them.
+    package var managementKinds: [DocumentKind] = [.roster, .retention, .quarantine]
     /// Whether a service evicts the log's blocks (`RetentionView.evictBlock`). Otherwise the log drops them by itself.
     package var evictsBlocks = false
 
@@ -26,10 +30,12 @@ package struct Declarations: Sendable {
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
-        selfLimitedKinds: [DocumentKind] = [], evictsBlocks: Bool = false
+        limits: [CountLimit] = [], workKinds: [DocumentKind] = [], managementKinds: [DocumentKind] = [],
+        evictsBlocks: Bool = false
     ) {
         self.evictsBlocks = evictsBlocks
-        self.selfLimitedKinds = selfLimitedKinds
+        (self.limits, self.workKinds) = (limits, workKinds)
+        self.managementKinds += managementKinds
         self.reportedFields = reportedFields
         self.reports += reports
         self.interpretations = interpretations
@@ -42,9 +48,13 @@ package struct Declarations: Sendable {
         for report in other.reports where !reports.contains(report) { reports.append(report) }
         interpretations.merge(other.interpretations) { $1 }
         revocations = other.revocations ?? revocations
-        selfLimitedKinds += other.selfLimitedKinds
+        limits += other.limits
+        workKinds += other.workKinds
+        managementKinds += other.managementKinds.filter { !managementKinds.contains($0) }
         evictsBlocks = evictsBlocks || other.evictsBlocks
     }
+
+    func limit(of kind: DocumentKind) -> CountLimit? { limits.first { $0.kinds.contains(kind) } }
 
     /// Whether clients may not publish on a topic, given as canonical JSON text.
     func isReserved(_ topic: RawSpan) -> Bool {

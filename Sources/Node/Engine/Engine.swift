@@ -70,7 +70,7 @@ package struct Engine: ~Copyable, Sendable {
     package var currentRequest = RequestState()
     package let meter = Meter()
     let skills = SkillCache()
-    var signalGrowth = SignalGrowth()
+    var ledger = LedgerState()
     /// The names of documents that have crashed nodes, and that services must therefore not process. The `Quarantine`
     /// service maintains the set.
     var quarantined: Set<[UInt8]> = []
@@ -186,7 +186,7 @@ package struct Engine: ~Copyable, Sendable {
         wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
-        signalGrowth.advance(to: reaction.now)
+        ledger.signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)

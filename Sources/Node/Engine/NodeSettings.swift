@@ -72,6 +72,8 @@ package struct NodeSettings: Sendable {
     package var deaths: [CrashRecord] = []
     /// The memory limit for documents and signals together. At the limit, clients may only delete.
     package var documentsBytes = 1 << 30
+    /// The values of `--limit`, by the name of a `CountLimit`.
+    package var countLimits: [String: Int] = [:]
     /// The size limit of a durable node's archive; zero for no archive.
     package var archiveBytes = 0
     /// The addresses used to find the cluster. The node keeps announcing itself to each seed that is not a live peer.

@@ -54,6 +54,9 @@ package protocol Service: Sendable {
     /// coordinator waits for it. Called after every input while a peer waits.
     mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool
 
+    /// The levels of the limits that the service counts itself.
+    func levels(_ settings: NodeSettings) -> [Level]
+
     func measure(into out: inout MetricsWriter)
 
     /// Writes the metrics that name agents: at most `MetricsWriter.maximumAgents` in each family, and only those that
@@ -76,6 +79,7 @@ extension Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}
     package func checkInvariants(_ tx: borrowing Transaction) {}
     package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool { false }
+    package func levels(_ settings: NodeSettings) -> [Level] { [] }
     package func measure(into out: inout MetricsWriter) {}
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {}
 }

@@ -23,6 +23,8 @@ final class Instance {
     /// When the core wants to be woken, in microseconds.
     var wake = UInt64.max
     var hasLeft = false
+    /// The last value of `NodeCore.Input.neighbours` that the core has received.
+    var neighbourBytes = 0
 
     init(tenant: String, realm: String, number: UInt32, store: DurableStore?, _ core: consuming NodeCore) {
         (self.tenant, self.realm, self.number, self.store) = (tenant, realm, number, store)

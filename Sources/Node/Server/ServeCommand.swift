@@ -49,6 +49,7 @@ struct ServeCommand: Command, Equatable {
     var historyBytes: Int?
     var logEvents = 1 << 40
     var documentsBytes = 1 << 30
+    var limits: [LimitSetting] = []
     var logAgeMs: UInt64 = 10 * 365 * 86_400_000
     var forgetAfterMs: UInt64 = 72 * 3_600_000
     var mailboxSize = 1_000
@@ -165,6 +166,8 @@ struct ServeCommand: Command, Equatable {
             .value(
                 "documents-bytes", "SIZE", \.documentsBytes, "Memory for documents and signals",
                 default: "1GiB", Read.size(1 << 20...1 << 40)),
+            .list(
+                "limit", "NAME=COUNT,…", \.limits, "Maximum number of chats, tasks or other items", LimitSetting.init),
             .value(
                 "log-age", "DURATION", \.logAgeMs, "How long events stay in memory", default: "no limit",
                 Read.duration(60_000...10 * 365 * 86_400_000)),

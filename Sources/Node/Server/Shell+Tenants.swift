@@ -82,6 +82,20 @@ extension Shell {
         for tenant in tenants.instances.values { feed(.hosts(hosts), to: tenant) }
     }
 
+    /// Notifies each core of the memory that the others use, if that has changed by a thousandth of the limit.
+    func announceMemory() {
+        guard !tenants.isEmpty || own.neighbourBytes > 0 else { return }
+        let total = instances.reduce(0) { $0 + $1.core.engine.documentsBytes }
+        for instance in instances {
+            let others = total - instance.core.engine.documentsBytes
+            guard tenants.isEmpty || abs(others - instance.neighbourBytes) > settings.documentsBytes / 1_024 else {
+                continue
+            }
+            instance.neighbourBytes = others
+            feed(.neighbours(bytes: others), to: instance === own ? nil : instance)
+        }
+    }
+
     /// Keeps `Tenants.olderThanVote` up to date.
     func noteAdmission() {
         guard own.core.engine.admission == .voter else { return tenants.olderThanVote = nil }

@@ -72,7 +72,7 @@ final class Shell {
     /// The node's own core.
     var own: Instance!
     var tenants = Tenants()
-    private var instances: [Instance] { [own] + tenants.instances.values }
+    var instances: [Instance] { [own] + tenants.instances.values }
     /// The initial settings of tenants' cores.
     var settings: NodeSettings
     let directory: String
@@ -165,6 +165,7 @@ final class Shell {
         ]
         settings.isSafeMode = options.isSafeMode
         settings.documentsBytes = options.documentsBytes
+        settings.countLimits = Dictionary(options.limits.map { ($0.name, $0.count) }) { $1 }
         if let store {
             settings.archiveBytes = options.historyBytes ?? (ArchiveDirectory.capacity(at: store.path) ?? .max) / 2
         }
@@ -178,6 +179,7 @@ final class Shell {
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
             noteAdmission()
             announceRoster()
+            announceMemory()
             clients.passPosts()
             guard isDurable else { return }
             feed(.turnEnded)

@@ -293,16 +293,16 @@ struct SoormaMemoryTests {
 
         world.tamper(0) { node in
             node.services.directory[SoormaMemory.self].service.index.maximumKeys = 2
-            node.services.directory[SoormaMemory.self].service.index.maximumDocuments = 1
+            node.engine.settings.countLimits = ["working_memories": 1, "plans": 1, "plan_contexts": 1]
         }
         for key in ["a", "b", "a"] {
             #expect(world.soorma(0, .setWorking(plan: "p", key: key), #"{"value":"\#(key)"}"#).status == 200)
         }
         refused(.setWorking(plan: "p", key: "c"), #"{"value":1}"#, 507, "limit of 2 keys")
-        refused(.setWorking(plan: "q", key: "c"), #"{"value":1}"#, 507, "1 documents of the kind working is")
+        refused(.setWorking(plan: "q", key: "c"), #"{"value":1}"#, 507, "1 working memories is")
         #expect(plan(0, "p").status == 200 && keep(0, "p").status == 200)
-        refused(.createPlan, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents of the kind plan is")
-        refused(.storePlanContext, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents of the kind plan-context is")
+        refused(.createPlan, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 plans is")
+        refused(.storePlanContext, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 plan contexts is")
         #expect(world.soorma(0, .deletePlan("p")).status == 204)
         #expect(plan(0, "q").status == 200)
     }

@@ -294,12 +294,12 @@ struct SoormaTaskContextTests {
             let body = #"{"state":{"long\#(i)":"\#(long.dropLast(100))"}}"#
             #expect(world.soorma(0, .updateTaskContext("t"), body).status == (i < 1 ? 200 : 413))
         }
-        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.index.maximumDocuments = 2 }
+        world.tamper(0) { $0.engine.settings.countLimits["task_contexts"] = 2 }
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e"}"#).status == 200)
         let full = world.soorma(0, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#)
         #expect(full.status == 507 && full.message.contains("delete unused ones"))
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"f"}"#).status == 200)
-        #expect(world.metric(0, "memory_refused_total") == 3)
+        #expect(world.metric(0, "memory_refused_total") == 2)
         #expect(world.metric(0, "memory_terms") == 1_000)
     }
 }

@@ -249,11 +249,11 @@ struct SoormaTrackerTests {
         for body in [#"{"status":"x"}"#, #"{"task_id":"t"}"#, #"{"task_id":"t","status":"x","progress":2}"#] {
             #expect(world.soorma(0, .progress(plan: "p"), body).status == 422)
         }
-        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.index.maximumDocuments = 1 }
+        world.tamper(0) { $0.engine.settings.countLimits = ["plans": 1, "plan_contexts": 1] }
         #expect(world.soorma(0, .startPlan, #"{"plan_id":"p"}"#).status == 200)
         #expect(world.soorma(0, .startPlan, #"{"plan_id":"q"}"#).status == 507)
         #expect(world.soorma(0, .startPlan, #"{"plan_id":"p","goal":"g"}"#).status == 200)
-        #expect(world.metric(0, "memory_refused_total") == 1)
+        #expect(world.metric(0, #"limit_refused_total{limit="plans"}"#) == 1)
     }
 
     @Test("An agent's metrics count its responses and reports in the period, under its id or its name")

@@ -214,7 +214,7 @@ struct BatchTests {
     mutating func bounds() {
         world.tamper(0) {
             let contexts = $0.services.directory[Contexts.self]
-            (contexts.service.maximumKeys, contexts.service.maximumNamespaces) = (2, 2)
+            (contexts.service.maximumKeys, $0.engine.settings.countLimits["namespaces"]) = (2, 2)
         }
         let before = world.traces(0)
         let keys = world.batch(0, set("1"), set("2"), set("3"))

@@ -257,7 +257,7 @@ struct ContextTests {
         #expect(world.nodes[0].engine.cluster.log.end == before)
         world.tamper(0) {
             let contexts = $0.services.directory[Contexts.self]
-            (contexts.service.maximumKeys, contexts.service.maximumNamespaces) = (20, 2)
+            (contexts.service.maximumKeys, $0.engine.settings.countLimits["namespaces"]) = (20, 2)
         }
         for n in 1..<20 { _ = world.set(0, "k\(n)", "1") }
         let full = world.set(0, "one more", "1")
@@ -265,7 +265,7 @@ struct ContextTests {
         #expect(world.set(0, "k", "2").status == 200 && world.set(0, "k", "2", in: "another").status == 201)
         let crowded = world.set(0, "k", "2", in: "a third")
         #expect(crowded.status == 507 && crowded.message.hasPrefix("the limit of 2 namespaces is reached"))
-        #expect(world.metric(0, "context_refused_total") == 2 && world.metric(0, "context_namespaces") == 2)
+        #expect(world.metric(0, "context_refused_total") == 1 && world.metric(0, "context_namespaces") == 2)
         _ = world.send(0, .delete("/api/context/global/k7"))
         #expect(world.set(0, "one more", "1").status == 201)
     }

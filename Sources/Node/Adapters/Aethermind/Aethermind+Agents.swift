@@ -6,7 +6,6 @@ import Tasks
 import Workflows
 
 extension Aethermind {
-    private static let maximumPrompts = 10_000
     private static let unknown = "There is no such agent."
 
     static let agentRoutes: [Route<Workflows>] = [
@@ -56,11 +55,6 @@ extension Aethermind {
         try tx.check(.use, .model, agent.settings.model)
         let document = DocumentKind.prompt.name(agent.name)
         let isNew = !tx.documents.exists(document)
-        guard !isNew || tx.keys(of: .prompt).count < maximumPrompts else {
-            throw NodeError(
-                .limitReached,
-                "the limit of \(maximumPrompts) prompt agents is reached; delete some")
-        }
         let stamp = try tx.putOrCreate(document, [Prompt.stored.set(agent.settings)])
         return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), RunnableAgent(agent.name, workflows, tx))
     }

@@ -50,7 +50,7 @@ package final class Router: Sendable {
         (self.services, self.labels, tree) = (services, labels, PathTree(endpoints))
     }
 
-    var declarations: Declarations { services.reduce(into: Declarations()) { $0.add($1.declarations) } }
+    package var declarations: Declarations { services.reduce(into: Declarations()) { $0.add($1.declarations) } }
 
     // MARK: - Routing
 

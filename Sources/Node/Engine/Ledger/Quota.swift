@@ -38,6 +38,15 @@ package struct Quota: Sendable {
         }
     }
 
+    /// The amount at which a growing owner is refused, while the others hold `others`.
+    package func maximumShare(besides others: Int) -> Int {
+        let free = max(0, unreserved - others)
+        return switch share {
+        case .part(let parts): min(limit / parts, free - free / 3)
+        case .granted(let amount): min(amount, free)
+        }
+    }
+
     /// The reason why an owner that holds `held` of `total` may not take `amount` more; nil if it may. Its last item
     /// may exceed its share, so that a small share does not rule out a large item.
     package func refusal(of amount: Int = 1, to owner: Owner, held: Int, total: Int) -> Refusal? {

@@ -31,6 +31,8 @@ package struct Caller: Equatable, Sendable {
     package var grants: Grants? { rights.grants }
     package var isOperator: Bool { rights.isOperator }
     package var owner: Owner { rights.owner }
+    /// Whether this is `Caller.node` or `Caller.nobody`, and therefore no client.
+    var isNode: Bool { credential == nil && (rights === Rights.unrestricted || rights === Rights.empty) }
     /// Whether it has presented a valid credential.
     package var isAuthenticated: Bool { rights.isAuthenticated }
     /// The caller's name in chats. It is nil for an operator who names no agent. For a caller who may not act as any

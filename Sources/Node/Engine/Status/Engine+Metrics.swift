@@ -16,6 +16,7 @@ extension Engine {
         writeEvents(into: &out)
         writeSignals(into: &out)
         writeDocuments(into: &out)
+        writeLedgerMetrics(into: &out)
         writeState(into: &out)
         // Replication and membership.
         cluster.log.writeMetrics(into: &out)
@@ -75,10 +76,10 @@ extension Engine {
 
     private func writeDocuments(into out: inout MetricsWriter) {
         out.gauge("documents", "Documents that exist.", documents.count)
-        out.gauge("documents_bytes", "Memory used by documents.", documents.byteCount)
+        out.gauge("documents_bytes", "Memory of documents and signals that counts towards the limit.", memory.used)
         out.gauge(
             "documents_bytes_limit", "Memory limit for documents and signals. At the limit, clients can only delete.",
-            settings.documentsBytes)
+            memory.limit)
         out.gauge(
             "insecure", "1 if other machines can reach the node without authentication.",
             settings.isInsecure ? 1 : 0)

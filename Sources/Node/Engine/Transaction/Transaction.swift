@@ -98,16 +98,17 @@ package struct Transaction: ~Copyable {
 
     /// Writes to a document. All changes get one stamp, which is returned.
     ///
-    /// - Throws: 400, 413 or 422 for a write that peers would refuse, and 507 at the memory limit.
+    /// - Throws: 400, 413 or 422 for a write that peers would refuse, and 507 at a limit of the ledger.
     @discardableResult
     package mutating func put(_ document: String, _ changes: [DocumentMap.Change]) throws(NodeError) -> HybridTimestamp
     { try engine.put(document, changes, &reaction) }
 
-    /// Creates a document, without the fields that an earlier one of this name may have left.
+    /// Creates a document, without the fields that an earlier one of this name may have left. It is charged to
+    /// `owner`, which is the caller by default.
     @discardableResult
     package mutating func create(
-        _ document: String, _ changes: [DocumentMap.Change]
-    ) throws(NodeError) -> HybridTimestamp { try engine.create(document, changes, &reaction) }
+        _ document: String, _ changes: [DocumentMap.Change], for owner: Owner? = nil
+    ) throws(NodeError) -> HybridTimestamp { try engine.create(document, changes, for: owner, &reaction) }
 
     @discardableResult
     package mutating func putOrCreate(

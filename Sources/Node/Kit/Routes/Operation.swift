@@ -143,7 +143,7 @@ package struct Operation: Sendable {
     ///
     /// - Parameter needs: The grants that the caller needs. A name like `"{id}"` refers to a path or query parameter.
     /// - Parameter traits: By default a `GET` is a read, a list or a stream, depending on `Output`, and other methods
-    ///   are writes.
+    ///   are writes. A `DELETE` also works at the memory limit.
     /// - Parameter statuses: Descriptions by status code. Successes have `Output` as their body, and errors
     ///   `NodeError`. If no success is listed, the route has 200, or 204 if `Output` is `NoContent`.
     package init<Input, Output: JSONRepresentable>(
@@ -174,7 +174,7 @@ package struct Operation: Sendable {
         }
         var reading = Output.self == EventStream.self ? RequestTraits.stream : .read
         if case .array = schema { reading = .list }
-        (self.traits, self.needs) = (traits ?? (method == .get ? reading : .write), needs)
+        (self.traits, self.needs) = (traits ?? (method == .get ? reading : method == .delete ? .end : .write), needs)
         for name in needs.compactMap(\.parameter) {
             precondition(parameters.contains { $0.name == name }, "\(path) needs a grant for the unknown {\(name)}")
         }

@@ -9,7 +9,9 @@ import Kit
 /// Tokens and roles are documents, so they are replicated and persisted like all other data. A change takes effect on
 /// each node as soon as the node applies it. Open streams and waiting requests are then checked again.
 package struct Access: Service {
-    package static let declarations = Declarations(reportedFields: [.access: .all], revocations: revocations)
+    package static let declarations = Declarations(
+        reportedFields: [.access: .all], revocations: revocations,
+        managementKinds: [.access])
 
     private static let maximumKnown = 4_096
 

@@ -16,7 +16,6 @@ package enum AgentTerm: UInt8, Sendable {
 /// An inverted index from each search term, such as a status or a capability, to the agents that have it, sorted by id.
 /// Nodes with the same agent documents have the same index.
 struct AgentIndex: Sendable {
-    static let maximum = 1_000_000
 
     /// The indexed state of one agent.
     private struct Entry: Sendable {

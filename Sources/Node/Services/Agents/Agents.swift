@@ -12,7 +12,11 @@ import Kit
 package struct Agents: Service {
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
-        reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)])
+        reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)],
+        limits: [
+            CountLimit(
+                "agents", 1_000_000, of: [.agent], remedy: "retire unused ones with DELETE /api/agents/{agent_id}")
+        ])
 
     /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
     package static let heartbeatIntervalMs: UInt64 = 10_000
@@ -22,7 +26,6 @@ package struct Agents: Service {
 
     var index = AgentIndex()
     /// The number of registrations rejected because the agent limit was reached.
-    private var refused = 0
     /// Retired agents whose sessions at this node must be closed.
     private var retired: [Name] = []
     /// When registered agents closed their last session, until that is written.
@@ -79,7 +82,6 @@ package struct Agents: Service {
     package func measure(into out: inout MetricsWriter) {
         out.gauge("agents", "Registered agents.", index.count)
         out.gauge("agent_terms", "Distinct terms in the index of agents.", index.termCount)
-        out.counter("agents_refused_total", "Registrations refused at the limit of agents.", refused)
     }
 
     /// Notes when an agent was last seen, if it has no other session at any node.
@@ -116,14 +118,6 @@ package struct Agents: Service {
                 try view.publishStatus(before: old.status, by: caller, &tx)
             }
             return (view, reply)
-        }
-        index.refresh(tx.documents)
-        guard index.count < AgentIndex.maximum else {
-            refused += 1
-            throw NodeError(
-                .limitReached,
-                "the limit of \(AgentIndex.maximum) agents is reached; retire unused ones with DELETE "
-                    + "/api/agents/{agent_id}")
         }
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
         let view = try AgentView(existing: agent, tx)

@@ -133,11 +133,6 @@ extension Chats {
         try tx.check(.write, .chat, id)
         for agent in agents where agent != creator { try tx.checkIsNotDenied(.write, .agent, agent) }
         if let chat = index.chat(id) { return try createAgain(chat, new, creator, &tx) }
-        guard index.count < ChatIndex.maximum else {
-            throw NodeError(
-                .limitReached,
-                "the limit of \(ChatIndex.maximum) chats is reached; delete some with DELETE /api/chats/{id}")
-        }
         for agent in agents { try checkCapacity(for: agent) }
         let stamp = try put(id, try creation(new, creator, agents, tx), &tx)
         let chat = try chat(id)

@@ -16,7 +16,12 @@ package struct Chats: Service {
 
     package static let declarations = Declarations(
         reportedFields: [.chat: .all], reports: [Report(eventsTopic, on: .chat), Report("Messages", on: .chat)],
-        interpretations: [.chat: { $0.asRoleOfRemoved }])
+        interpretations: [.chat: { $0.asRoleOfRemoved }],
+        limits: [
+            CountLimit(
+                "chats", ChatIndex.maximum, ceiling: ChatIndex.maximum, of: [.chat],
+                remedy: "delete some with DELETE /api/chats/{id}")
+        ])
     /// The topic on which changes to chats are published.
     static let eventsTopic = "ChatEvents"
 

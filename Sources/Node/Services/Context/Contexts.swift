@@ -13,7 +13,8 @@ package struct Contexts: Service {
 
     package static let reconcilers = [Reconciler<Self>(\.expiries, decide: { try $0.expire($1, &$3) })]
     package static let declarations = Declarations(
-        reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)])
+        reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
+        limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
 
     /// Small enough for a change event to hold both the old and the new value.
     static let maximumValueBytes = 512 << 10
@@ -21,7 +22,6 @@ package struct Contexts: Service {
     static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
 
-    var maximumNamespaces = 10_000
     /// The limit per namespace. Adding a key takes time linear in the number of keys.
     var maximumKeys = 10_000
 
@@ -209,22 +209,15 @@ package struct Contexts: Service {
         if isStale { (names, isStale) = (Set(tx.keys(of: .context)), false) }
     }
 
-    /// Throws 507 if a new key would exceed the limit on namespaces or keys.
+    /// Throws 507 if a new key would exceed the limit on keys.
     private mutating func checkCapacity(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
-        readNames(tx)
         let count = tx.documents.fieldCount(of: key.document)
-        let message: String
-        if !tx.documents.exists(key.document), names.count >= maximumNamespaces {
-            message = "the limit of \(names.count) namespaces is reached; use an existing one"
-        } else if count >= maximumKeys {
-            message =
-                "the limit of \(count) keys in namespace \(key.namespace.shown) is reached; "
-                + "delete some, or use another namespace"
-        } else {
-            return
-        }
+        guard count >= maximumKeys else { return }
         refused += 1
-        throw NodeError(.limitReached, message)
+        throw NodeError(
+            .limitReached,
+            "the limit of \(count) keys in namespace \(key.namespace.shown) is reached; "
+                + "delete some, or use another namespace")
     }
 }
 

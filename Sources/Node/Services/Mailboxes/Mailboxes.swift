@@ -7,6 +7,12 @@ import Kit
 /// Direct messages between agents (docs/reference/agents.md). Any node accepts a message, and every node pushes it to
 /// the receiver's local connections. It stays in the receiver's mailbox until a client takes it, at any node.
 package struct Mailboxes: Service {
+    package static let declarations = Declarations(limits: [
+        CountLimit(
+            "mailboxes", MailboxIndex.maximum, ceiling: MailboxIndex.maximum, of: [.mailbox],
+            remedy: "close an unused one with DELETE /api/bus/mailbox/{agent_id}")
+    ])
+
     typealias Messages = [Encoded<Message>]
 
     /// The interval between checks of overfull mailboxes.
@@ -14,7 +20,7 @@ package struct Mailboxes: Service {
 
     var index = MailboxIndex()
     var reservations = Reservations()
-    var counters = (refusedMailboxes: 0, taken: 0, dropped: 0, shown: 0)
+    var counters = (taken: 0, dropped: 0, shown: 0)
     /// The times from the acceptance of a message until it was pushed to a connected receiver, or taken.
     var latencies = (pushed: Histogram(.seconds), taken: Histogram(.seconds))
     /// When overfull mailboxes are next trimmed.
@@ -107,13 +113,6 @@ package struct Mailboxes: Service {
         guard !tx.documents.exists(DocumentKind.mailbox.name(agent)) else { return }
         try tx.cluster.checkWritable()
         index.refresh(tx)
-        guard index.openCount < MailboxIndex.maximum else {
-            counters.refusedMailboxes += 1
-            throw NodeError(
-                .limitReached,
-                "the limit of \(MailboxIndex.maximum) mailboxes is reached; close an unused one with DELETE "
-                    + "/api/bus/mailbox/{agent_id}")
-        }
         let time = tx.cluster.uniqueStamp().time
         let changes: [DocumentMap.Change] = [
             .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: time) },
@@ -153,9 +152,9 @@ package struct Mailboxes: Service {
             // Open an agent's mailbox when it connects. Skip the event streams of protocol adapters, which carry no
             // direct messages.
             guard let form = tx.clients.sessions[session]?.form, form != .adapterStream,
-                let agent = try? Self.key(of: name)
+                let agent = try? Self.key(of: name), let caller = tx.clients.sessions[session]?.caller
             else { return }
-            try? open(agent, &tx)
+            try? tx.acting(as: caller) { try open(agent, &$0) }
         case .eventsDeleted: index.uncountRemoved(tx)
         case .withdrawn(let peer, let number): reservations.release(Reservations.Request(peer: peer, number: number))
         default: break
@@ -242,7 +241,6 @@ package struct Mailboxes: Service {
         out.sample(["way": "pushed"], latencies.pushed)
         out.sample(["way": "taken"], latencies.taken)
         out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)
-        out.counter("mailboxes_refused_total", "Mailboxes refused at the limit.", counters.refusedMailboxes)
         out.gauge("mailbox_agents", "Agents that have sent or been sent a message.", index.agentCount)
         out.gauge("messages_waiting", "Messages that may wait in mailboxes.", index.waitingCount)
         out.counter("messages_shown_total", "Messages sent to connected receivers.", counters.shown)

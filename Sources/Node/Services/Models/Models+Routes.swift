@@ -222,7 +222,7 @@ extension Models {
                 ]
             ) { (_, request: Setting<Path, Limit, LimitView>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
-                let isNew = try Spending.checkCapacity(for: scope.key, of: .modelLimit, "limits on model calls", tx)
+                let isNew = !tx.documents.exists(DocumentKind.modelLimit.name(scope.key))
                 let stamp = try tx.set(Limit.stored, in: scope.key, to: request.value)
                 return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try LimitView(scope, tx))
             }.example(#"{"concurrency": 4}"#),

@@ -13,6 +13,10 @@ import Spending
 /// token, the call moves to the next route. The gateways hold the providers' keys, and do all parsing and translation;
 /// the node only copies bytes.
 package struct Models: Service {
+    package static let declarations = Declarations(
+        limits: [CountLimit("model_limits", 10_000, of: [.modelLimit], remedy: "delete some")],
+        managementKinds: [.modelLimit])
+
     package static let reconcilers = [
         Reconciler<Self>(
             \.permits,

@@ -114,11 +114,7 @@ extension Queues {
         }
         // Nodes publish dead letters on the creator's behalf, so the creator must be allowed to publish on the topic.
         try tx.posting.checkMayPublish(on: options.deadLetterTopic.text)
-        if groups.count >= Self.maximumGroups { deleteIdlestGroup(&tx) }
-        guard groups.count < Self.maximumGroups else {
-            throw .conflict(
-                "the limit of \(groups.count) groups is reached; delete an unused one")
-        }
+        if !tx.hasCapacity(Self.limit) { deleteIdlestGroup(&tx) }
         var since: [UInt8] = []
         QueueGroup.startingPoint(tx).encode(into: &since)
         try tx.put(

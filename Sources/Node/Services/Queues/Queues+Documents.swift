@@ -160,7 +160,10 @@ extension Queues {
 
     /// Deletes the temporary group that has been idle the longest.
     mutating func deleteIdlestGroup(_ tx: inout Transaction) {
-        if let idlest = idleGroups(tx.now).first { delete(idlest.name, &tx) }
+        // The backlog of another owner's group is not the caller's to delete.
+        let owner = tx.caller.owner
+        let idlest = idleGroups(tx.now).first { Owner(tx.documents.owner(of: Self.document($0.name))) == owner }
+        if let idlest { delete(idlest.name, &tx) }
     }
 
     /// The temporary groups without a consumer, longest idle first. A newly created group comes last, because its

@@ -18,7 +18,12 @@ extension DocumentKind {
 ///
 /// `apply` and `notice` only record changes; `background` does all the work.
 package struct Queues: Service {
-    package static let declarations = Declarations(reportedFields: [.group: .only(["options"])])
+    package static let declarations = Declarations(
+        reportedFields: [.group: .only(["options"])],
+        limits: [limit])
+    static let limit = CountLimit(
+        "groups", maximumGroups, ceiling: maximumGroups, of: [.group],
+        remedy: "delete an unused one with DELETE /api/groups/{name}")
     /// If the two sides of a partition together create more groups than this, only the newest are used.
     package static let maximumGroups = 1_024
 

@@ -7,8 +7,6 @@ extension Spending {
     package static let tag = Tag("Costs and budgets", label: "spending", readsAgent: false)
     /// The grant for reading costs and the settings that limit them.
     package static let reading: [Need] = [.all(.read, .task, ">")]
-    /// The limit on budgets, on prices, and on limits of model calls.
-    private static let maximumSettings = 10_000
 
     /// The name of a setting's subject. A pattern is refused, because it would be taken for a name and match nothing.
     package static let exactName = JSONType<Name>.name.converting(
@@ -39,17 +37,6 @@ extension Spending {
         ) {
             BudgetScope($0.kind, $0.name)
         } + priceRoutes
-
-    /// Refuses to create a setting beyond `maximumSettings`. Returns whether the document is new.
-    package static func checkCapacity(
-        for key: Name, of kind: DocumentKind, _ plural: String, _ tx: borrowing Transaction
-    ) throws(NodeError) -> Bool {
-        guard !tx.documents.exists(kind.name(key)) else { return false }
-        guard tx.keys(of: kind).count < maximumSettings else {
-            throw NodeError(.limitReached, "the limit of \(maximumSettings) \(plural) is reached; delete some")
-        }
-        return true
-    }
 
     // MARK: - Budgets
 
@@ -100,7 +87,7 @@ extension Spending {
         guard budget.period != .execution || scope.kind == .workflow else {
             throw NodeError.invalid(field: "per", "only a workflow can have a budget per execution")
         }
-        let isNew = try Self.checkCapacity(for: scope.key, of: .budget, "budgets", tx)
+        let isNew = !tx.documents.exists(DocumentKind.budget.name(scope.key))
         try Slots.createIfMissing(&tx)
         let creation = isNew ? [Budget.creations[Name("\(tx.cluster.myLog)")].set(true)] : []
         let stamp = try tx.putOrCreate(DocumentKind.budget.name(scope.key), [Budget.stored.set(budget)] + creation)
@@ -179,7 +166,7 @@ extension Spending {
             tag: tag, needs: [.write(.cluster, "prices")],
             statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."]
         ) { (_, request: Setting<PricePath, Price, PriceView>, tx) -> Response<PriceView> in
-            let isNew = try checkCapacity(for: request.path.model, of: .price, "prices", tx)
+            let isNew = !tx.documents.exists(DocumentKind.price.name(request.path.model))
             let stamp = try tx.set(Price.stored, in: request.path.model, to: request.value)
             return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try price(request.path.model, tx))
         },

@@ -11,6 +11,12 @@ import ModelAPI
 /// covers it (`Shares`). If that share is too small, the node requests more from its peers. The unused part is refunded
 /// when the call ends. A reservation that is never settled, for example after a crash, stays spent.
 package struct Spending: Service {
+    package static let declarations = Declarations(
+        limits: [
+            CountLimit("budgets", 10_000, of: [.budget], remedy: "delete some"),
+            CountLimit("prices", 10_000, of: [.price], remedy: "delete some with DELETE /api/prices/{model}"),
+        ], managementKinds: [.budget, .price])
+
     /// The topic on which nodes publish each model call.
     package static let topic = "hypha.model_calls"
 

@@ -36,7 +36,6 @@ struct TaskIndex: Sendable {
     private(set) var completed: [Name: (count: Int, ms: UInt64)] = [:]
 
     var claimants: some Collection<Name> { claims.keys }
-    var hasCapacity: Bool { all.count < Self.maximum }
     func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 
     func checkInvariants() {

@@ -23,6 +23,10 @@ package struct Tasks: Service {
         reports: [
             Report(topic, on: .task, .field), Report("hypha.tasks.*.output", on: .task, .field),
             Report("hypha.tasks.*.input", on: .task, .field, isOpen: true),
+        ],
+        limits: [
+            CountLimit(
+                "tasks", TaskIndex.maximum, of: [.task], remedy: "tasks are deleted a week after they end, so wait")
         ])
     package static let reconcilers = [
         Reconciler<Self>(
@@ -66,7 +70,7 @@ package struct Tasks: Service {
     var followedUntil: Instant?
     /// How many events of each type this node has published.
     private var published: [String: Int] = [:]
-    var counters = (refused: 0, given: 0, lost: 0)
+    var counters = (given: 0, lost: 0)
     private var attemptMetrics = AttemptMetrics()
 
     package init() {}
@@ -109,12 +113,7 @@ package struct Tasks: Service {
             throw .invalid(
                 field: "deadline_at", "has passed: the time at this node is \(ISOTime.text(milliseconds: tx.nowMs))")
         }
-        guard index.hasCapacity else {
-            counters.refused += 1
-            throw NodeError(
-                .limitReached,
-                "the limit of \(TaskIndex.maximum) tasks is reached; tasks are deleted a week after they end")
-        }
+        try tx.checkCapacity(toCreate: terms.id, of: .task)
         let name = DocumentKind.task.name(terms.id)
         var changes = [.create, TaskField.terms.set(terms)]
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
@@ -648,7 +647,6 @@ package struct Tasks: Service {
         out.counter("tasks_assigned_total", "Tasks and steps that this node has assigned to agents.", counters.given)
         out.counter("tasks_lost_total", "Tasks and steps taken from agents that had disconnected.", counters.lost)
         out.counter("tasks_posted_total", "Tasks accepted from clients.", published["TaskPosted"] ?? 0)
-        out.counter("tasks_refused_total", "Tasks refused at the limit.", counters.refused)
         out.counter("tasks_claimed_total", "Claims granted by this node.", published["TaskClaimed"] ?? 0)
         out.counter("tasks_completed_total", "Results accepted by this node.", published["TaskCompleted"] ?? 0)
         out.counter("tasks_failed_total", "Failed attempts recorded by this node.", published["TaskFailed"] ?? 0)

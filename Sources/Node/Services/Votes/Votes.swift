@@ -11,14 +11,16 @@ import Kit
 /// partition. The coordinator closes the vote at the deadline. Ballots cast in time on another side of a partition
 /// count when they arrive.
 package struct Votes: Service {
-    package static let declarations = Declarations(reports: [Report(topic, on: .cluster, .fixed("votes"))])
+    package static let declarations = Declarations(
+        reports: [Report(topic, on: .cluster, .fixed("votes"))],
+        limits: [CountLimit("votes", maximum, of: [.vote], remedy: "votes are deleted a week after they end, so wait")])
     package static let reconcilers: [Reconciler<Self>] = [
         Reconciler(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) })
     ]
 
     private static let topic = "hypha.votes"
-    /// The maximum number of stored votes.
+    /// The maximum number of stored votes, by default.
     private static let maximum = 100_000
 
     /// The fields needed to filter and sort lists of votes.
@@ -30,7 +32,6 @@ package struct Votes: Service {
 
     private var documents = ReconcileQueue(.vote, maximumHeld: Votes.maximum / 2)
     private var all = DocumentsByAge<Entry>()
-    private var refused = 0
 
     package init() {}
 
@@ -118,13 +119,6 @@ package struct Votes: Service {
             throw .invalid(
                 field: "deadline_at",
                 "expected a time within a year from now; the time at this node is \(ISOTime.text(milliseconds: nowMs))")
-        }
-        guard all.count < Self.maximum else {
-            refused += 1
-            throw NodeError(
-                .limitReached,
-                "the limit of \(Self.maximum) votes is reached; votes are deleted a week after they end"
-            )
         }
         let stamp = try tx.create(DocumentKind.vote.name(terms.id), [VoteState.termsField.set(terms)])
         let state = VoteState(terms, created: stamp, tx.documents.leads)
@@ -254,6 +248,5 @@ package struct Votes: Service {
     package func measure(into out: inout MetricsWriter) {
         out.family("votes", .gauge, "Known votes, by status.")
         for status in VoteState.Status.allCases { out.sample(["status": status.rawValue], all.count(of: status)) }
-        out.counter("votes_refused_total", "Votes refused at the limit.", refused)
     }
 }

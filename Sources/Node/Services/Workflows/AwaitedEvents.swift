@@ -75,7 +75,7 @@ struct AwaitedEvents: Sendable {
         case .everything: self = AwaitedEvents()
         case .document(.execution, let id):
             stale?.insert(id)
-            if stale?.count ?? 0 > Workflows.maximumExecutions { self = AwaitedEvents() }
+            if stale?.count ?? 0 > Workflows.runningLimit.standard { self = AwaitedEvents() }
         case .document, .event: break
         }
     }

@@ -1,5 +1,6 @@
 import Access
 import CRDT
+import Engine
 import JSON
 import Kit
 import Spending
@@ -33,8 +34,7 @@ struct ExecutionIndex: Sendable {
         /// Whether a step waits for an approval.
         let asks: Bool
         let bytes: Int
-        /// The account of its author; nil for an operator.
-        let account: Name?
+        let owner: Owner
         let parent: ParentLink?
         /// See `Execution.ending`.
         let ending: Basis?
@@ -70,7 +70,7 @@ struct ExecutionIndex: Sendable {
             )
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             lostVersions = execution.lostStarts.map(\.terms.version)
-            (bytes, account) = (execution.byteCount, execution.terms.author.account)
+            (bytes, owner) = (execution.byteCount, execution.terms.author.owner)
             (parent, ending) = (execution.parent, execution.ending)
             // The calls of a suspended execution show whether it is stuck.
             idleSinceMs =
@@ -81,11 +81,10 @@ struct ExecutionIndex: Sendable {
 
     private(set) var all = DocumentsByAge<Entry>()
     private var byVersion: [String: Int] = [:]
-    /// The size of all executions, and of the unfinished ones.
+    /// The size of all executions.
     private(set) var bytes = 0
-    private(set) var runningBytes = 0
-    /// The unfinished executions of each account.
-    private(set) var running: [Name: (count: Int, bytes: Int)] = [:]
+    /// The number and the size of the unfinished executions.
+    private(set) var running = SharedPool(), runningBytes = SharedPool()
 
     /// By the parent's id: the children that steps have started, and the calls that agents have made.
     private(set) var children: [Name: [Name: ParentLink]] = [:], calls: [Name: [Name: ParentLink]] = [:]
@@ -101,7 +100,7 @@ struct ExecutionIndex: Sendable {
     /// See `Entry.idleSinceMs`.
     private(set) var idleSinceMs: [Name: UInt64] = [:]
 
-    private var reserved: [Name: (bytes: Int, account: Name?)] = [:]
+    private var reserved: [Name: (bytes: Int, owner: Owner)] = [:]
 
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) }
     /// The versions of workflows that executions use.
@@ -126,15 +125,15 @@ struct ExecutionIndex: Sendable {
     }
 
     /// Counts a write to an execution until `release`. Many executions may be decided before any is read again.
-    mutating func reserve(_ bytes: Int, for key: Name, of account: Name?) {
-        reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), account)
-        add(bytes, executions: 0, to: account)
+    mutating func reserve(_ bytes: Int, for key: Name, of owner: Owner) {
+        reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), owner)
+        add(bytes, executions: 0, to: owner)
     }
 
     /// Ends a reservation, because the execution is read again.
     mutating func release(_ key: Name) {
-        guard let (bytes, account) = reserved.removeValue(forKey: key) else { return }
-        add(-bytes, executions: 0, to: account)
+        guard let (bytes, owner) = reserved.removeValue(forKey: key) else { return }
+        add(-bytes, executions: 0, to: owner)
     }
 
     /// Updates an execution's entry; nil removes it.
@@ -149,8 +148,8 @@ struct ExecutionIndex: Sendable {
             if link.call == nil { update(&children) } else { update(&calls) }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
-        if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.account) }
-        if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.account) }
+        if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.owner) }
+        if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.owner) }
         idleSinceMs[key] = entry?.idleSinceMs
         if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
         if let before { count(before, -1) }
@@ -177,11 +176,8 @@ struct ExecutionIndex: Sendable {
         }
     }
 
-    private mutating func add(_ bytes: Int, executions: Int, to account: Name?) {
-        runningBytes += bytes
-        guard let account else { return }
-        let before = running[account] ?? (0, 0)
-        let after = (count: before.count + executions, bytes: before.bytes + bytes)
-        running[account] = after == (0, 0) ? nil : after
+    private mutating func add(_ bytes: Int, executions: Int, to owner: Owner) {
+        runningBytes.add(bytes, to: owner)
+        running.add(executions, to: owner)
     }
 }

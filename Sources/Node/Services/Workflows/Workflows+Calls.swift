@@ -205,11 +205,7 @@ extension Workflows {
                 "the limit of \(Self.maximumDepth) levels of nested executions is reached; "
                     + "use fewer levels (a called workflow takes two)")
         }
-        let own = execution.terms.author.account.flatMap { index.running[$0]?.count } ?? 0
-        guard index.runningCount + count <= Self.maximumExecutions, own + count <= Self.maximumExecutions / 4 * 3 else {
-            throw NodeError(
-                .limitReached, "the limit of running executions, in total or for their author, is reached; retry later")
-        }
+        try checkCapacity(forCalls: count, of: execution.terms.author.owner, tx)
     }
 
     /// Copies the outcomes of the awaited calls that have ended into their parent, and returns those calls.

@@ -61,7 +61,7 @@ extension Workflows {
         }
         guard !decided.changes.isEmpty else { return false }
         try tx.put(DocumentKind.execution.name(execution.id), decided.changes)
-        index.reserve(decided.bytes, for: execution.id, of: execution.terms.author.account)
+        index.reserve(decided.bytes, for: execution.id, of: execution.terms.author.owner)
 
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }

@@ -10,8 +10,8 @@ extension Workflows {
     /// Checks the index's sums, and the execution that this input has last updated in place.
     package func checkInvariants(_ tx: borrowing Transaction) {
         precondition(
-            index.bytes >= 0 && index.runningBytes >= 0,
-            "the executions have \(index.bytes) bytes, and the running ones \(index.runningBytes)")
+            index.bytes >= 0 && index.runningBytes.total >= 0,
+            "the executions have \(index.bytes) bytes, and the running ones \(index.runningBytes.total)")
         guard let (id, at) = lastUpdate, at == tx.now, let cached = cache[id] else { return }
         cached.checkInvariants()
         let name = DocumentKind.execution.name(id)

@@ -180,10 +180,7 @@ extension Workflows {
             advice: "use POST /api/schedules/{name}/pause or /resume")
         let document = DocumentKind.schedule.name(name)
         let isNew = !tx.documents.exists(document)
-        guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
-            throw NodeError(
-                .limitReached, "the limit of \(Self.maximumWorkflows) schedules is reached; delete some")
-        }
+        try tx.checkCapacity(toCreate: name, of: .schedule)
         // Writing restarts the schedule's clock, which would skip a run that is due.
         let old = try Self.findSchedule(name, tx)
         if let old, old.stopped == nil, old.author == author, old.json == schedule.json {

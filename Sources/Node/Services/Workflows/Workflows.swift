@@ -26,21 +26,17 @@ package struct Workflows: Service {
         reports: [
             Report(executionTopic, on: .task, .nextSegment), Report(logTopic, on: .task, .nextSegment),
             Report(Spending.topic, on: .task),
-        ], selfLimitedKinds: [.execution])
+        ], limits: limits, workKinds: [.execution])
 
     package static let executionTopic = "hypha.executions."
     package static let logTopic = LogLine.topic
     /// The workflow name for executions that have none.
     package static let unnamed = LogLine.unnamed
 
-    static let maximumWorkflows = 10_000
     /// Beyond this number of versions of a workflow, the unused ones are deleted.
     private static let maximumVersions = 100
     /// The most versions of a workflow that some member may not have received yet. These cannot be deleted.
     private static let maximumUnsettledVersions = 1_000
-    static let maximumExecutions = 100_000
-    /// Executions may use 1/n of the memory for documents. Beyond that, the oldest finished ones are evicted.
-    private static let documentsShare = 4
     /// The work of reading an execution that is not cached, in steps of the `Meter`, besides parsing its fields.
     private static let stepsPerRead = 600
     static let maximumDepth = 16
@@ -158,10 +154,6 @@ package struct Workflows: Service {
         let (document, version) = (DocumentKind.workflow.name(name), workflow.version)
         let known = tx.documents.fields(of: document, prefix: Self.versions.prefix)
         let current = try? Self.current.value(of: name, tx)
-        guard current != nil || Self.hasCapacityForWorkflow(tx) else {
-            throw NodeError(
-                .limitReached, "the limit of \(Self.maximumWorkflows) workflows is reached; delete some")
-        }
         let copies = known.filter { Self.version(storedIn: $0) == version }.sorted { $0.stamp < $1.stamp }
         let isNew = current == nil || copies.isEmpty
         let settledMs = tx.cluster.stability.settledMs
@@ -215,12 +207,6 @@ package struct Workflows: Service {
         let used = index.versions
         let unused = known.filter { $0.stamp < settled && !used.contains(Self.version(storedIn: $0)) }
         return unused.sorted { $0.stamp < $1.stamp }
-    }
-
-    private static func hasCapacityForWorkflow(_ tx: borrowing Transaction) -> Bool {
-        let names = tx.keys(of: .workflow)
-        return names.count < maximumWorkflows
-            || names.count { (try? current.value(of: $0, tx)) != nil } < maximumWorkflows
     }
 
     /// Deletes a workflow's name. Its versions stay for the executions that use them, also those that this node has not
@@ -319,32 +305,11 @@ package struct Workflows: Service {
             throw NodeError(.tooLarge, "the input has more than 400,000 values; pass a reference instead")
         }
         let field = ExecutionField.termsPrefix + terms.key
-        let stamp = try tx.create(DocumentKind.execution.name(id), [.set(field: field, value: text)] + fields)
+        let stamp = try tx.create(
+            DocumentKind.execution.name(id), [.set(field: field, value: text)] + fields, for: terms.author.owner)
         counters.started += 1
         Self.publish("started", id, terms, [("by", .name(terms.by))], &tx)
         return stamp
-    }
-
-    /// Refuses more data for unfinished executions. An account may start new ones only within half of the capacity.
-    func checkCapacity(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
-        let limit = tx.settings.documentsBytes / Self.documentsShare
-        let own = author.account.flatMap { index.running[$0] } ?? (0, 0)
-        guard !isNew || index.runningCount < Self.maximumExecutions else {
-            throw NodeError(
-                .limitReached,
-                "the limit of \(index.runningCount) running executions is reached; retry later")
-        }
-        // Running executions have a higher limit, so that they can finish.
-        guard index.runningBytes < (isNew ? limit : 2 * limit) else {
-            throw NodeError(
-                .limitReached, "the memory limit for running executions is reached; retry later")
-        }
-        guard own.bytes < (isNew ? limit / 2 : limit / 4 * 3), !isNew || own.count < Self.maximumExecutions / 2 else {
-            throw NodeError(
-                .limitReached,
-                "the executions of \(author.name.shown) have used up its share of the limit for running executions; "
-                    + "wait until some end, or cancel some")
-        }
     }
 
     /// Accounts for a client's value that is about to be written into an execution, or refuses it.
@@ -356,7 +321,7 @@ package struct Workflows: Service {
             try execution.checkCapacity(for: value, added: -(old.map { Meter.steps(toParse: $0.span.bytes) } ?? 0))
             try checkCapacity(for: execution.terms.author, isNew: false, tx)
         }
-        index.reserve(value.count, for: execution.id, of: execution.terms.author.account)
+        index.reserve(value.count, for: execution.id, of: execution.terms.author.owner)
     }
 
     /// Publishes that an attempt at a part has ended.
@@ -524,7 +489,7 @@ package struct Workflows: Service {
 
     /// Evicts the oldest finished executions when memory is short. Each node evicts those that it coordinates.
     private mutating func forgetOldest(_ tx: inout Transaction) {
-        let excess = index.bytes - tx.settings.documentsBytes / Self.documentsShare
+        let excess = index.bytes - Self.memoryLimit(tx.settings)
         guard excess > 0 else { return }
         // Removing one is a change, which leads here again.
         for key in index.oldestEnded(min(excess, 1 << 20)) {

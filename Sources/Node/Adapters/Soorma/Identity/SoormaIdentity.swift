@@ -11,8 +11,13 @@ import Soorma
 /// A tenant's administrator delegates its own access: its key holds the grants that it hands out, and a new token
 /// inherits the issuer's denials and expiry. Only the grants for the new agent's own name are added.
 package struct SoormaIdentity: Service {
-    package static let declarations = Declarations(reportedFields: [.principal: .all])
-    private static let maximumPrincipals = 10_000
+    package static let declarations = Declarations(
+        reportedFields: [.principal: .all],
+        limits: [principals])
+    private static let principals = CountLimit("principals", 10_000, of: [.principal], remedy: "revoke unused ones") {
+        document, documents in
+        documents.value(of: "state", in: document) != Array(#""revoked""#.utf8)
+    }
     /// The lifetime of a tenant token. Soorma's clients request one in every process, and expired tokens are deleted.
     private static let tenantTokenMs: UInt64 = 86_400_000
 
@@ -21,7 +26,8 @@ package struct SoormaIdentity: Service {
     static func onboard(_ request: Onboarding, _ tx: inout Transaction) throws(NodeError) -> NewTenant {
         let (tenant, admin) = (Name(tx.newID().text), Name(tx.newID().text))
         let name = request.name ?? admin
-        // Issue the key first, because that is the only step that can be refused.
+        try tx.checkCapacity(toCreate: admin, of: .principal)
+        // Issue the key first, because that is the only other step that can be refused.
         let key = try issue(administration(tenant), to: "\(tenant).\(name)", untilMs: nil, for: admin, &tx)
         try Principal(id: admin, tenant: tenant, type: "admin", state: "active", name: name).save(&tx)
         return NewTenant(tenant: tenant, admin: admin, key: key)
@@ -33,11 +39,7 @@ package struct SoormaIdentity: Service {
         guard draft.tenant == tenant else {
             throw .forbidden("tenantDomainId and X-Tenant-ID name different tenants; send the same tenant in both")
         }
-        if let known {
-            _ = try principal(known, tenant, tx)
-        } else if tx.keys(of: .principal).count >= maximumPrincipals {
-            throw NodeError(.limitReached, "the limit of \(maximumPrincipals) principals is reached")
-        }
+        if let known { _ = try principal(known, tenant, tx) }
         let id = known ?? Name(tx.newID().text)
         return try save(
             Principal(id: id, tenant: tenant, type: draft.type, state: draft.state, name: draft.name ?? id), &tx)

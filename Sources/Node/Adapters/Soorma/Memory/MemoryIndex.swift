@@ -5,8 +5,6 @@ import Soorma
 
 /// Secondary indexes and size limits for the documents of the memory service.
 struct MemoryIndex: Sendable {
-    /// Per document kind.
-    var maximumDocuments = 100_000
     /// The limit on a task's sub-tasks, on the keys of its state, and on a plan's correlation ids.
     static let maximumParts = 1_000
     /// The limit on keys in a plan's working memory.

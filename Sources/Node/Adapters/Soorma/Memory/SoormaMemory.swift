@@ -22,11 +22,23 @@ package struct SoormaMemory: Service {
     ]
 
     /// Task contexts are omitted, because concurrent writes to them are merged and are not conflicts.
-    package static let declarations = Declarations(reportedFields: [
-        .plan: .all, .session: .all, .working: .except(["user/"]), .knowledge: .all, .procedure: .all,
-        // The status is a copy of a part of the state, whose conflicts are already reported.
-        .planContext: .except(["status", "userId"]),
-    ])
+    package static let declarations = Declarations(
+        reportedFields: [
+            .plan: .all, .session: .all, .working: .except(["user/"]), .knowledge: .all, .procedure: .all,
+            // The status is a copy of a part of the state, whose conflicts are already reported.
+            .planContext: .except(["status", "userId"]),
+        ],
+        limits: [
+            CountLimit("task_contexts", 100_000, of: [.taskContext], remedy: "delete unused ones"),
+            CountLimit("plan_contexts", 100_000, of: [.planContext], remedy: "delete unused ones"),
+            CountLimit("plans", 100_000, of: [.plan], remedy: "delete unused ones"),
+            CountLimit("sessions", 100_000, of: [.session], remedy: "delete unused ones"),
+            CountLimit("working_memories", 100_000, of: [.working], remedy: "delete unused ones"),
+            CountLimit("knowledge_entries", 100_000, of: [.knowledge, .procedure], remedy: "delete unused ones"),
+            CountLimit(
+                "conversations", 100_000, of: [.episodes],
+                remedy: "erase the memory of former users with DELETE /v1/memory/admin/user"),
+        ])
 
     var index = MemoryIndex()
     var searchable = SearchableMemory()
@@ -77,13 +89,6 @@ package struct SoormaMemory: Service {
     ) throws(NodeError) -> HybridTimestamp? {
         let list = changes.finished
         guard changes.old == nil else { return list.isEmpty ? nil : try tx.put(kind.name(key), list) }
-        index.refresh(kind, in: tx)
-        let count = index[kind].count
-        guard count < index.maximumDocuments else {
-            throw .noRoom(
-                &index.refused,
-                "the limit of \(count) documents of the kind \(kind.rawValue) is reached; delete unused ones")
-        }
         return try tx.create(kind.name(key), list)
     }
 

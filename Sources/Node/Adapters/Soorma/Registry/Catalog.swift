@@ -30,8 +30,7 @@ struct Catalog: Sendable {
     private let kind: DocumentKind
     /// The prefix of the fields that hold variants.
     let prefix: String
-    /// The limit on names. `maximumVariants` applies to each name.
-    var maximum = 10_000
+    /// The limit for each name.
     var maximumVariants = 100
     var stale = StaleDocuments()
     private var entries: [Name: [Variant]] = [:]

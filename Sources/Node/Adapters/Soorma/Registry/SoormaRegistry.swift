@@ -9,7 +9,12 @@ import Soorma
 /// Soorma's registry (docs/compatibility/soorma-registry.md). Agents are shared with all other protocols; event types
 /// and schemas are stored in the registry's own documents.
 package struct SoormaRegistry: Service {
-    package static let declarations = Declarations(reportedFields: [.eventType: .all, .schema: .all])
+    package static let declarations = Declarations(
+        reportedFields: [.eventType: .all, .schema: .all],
+        limits: [
+            CountLimit("event_types", 10_000, of: [.eventType], remedy: "reuse an existing one"),
+            CountLimit("schemas", 10_000, of: [.schema], remedy: "reuse an existing one"),
+        ])
 
     var eventTypes = Catalog(.eventType, prefix: "definition/")
     var schemas = Catalog(.schema, prefix: "version/")
@@ -202,7 +207,7 @@ package struct SoormaRegistry: Service {
         var stamp: HybridTimestamp?
         if tx.documents.value(of: field, in: document) != definition {
             if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
-            if known == nil { try checkCapacity(for: name, in: eventTypes, "event types", "topics") }
+            if known == nil { try checkCapacity(for: name, in: eventTypes, "topics") }
             stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
         }
         return .ok(
@@ -248,7 +253,7 @@ package struct SoormaRegistry: Service {
             throw .conflict("the nodes define the schema \(draft.name.shown); use it as it is, or choose another name")
         }
         let old = try field.value(of: name, tx)
-        if old == nil { try checkCapacity(for: name, in: schemas, "schemas", "versions") }
+        if old == nil { try checkCapacity(for: name, in: schemas, "versions") }
         let (new, now) = (sent.fields(except: SchemaVersion.times), JSONValue.time(tx.nowMs))
         var stamp: HybridTimestamp?
         if old.map({ JSONValue.object($0.fields(except: SchemaVersion.times)).encoded() })
@@ -293,15 +298,12 @@ package struct SoormaRegistry: Service {
 
     /// Refuses new names, and new variants of a name, at their limits.
     private mutating func checkCapacity(
-        for name: Name, in catalog: Catalog, _ names: String, _ variants: String
+        for name: Name, in catalog: Catalog, _ variants: String
     ) throws(NodeError) {
         let count = catalog.variants(of: name).count
-        let (known, most, noun) =
-            count == 0
-            ? (catalog.count, catalog.maximum, names)
-            : (count, catalog.maximumVariants, "\(variants) of \(name.shown)")
-        guard known < most else {
-            throw .noRoom(&refused, "the limit of \(most) \(noun) is reached; reuse an existing one")
+        guard count < catalog.maximumVariants else {
+            throw .noRoom(
+                &refused, "the limit of \(count) \(variants) of \(name.shown) is reached; reuse an existing one")
         }
     }
 }

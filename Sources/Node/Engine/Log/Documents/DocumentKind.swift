@@ -7,6 +7,10 @@ package struct DocumentKind: RawRepresentable, Hashable, Sendable {
 
     package init(rawValue: String) { self.rawValue = rawValue }
 
+    init(of document: String) {
+        rawValue = String(decoding: document.utf8.prefix { $0 != UInt8(ascii: "/") }, as: UTF8.self)
+    }
+
     package var prefix: String { rawValue + "/" }
 
     package func name(_ key: Name) -> String { prefix + key.text }

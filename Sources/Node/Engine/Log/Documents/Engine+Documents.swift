@@ -7,7 +7,7 @@ extension Engine {
     /// field is written.
     @discardableResult
     mutating func put(
-        _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
+        _ document: String, _ changes: [DocumentMap.Change], for owner: Owner? = nil, _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
         // Peers would refuse the put. A name can get this long because it combines several ids from clients.
         guard document.utf8.count <= DocumentMap.maximumNameBytes else {
@@ -32,10 +32,10 @@ extension Engine {
         }
         meter.charge(steps: 12 * changes.count)
         scratch.removeAll(keepingCapacity: true)
-        DocumentMap.encode(document, changes, by: owner(of: document), into: &scratch)
-        if changes.contains(where: { if case .set = $0 { true } else { false } }) {
-            try checkCapacity(forPut: scratch.count)
-        }
+        let kind = DocumentKind(of: document)
+        let owner = owner ?? self.owner(ofPutTo: document, kind)
+        DocumentMap.encode(document, changes, by: owner.stored, into: &scratch)
+        try admit(changes, to: document, kind, bytes: scratch.count, for: owner)
         // A patch merged with the existing value may be larger than any request body.
         guard scratch.count <= LogEntry.maximumBodyBytes else {
             throw NodeError(
@@ -74,12 +74,12 @@ extension Engine {
     /// concurrent with the removal of an earlier document of the same name.
     @discardableResult
     package mutating func create(
-        _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
+        _ document: String, _ changes: [DocumentMap.Change], for owner: Owner? = nil, _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
         // Delete the leftover fields first, except while catching up. A snapshot can deliver valid fields before the
         // creation of their document, and deleting those would lose them on all nodes.
         if allows(.read), documents.hasOrphanedFields(document) { try put(document, [.remove], &reaction) }
-        return try put(document, [.create] + changes, &reaction)
+        return try put(document, [.create] + changes, for: owner, &reaction)
     }
 
     /// Writes to a document, which is created if it does not exist.

@@ -85,10 +85,10 @@ extension Engine {
     ) throws(NodeError) -> Bool {
         try admitToBacklogs(draft, bytes)
         let id = draft.id ?? newID()
-        let owner = patterns.isEmpty || currentRequest.caller.isOperator ? nil : Self.owner(currentRequest.caller)
+        let owner = patterns.isEmpty || currentRequest.caller.isOperator ? nil : currentRequest.caller.owner
         let before = owner == nil ? 0 : signals.byteCount
         let position = try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction)
-        if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
+        if let owner { ledger.signalGrowth.add(signals.byteCount - before, to: owner) }
         counters.accepted += 1
         return position != nil
     }
@@ -142,8 +142,8 @@ extension Engine {
         let (view, stamp) = render(draft, bytes, id: id, patterns: touched, reaction)
         let before = signals.byteCount
         _ = write(view, isNew: draft.id == nil, at: stamp, &reaction)
-        let owner = touched.isEmpty || currentRequest.caller.isOperator ? nil : Self.owner(currentRequest.caller)
-        if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
+        let owner = touched.isEmpty || currentRequest.caller.isOperator ? nil : currentRequest.caller.owner
+        if let owner { ledger.signalGrowth.add(signals.byteCount - before, to: owner) }
     }
 
     /// Stamps an event and renders it into `scratch`.

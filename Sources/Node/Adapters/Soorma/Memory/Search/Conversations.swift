@@ -18,7 +18,6 @@ struct Conversations: Sendable {
     static let vectorPrefix = "v/"
     private typealias Stored = (stamp: HybridTimestamp, bytes: Int)
 
-    var maximumDocuments = 100_000
     /// The limits of one conversation. When either is exceeded, the oldest interactions are dropped.
     var maximumInteractions = 10_000
     var maximumBytes = 16 << 20

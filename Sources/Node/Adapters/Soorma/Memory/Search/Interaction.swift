@@ -99,12 +99,6 @@ extension SearchableMemory {
         let name = DocumentKind.episodes.name(key)
         let isNew = !tx.documents.exists(name)
         conversations.refresh(tx)
-        guard !isNew || conversations.count < conversations.maximumDocuments else {
-            throw .noRoom(
-                &counters.refused,
-                "the limit of \(conversations.count) conversations is reached; "
-                    + "use an agent and a user that already have a conversation")
-        }
         // A unique stamp keeps the field name unique when several nodes write concurrently.
         let stamp = tx.cluster.uniqueStamp()
         var fields = FieldChanges()

@@ -14,8 +14,6 @@ struct SearchableMemory: Sendable {
     /// time for other work on a node that has just caught up with its peers.
     static let pauseMs: UInt64 = 10
 
-    /// The combined limit for knowledge and procedures.
-    var maximumDocuments = 100_000
     /// The limit on indexed vectors. A vector query scans all vectors of its dimension in a partition.
     var maximumVectorBytes = 512 << 20
     /// The indexing budget of one background round.
@@ -98,17 +96,11 @@ struct SearchableMemory: Sendable {
         }
         // The limits are read from the index. Near a limit, the index has to catch up first.
         let (behind, added) = (knowledge.behind + procedures.behind, VectorIndex.bytes(draft.vector?.count ?? 0))
-        if documentCount + behind >= maximumDocuments || vectorBytes + (behind + 1) * added > maximumVectorBytes {
+        if vectorBytes + (behind + 1) * added > maximumVectorBytes {
             knowledge.refresh(tx, bytes: queryBytes)
             procedures.refresh(tx, bytes: queryBytes)
         }
-        let (count, bytes) = (documentCount, vectorBytes)
-        guard !isNew || count < maximumDocuments else {
-            throw .noRoom(
-                &counters.refused,
-                "the limit of \(count) pieces of knowledge and procedures is reached; delete some, or "
-                    + "replace one by its externalId")
-        }
+        let bytes = vectorBytes
         if draft.vector != nil, bytes + added > maximumVectorBytes {
             throw .noRoom(
                 &counters.refused,

@@ -1,0 +1,190 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The part of the ledger that is not derived from documents.
+struct LedgerState: Sendable {
+    var signalGrowth = SignalGrowth()
+    /// The memory for documents and signals that the other cores of this process use: those of tenants, and the node's
+    /// own.
+    var neighbourBytes = 0
+    /// The number of refusals since the start, by the name of the limit.
+    var refusals: [String: Int] = [:]
+}
+
+/// The ledger: it charges documents and signals to their owners, and refuses a write that exceeds a `Quota`.
+///
+/// Each document and each field records its `Owner`, so usage is the same on every node and after a restart. Every put
+/// passes through `admit`, so no service can forget a check. Signals have no single writer, so each node charges a
+/// caller for the growth caused by the events that it accepted from that caller.
+///
+/// `--documents-bytes` is shared at two levels by the same rule: a tenant is one owner of the node's memory, and its
+/// callers share the tenant's part.
+extension Engine {
+    private static let memoryName = "documents_bytes"
+    /// By default, a caller may fill the memory divided by this number. A role's `documents_bytes` overrides it.
+    private static let defaultShare = 4
+    /// A put up to this size is exempt from the limits if it completes earlier work, such as finishing a task or
+    /// revoking a token.
+    private static let smallWriteBytes = 1_024
+
+    // MARK: - Owners
+
+    /// The owner that is charged for a put of the current caller.
+    func owner(ofPutTo document: String, _ kind: DocumentKind) -> Owner {
+        let caller = currentRequest.caller
+        // The node's own writes to an item, such as the progress of a queue group, are work for that item's owner.
+        let isForItem = declarations.workKinds.contains(kind) || caller.isNode && declarations.limit(of: kind) != nil
+        if isForItem, documents.exists(document) { return Owner(documents.owner(of: document)) }
+        return caller.isNode ? .operator : caller.owner
+    }
+
+    /// Checks a put of `bytes` against all limits.
+    ///
+    /// - Throws: 507.
+    mutating func admit(
+        _ changes: [DocumentMap.Change], to document: String, _ kind: DocumentKind, bytes: Int, for owner: Owner
+    ) throws(NodeError) {
+        if changes.contains(.create) { try checkCapacity(toCreate: document, kind, for: owner) }
+        // Only the first write of a request is checked for memory, so that a request is never refused halfway.
+        guard !cluster.hasWrittenInRequest, changes.contains(where: { if case .set = $0 { true } else { false } })
+        else { return }
+        let caller = currentRequest.caller
+        let isManaging = caller.isOperator && declarations.managementKinds.contains(kind)
+        if currentRequest.isHandlingClient, !isManaging { return try checkMemory(isEnding: false) }
+        let isTrusted = caller.isNode || caller.isOperator && settings.tenant == nil
+        if bytes > Self.smallWriteBytes, !isTrusted { try checkMemory(isEnding: true) }
+    }
+
+    // MARK: - Memory
+
+    /// The memory that this core's documents and signals use.
+    package var documentsBytes: Int { documents.usedBytes + signals.byteCount }
+
+    package mutating func setNeighbourBytes(_ bytes: Int) { ledger.neighbourBytes = bytes }
+
+    /// The memory that this core's callers share.
+    var memory: (used: Int, limit: Int) {
+        guard settings.tenant != nil else { return (documentsBytes + ledger.neighbourBytes, settings.documentsBytes) }
+        return (documentsBytes, Quota(settings.documentsBytes).maximumShare(besides: ledger.neighbourBytes))
+    }
+
+    private static let memoryRemedy =
+        "delete some data (`hypha usage` shows it), or start the nodes with a larger --documents-bytes"
+
+    /// Refuses a request that would add documents or signals when a memory limit is reached.
+    ///
+    /// - Throws: 507.
+    package mutating func checkCapacity() throws(NodeError) {
+        guard currentRequest.isHandlingClient, !cluster.hasWrittenInRequest else { return }
+        // This is on the path of events with signals, so the usual case returns early.
+        if currentRequest.caller.isOperator, case let (used, limit) = memory, used < limit { return }
+        try checkMemory(isEnding: false)
+    }
+
+    /// A write that completes earlier work may exceed the limit by a quarter, and use twice the caller's share.
+    private mutating func checkMemory(isEnding: Bool) throws(NodeError) {
+        let (rights, (used, limit)) = (currentRequest.caller.rights, memory)
+        let granted = rights.limits.documentsBytes
+        let quota =
+            isEnding
+            ? Quota(limit + limit / 3, share: .granted(2 * min(limit, granted ?? limit / Self.defaultShare)))
+            : Quota(limit, share: granted.map { .granted($0) } ?? .part(of: Self.defaultShare))
+        switch quota.refusal(to: rights.owner, held: bytes(inShareOf: rights.owner), total: used) {
+        case nil: return
+        case .limitReached:
+            let scope = settings.tenant.map { "of the tenant \($0)" } ?? "at this node"
+            throw refusal(
+                Self.memoryName,
+                "the limit of \(limit) bytes for documents and signals \(scope) is reached; \(Self.memoryRemedy)")
+        case .shareUsed(let share):
+            throw refusal(
+                Self.memoryName,
+                "\(rights.owner.name.shown) has filled its share of \(share) bytes of --documents-bytes; delete some "
+                    + "of its data, or ask an operator for a role with a larger limits.documents_bytes")
+        }
+    }
+
+    private func bytes(inShareOf owner: Owner) -> Int {
+        guard let stored = owner.stored else { return 0 }
+        let work = declarations.workKinds.reduce(0) { $0 + documents.usage(ofKind: $1.rawValue, by: stored).bytes }
+        return documents.byteCount(of: stored) - work + min(ledger.signalGrowth[owner], signals.byteCount)
+    }
+
+    // MARK: - Counts
+
+    mutating func checkCapacity(toCreate document: String, _ kind: DocumentKind, for owner: Owner) throws(NodeError) {
+        guard let limit = declarations.limit(of: kind), !hasCapacity(limit, for: owner) else { return }
+        if documents.exists(document), limit.isLive?(document, documents) ?? true { return }
+        let (held, total) = liveCounts(limit, of: owner)
+        try checkCapacity(limit, for: owner, held: held, total: total)
+    }
+
+    /// Whether an owner could create another document even if all existing ones count.
+    func hasCapacity(_ limit: CountLimit, for owner: Owner) -> Bool {
+        let (held, total) = counts(limit, of: owner)
+        return Quota(limit.value(settings)).refusal(to: owner, held: held, total: total) == nil
+    }
+
+    mutating func checkCapacity(_ limit: CountLimit, for owner: Owner, held: Int, total: Int) throws(NodeError) {
+        let quota = Quota(limit.value(settings))
+        guard let reason = quota.refusal(to: owner, held: held, total: total) else { return }
+        throw refusal(limit.name, "\(quota.describe(reason, to: owner, unit: limit.unit)); \(limit.remedy(settings))")
+    }
+
+    private func counts(_ limit: CountLimit, of owner: Owner) -> (held: Int, total: Int) {
+        limit.kinds.reduce(into: (held: 0, total: 0)) { sum, kind in
+            sum.held += owner.stored.map { documents.usage(ofKind: kind.rawValue, by: $0).count } ?? 0
+            sum.total += documents.usage(ofKind: kind.rawValue).count
+        }
+    }
+
+    /// Like `counts`, without deleted items. It may scan all documents, so it is used only near the limit.
+    private func liveCounts(_ limit: CountLimit, of owner: Owner) -> (held: Int, total: Int) {
+        guard let isLive = limit.isLive else { return counts(limit, of: owner) }
+        let live = limit.kinds.flatMap { keys(of: $0).map($0.name) }.filter { isLive($0, documents) }
+        let stored = owner.stored
+        return (live.count { documents.owner(of: $0) == stored }, live.count)
+    }
+
+    private mutating func refusal(_ limit: String, _ message: String) -> NodeError {
+        ledger.refusals[limit, default: 0] += 1
+        return NodeError(.limitReached, message)
+    }
+
+    // MARK: - Reports
+
+    /// The levels of the memory and of all counts of documents.
+    package var levels: [Level] {
+        let counted = declarations.limits.filter { !$0.kinds.isEmpty }.map { limit in
+            let all = counts(limit, of: .operator).total
+            let isNear = all >= limit.value(settings) / 4 * 3
+            return limit.level(used: isNear ? liveCounts(limit, of: .operator).total : all, settings)
+        }
+        return [Level(name: Self.memoryName, used: memory.used, limit: memory.limit, remedy: Self.memoryRemedy)]
+            + counted
+    }
+
+    func writeLedgerMetrics(into out: inout MetricsWriter) {
+        out.family("limit_refused_total", .counter, "Writes refused at a limit, or at their owner's share of it.")
+        for name in [Self.memoryName] + declarations.limits.map(\.name) {
+            out.sample(["limit": name], ledger.refusals[name] ?? 0)
+        }
+    }
+}
+
+extension Transaction {
+    /// Throws the 507 that creating a document would. Call it if the request writes something else first.
+    package func checkCapacity(toCreate key: Name, of kind: DocumentKind) throws(NodeError) {
+        let owner = engine.owner(ofPutTo: kind.name(key), kind)
+        try engine.checkCapacity(toCreate: kind.name(key), kind, for: owner)
+    }
+
+    /// Whether the caller may create another document under a limit.
+    package func hasCapacity(_ limit: CountLimit) -> Bool { engine.hasCapacity(limit, for: caller.owner) }
+
+    /// Throws 507 unless an owner that has `held` of `total` items may have one more.
+    package func checkCapacity(_ limit: CountLimit, for owner: Owner, held: Int, total: Int) throws(NodeError) {
+        try engine.checkCapacity(limit, for: owner, held: held, total: total)
+    }
+}
