@@ -54,9 +54,12 @@ struct RetentionRuleTests {
         #expect(limits.verdict(.drop) { true } == drop)
     }
 
-    @Test("A pending event is dropped in place of a refusal if its publishers cannot be refused", arguments: pending)
+    @Test(
+        "If publishers cannot be refused, a pending event is unpinned, and only its policy deletes it",
+        arguments: pending)
     func unrefusable(limits: PendingLimits, refuse: PendingLimits.Verdict, drop: PendingLimits.Verdict) {
-        #expect(limits.verdict(.refuse) { false } == (refuse == .keep ? .keep : .drop))
+        let instead: PendingLimits.Verdict = limits.isPastLimit ? .drop : limits.memory == .fits ? .keep : .unpin
+        #expect(limits.verdict(.refuse) { false } == (refuse == .keep ? .keep : instead))
         #expect(limits.verdict(.drop) { false } == drop)
     }
 }

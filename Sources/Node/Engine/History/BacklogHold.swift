@@ -10,9 +10,13 @@ package struct BacklogHold: Equatable, Sendable {
     let settled: EntrySet
     /// Unfinished events up to this vector are *spilled*: nodes may have them only in their archives.
     let spilled: VersionVector
+    /// A group that drops claims only the events that it had spilled before it was set to.
+    let whenFull: RetentionPolicy.WhenFull
 
-    package init(_ filter: Filter, settled: EntrySet, spilled: VersionVector) {
-        (self.filter, self.settled, self.spilled) = (filter, settled, spilled)
+    package init(
+        _ filter: Filter, settled: EntrySet, spilled: VersionVector, whenFull: RetentionPolicy.WhenFull = .refuse
+    ) {
+        (self.filter, self.settled, self.spilled, self.whenFull) = (filter, settled, spilled, whenFull)
     }
 
     /// The spilled entries that the group has not finished.

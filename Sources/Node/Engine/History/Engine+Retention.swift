@@ -163,6 +163,7 @@ extension Engine {
         guard history.rules.all[rule].policy.whenFull == .refuse else { return }
         meter.charge(steps: history.backlogs.count)
         for backlog in history.backlogs where backlog.rule ?? rule == rule && backlog.filter.matches(view, json) {
+            if let sender = backlog.sender, sender != currentRequest.caller.rights.sender { continue }
             throw NodeError(.backlogFull, backlog.message)
         }
     }

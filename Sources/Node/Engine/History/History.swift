@@ -36,10 +36,12 @@ package struct FullBacklog: Sendable {
     let filter: Filter
     /// The index of the rule whose `max_bytes` is reached; nil if it is the node's limit for pinned events.
     let rule: Int?
+    /// The only `Rights.sender` that is refused; nil for all publishers.
+    let sender: Owner?
     let message: String
 
-    package init(_ filter: Filter, rule: Int?, _ message: String) {
-        (self.filter, self.rule, self.message) = (filter, rule, message)
+    package init(_ filter: Filter, rule: Int?, sender: Owner?, _ message: String) {
+        (self.filter, self.rule, self.sender, self.message) = (filter, rule, sender, message)
     }
 }
 

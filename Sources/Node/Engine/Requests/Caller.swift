@@ -101,6 +101,10 @@ package final class Rights: Equatable, Sendable {
     /// their names freely.
     package var account: String { isAuthenticated ? subject : "" }
 
+    /// The owner that `LogReader.sender(at:)` returns for this caller's events. Entries do not record roles, so it
+    /// differs from `owner` for an operator.
+    package var sender: Owner { Owner(subject: subject, isAuthenticated: isAuthenticated) }
+
     /// Throws 403 if the credential is only for another API than `api`, which is nil for the native one.
     package func checkAudience(_ api: String?) throws(NodeError) {
         guard let audience, audience != api else { return }

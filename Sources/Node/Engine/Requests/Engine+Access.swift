@@ -124,6 +124,22 @@ extension Engine {
         try checkMayWrite(reportsOn: JSONText.canonical(topic).span.bytes)
     }
 
+    /// Whether a caller may publish at every address of a filter at which any client may.
+    func mayPublish(all filter: Filter, _ caller: Caller) -> Bool {
+        guard let grants = caller.grants else { return true }
+        let (kind, pattern) = (filter.kind == .semp ? Grant.Kind.scope : .topic, filter.address ?? .everything)
+        let isDenied = grants.all.contains {
+            $0.isDenial && $0.verb == .write && $0.kind == kind && $0.pattern.overlaps(pattern)
+        }
+        guard !isDenied, grants.allows(.write, kind, all: pattern) || grants.allows(.relay, kind, all: pattern) else {
+            return false
+        }
+        return kind == .scope
+            || declarations.reports.allSatisfy {
+                !$0.isOpen || !pattern.overlaps($0.topics) || grants.allows(.write, $0.kind, all: .everything)
+            }
+    }
+
     /// If the topic reports on resources (`Report`), requires the grant to write all resources of that kind.
     private func checkMayWrite(reportsOn topic: RawSpan) throws(NodeError) {
         if let report = declarations.report(on: topic) { try check(.write, report.kind, all: .everything) }

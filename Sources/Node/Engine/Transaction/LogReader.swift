@@ -117,6 +117,9 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func byteCount(at position: Int) -> Int { engine.byteCount(at: position) }
 
+    /// The owner whose request wrote a held entry.
+    package func sender(at position: Int) -> Owner { engine.sender(at: position) }
+
     /// The encoded size in bytes of the latest document write. Valid only directly after that write.
     package var lastPutBytes: Int { engine.scratch.count }
 
@@ -226,6 +229,11 @@ package struct LogReader: ~Copyable, EngineView {
 extension Engine {
     @inline(never) fileprivate func stamp(at position: Int) -> HybridTimestamp { cluster.log.stamp(at: position) }
     @inline(never) fileprivate func byteCount(at position: Int) -> Int { Int(cluster.log.record(at: position).length) }
+    @inline(never) fileprivate func sender(at position: Int) -> Owner {
+        let subject = cluster.log.read(position) { bytes in bytes.extracting((try? LogEntry(bytes))?.by ?? 0..<0).array
+        }
+        return Owner(subject: String(decoding: subject, as: UTF8.self), isAuthenticated: true)
+    }
     @inline(never) fileprivate func isRetired(_ log: ReplicaID) -> Bool { cluster.log.isRetired(log) }
     @inline(never) fileprivate func nextStored(from position: Int) -> Int { cluster.log.nextStored(from: position) }
     @inline(never) fileprivate func heldPosition(of log: ReplicaID, _ sequence: UInt64) -> Int? {

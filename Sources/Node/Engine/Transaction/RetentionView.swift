@@ -36,6 +36,9 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Whether only nodes publish on a topic, which is canonical text.
     package func isReserved(_ topic: RawSpan) -> Bool { engine.declarations.isReserved(topic) }
 
+    /// Whether a caller's backlog may refuse the publishers of a filter's events. Only a publisher's may.
+    package func mayRefuse(_ filter: Filter, for caller: Caller) -> Bool { engine.mayPublish(all: filter, caller) }
+
     /// Entries before this position are in the archive; nil for a node without one.
     package var archivedThrough: Int? { engine.history.archive?.storedThrough }
 

@@ -28,6 +28,8 @@ struct Mailbox: Sendable {
         /// The XXH64 hashes of the sender's and the receiver's names, as the message's JSON spells them.
         let sender: UInt64
         let receiver: UInt64
+        /// The hash of the owner that is charged for it. Unlike the sender's name, a caller cannot choose that.
+        let owner: UInt64
         let type: MessageType
         let priority: UInt8
         /// Whether other nodes have accepted the same message, for example after a client's retry. Taking any copy
@@ -136,6 +138,7 @@ extension Mailbox.Entry {
         self.init(
             position: position, time: tx.events.stamp(at: position).time,
             sender: XXH64.hash(json.extracting(sender.inner)), receiver: XXH64.hash(json.extracting(receiver.inner)),
+            owner: Self.hash(tx.events.sender(at: position).key),
             type: MessageType(canonical: json.extracting(type.inner)),
             priority: (try? MessageDraft.priority(fields[.priority], json)) ?? MessageDraft.defaultPriority,
             hasCopies: hasCopies)

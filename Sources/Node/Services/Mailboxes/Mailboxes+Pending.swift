@@ -8,7 +8,7 @@ extension Mailboxes {
     /// Whether a message still waits in its receiver's mailbox or, for a broadcast, in any mailbox.
     package mutating func awaits(_ position: Int, for receiver: Name, _ tx: borrowing Transaction) -> Bool {
         let entry = Mailbox.Entry(
-            position: position, time: tx.events.stamp(at: position).time, sender: 0, receiver: 0,
+            position: position, time: tx.events.stamp(at: position).time, sender: 0, receiver: 0, owner: 0,
             type: MessageType(), priority: 0, hasCopies: true)
         guard receiver != MailboxIndex.broadcastName else { return index.awaitsBroadcast(at: position, tx) }
         return index.mailbox(of: receiver, tx)?.waiting([entry], tx).isEmpty == false
@@ -48,16 +48,20 @@ extension Mailboxes {
         return tx.retention.policy(.message, key.span.bytes).whenFull == .drop
     }
 
-    /// Refuses a message for a full mailbox, unless its policy drops the oldest.
-    mutating func checkHasSpace(_ receiver: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        let size = tx.settings.mailboxSize
-        guard let mailbox = index.mailbox(of: receiver, tx), mailbox.direct.count >= size,
-            !Self.dropsOldest(receiver, tx),
-            mailbox.waiting(mailbox.direct, tx).count(where: { $0.isOffered }) >= size
-        else { return }
-        throw tx.retention.refusal(
-            "the mailbox of \(receiver.shown) is full with \(size) messages; take some, close the mailbox, or set the "
-                + "retention policy of hypha.direct_messages.\(receiver.shown) to drop the oldest")
+    /// The reason why a mailbox accepts no message from the caller; nil if it does, or if its policy drops the oldest.
+    /// Senders share its size under a `Quota`.
+    mutating func refusal(by receiver: Name, _ tx: borrowing Transaction) -> String? {
+        let (quota, owner) = (Quota(tx.settings.mailboxSize), tx.caller.owner)
+        guard let mailbox = index.mailbox(of: receiver, tx),
+            quota.refusal(to: owner, held: mailbox.direct.count, total: mailbox.direct.count) != nil,
+            !Self.dropsOldest(receiver, tx)
+        else { return nil }
+        let (waiting, own) = (mailbox.waiting(mailbox.direct, tx).filter(\.isOffered), Mailbox.Entry.hash(owner.key))
+        return quota.refusal(to: owner, held: waiting.count { $0.owner == own }, total: waiting.count).map {
+            "the mailbox of \(receiver.shown) is full: \(quota.describe($0, to: owner, unit: "messages")); let its agent "
+                + "take some, close the mailbox, or set the retention policy of hypha.direct_messages.\(receiver.shown) "
+                + "to drop the oldest"
+        }
     }
 
     /// The waiting messages, without copies, that a full mailbox drops: the oldest above its size. Unless its policy drops

@@ -53,10 +53,10 @@ package struct Mailboxes: Service {
             // Validate first, so that a rejected message does not open a mailbox.
             try tx.posting.check(draft, bytes)
             try open(receiver, &tx)
-        } else if !isRepeated, index.mailbox(of: receiver, tx)?.direct.count ?? 0 >= tx.settings.mailboxSize {
+        } else if !isRepeated, let message = refusal(by: receiver, tx) {
             // Validate first, so that only a permitted sender learns that the mailbox is full.
             try tx.posting.check(draft, bytes)
-            try checkHasSpace(receiver, tx)
+            throw tx.retention.refusal(message)
         }
         return try tx.posting.post(draft, bytes)
     }

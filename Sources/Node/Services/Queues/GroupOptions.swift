@@ -51,6 +51,8 @@ package struct GroupOptions: JSONRecord, Equatable {
     var deadLetterTopic: Name = ""
     var takeover = Takeover.afterDead
     var sharing = Sharing.nearest
+    /// Whether a full backlog refuses publishers, or loses its oldest events.
+    var whenFull = RetentionPolicy.WhenFull.refuse
 
     fileprivate static let deadlines = JSONType<UInt64>.integer(10...GroupMessage.maximumMs)
     fileprivate static let attempts = JSONType<UInt32>.integer(1...100)
@@ -60,7 +62,7 @@ package struct GroupOptions: JSONRecord, Equatable {
             JSONType.object.converting(read: { $0.encoded() }, write: { (try? JSONValue($0)) ?? .null })),
         .field("ack_deadline_ms", \.ackDeadlineMs, deadlines), .field("max_attempts", \.maxAttempts, attempts),
         .required("dead_letter_topic", \.deadLetterTopic, .name), .field("takeover", \.takeover, .choice),
-        .field("sharing", \.sharing, .choice),
+        .field("sharing", \.sharing, .choice), .field("when_full", \.whenFull, .choice),
     ]
 
     package init() {}
@@ -77,6 +79,7 @@ package struct GroupOptions: JSONRecord, Equatable {
         package var deadLetterTopic: Name?
         var takeover: Takeover?
         package var sharing: Sharing?
+        var whenFull: RetentionPolicy.WhenFull?
         /// Applies only to this consumer. Other consumers of the group may have different limits.
         package var maxInFlight: Int?
 
@@ -105,6 +108,10 @@ extension GroupOptions.Overrides {
             "sharing", \.sharing, .optional(.choice),
             "Whether a group prefers a consumer at the event's node, shares evenly, or gives the events of one "
                 + "correlation id to one consumer."),
+        .field(
+            "when_full", \.whenFull, .optional(.choice),
+            "Whether a full backlog refuses publishers, or drops its oldest events. Only a caller who may publish "
+                + "all of the group's events can choose `refuse`, which is then the default."),
     ]
 
     /// The options for a new group: the defaults with these overrides applied.
@@ -129,7 +136,7 @@ extension GroupOptions.Overrides {
         }
         if takeover ?? options.takeover != options.takeover { return "takeover is \"\(options.takeover.rawValue)\"" }
         if sharing ?? options.sharing != options.sharing { return "sharing is \"\(options.sharing.rawValue)\"" }
+        if whenFull ?? options.whenFull != options.whenFull { return "when_full is \"\(options.whenFull.rawValue)\"" }
         return nil
     }
-
 }

@@ -18,10 +18,13 @@ extension Queues {
                 field: "group", "a connection consumes at most \(Presence.maximumGroups) groups; use another connection"
             )
         }
+        let isNew = !tx.documents.exists(Self.document(name))
         try open(name, filters[0], command.options, &tx)
         join(session, name, command.options, .byClient, &tx)
         try tx.clients.endDefaultSubscription(of: session)
-        if tx.call.ref != nil { Self.confirm("subscribed", session, name, &tx) }
+        // The creator must learn that its group can lose events, even if it has asked for no reply.
+        let dropsUnasked = isNew && command.options.whenFull == nil && groups[name]?.options.whenFull == .drop
+        if tx.call.ref != nil || dropsUnasked { confirmSubscription(session, name, &tx) }
         return .sent
     }
 
@@ -49,16 +52,23 @@ extension Queues {
         try open(name, filter, query.options, &tx)
         let session = try tx.clients.openStream(request, agent: query.agent)
         join(session, name, query.options, query.acks == .auto ? .onceSent : .byClient, &tx)
-        Self.confirm("subscribed", session, name, &tx)
+        confirmSubscription(session, name, &tx)
         return .sent
     }
 
+    private func confirmSubscription(_ session: SessionID, _ name: String, _ tx: inout Transaction) {
+        guard let whenFull = groups[name]?.options.whenFull else { return }
+        tx.clients.send("subscribed", to: session, ref: tx.call.ref) { out in
+            out.append(member: "group", canonical: JSONText.canonical(name))
+            out.append(member: "when_full", canonical: Array(whenFull.rawValue.utf8))
+        }
+    }
+
     private static func confirm(
-        _ type: StaticString, _ session: SessionID, _ name: String, unknown: [UUID]? = nil, _ tx: inout Transaction
+        _ type: StaticString, _ session: SessionID, _ name: String, unknown: [UUID], _ tx: inout Transaction
     ) {
         tx.clients.send(type, to: session, ref: tx.call.ref) { out in
             out.append(member: "group", canonical: JSONText.canonical(name))
-            guard let unknown else { return }
             out.append(key: "unknown")
             JSONType.list(of: .uuid).write(unknown, into: &out)
         }
@@ -105,7 +115,8 @@ extension Queues {
         try tx.cluster.checkWritable()
         var text: [UInt8] = []
         filter.encode(into: &text)
-        let options = overrides.options(group: name, filter: text)
+        var options = overrides.options(group: name, filter: text)
+        options.whenFull = try whenFull(overrides.whenFull, for: name, filter, tx)
         guard AddressPattern(options.deadLetterTopic.canonical)?.address != nil else {
             throw .invalid(
                 field: "dead_letter_topic",
@@ -124,6 +135,18 @@ extension Queues {
         guard groups[name] != nil else {
             throw .conflict("group \(name) could not be created: a node whose clock is ahead has removed its document")
         }
+    }
+
+    /// Changes whether a group's full backlog refuses publishers.
+    mutating func setWhenFull(
+        _ wanted: RetentionPolicy.WhenFull, of name: String, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp? {
+        var (options, filter) = (try group(name).options, try group(name).filter)
+        guard wanted != options.whenFull else { return nil }
+        options.whenFull = try whenFull(wanted, for: name, filter, tx)
+        let stamp = try tx.put(Self.document(name), [Self.storedOptions.set(options)])
+        readGroup(name, &tx)
+        return stamp
     }
 
     /// Adds a session as a consumer of a group. Call `open` first.

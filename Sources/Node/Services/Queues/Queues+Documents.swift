@@ -74,6 +74,7 @@ extension Queues {
         if pagesMore { seenLogs = -1 }
         groups[name]?.filter = filter
         groups[name]?.options = options
+        groups[name]?.owner = Self.owner(of: name, tx)
         groups[name]?.decider.options = options
         readDelays(of: name, tx)
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])

@@ -31,9 +31,33 @@ extension Queues {
             && !Receipts.isExpired(key.log, key.sequence, tx)
     }
 
-    /// The filter of a group whose backlog may hold up publishers. Nil for a temporary group, whose client may never
-    /// return.
-    package func blockingFilter(of name: String) -> Filter? { isTemporary(name) ? nil : groups[name]?.filter }
+    /// The filter of a group whose backlog may hold up publishers; nil for a group that drops.
+    package func blockingFilter(of name: String) -> Filter? {
+        groups[name]?.options.whenFull == .refuse ? groups[name]?.filter : nil
+    }
+
+    /// The owner to whom a group's backlog is charged.
+    package func owner(of name: String) -> Owner { groups[name]?.owner ?? .operator }
+
+    /// The same, from the group's document.
+    package static func owner(of name: String, _ tx: borrowing Transaction) -> Owner {
+        Owner(tx.documents.owner(of: document(name)))
+    }
+
+    /// The `when_full` of a group that the caller creates or changes. A caller who cannot publish a group's events must
+    /// not be able to stop those who can. Neither may a temporary group, whose client may never return.
+    func whenFull(
+        _ wanted: RetentionPolicy.WhenFull?, for name: String, _ filter: Filter, _ tx: borrowing Transaction
+    ) throws(NodeError) -> RetentionPolicy.WhenFull {
+        if !isTemporary(name), tx.retention.mayRefuse(filter, for: tx.caller) { return wanted ?? .refuse }
+        guard wanted == .refuse else { return .drop }
+        guard !isTemporary(name) else {
+            throw .invalid(field: "when_full", "a temporary group always drops; use a group with another name")
+        }
+        throw .forbidden(
+            "only a caller who may publish all events of group \(name) can make it refuse publishers; leave out "
+                + "when_full, and ask an operator to set it with PATCH /api/groups/{name}")
+    }
 
     /// Adds to a group's count of dropped events.
     package func noteDropped(_ count: Int, in name: String, _ tx: inout Transaction) throws(NodeError) {
@@ -87,9 +111,11 @@ extension Queues {
             "\(key) is pending for group \(name), but has left the memory")
     }
 
-    /// Stops offering events that retention has deleted.
-    mutating func forgetDeleted(_ tx: inout Transaction, dropped: EntrySet = EntrySet()) {
-        for name in groups.keys.sorted() {
+    /// Stops offering events that retention has deleted, or no longer pins for the groups in `names`.
+    package mutating func forgetDeleted(
+        in names: [String]? = nil, _ tx: inout Transaction, dropped: EntrySet = EntrySet()
+    ) {
+        for name in names ?? groups.keys.sorted() {
             let gone =
                 groups[name]?.decider.items.filter { key, item in
                     guard let paged = item.paged else { return item.position.map { !tx.events.holds($0) } ?? true }

@@ -43,6 +43,20 @@ extension Queues {
             .ok(GroupView(path.name, try queues.group(path.name), isDetailed: true, tx))
         },
         Route(
+            .patch, "/api/groups/{name}", "Choose whether a full group refuses publishers",
+            about: "`refuse` needs the grant to publish all of the group's events.", tag: tag,
+            needs: [.write(.group, "{name}"), .read(.group, "{name}")],
+            statuses: [200: "The group.", 404: noGroup, 409: "Another option differs from the group's."]
+        ) { (queues, patch: GroupPatch, tx) -> Response<GroupView> in
+            let name = patch.path.name
+            try queues.checkOwner(of: name, tx)
+            try queues.checkMayChange(name, tx)
+            let options = try queues.group(name).options
+            try patch.fixed.check(against: options.json, advice: "delete the group and create it again")
+            let stamp = try queues.setWhenFull(patch.whenFull ?? options.whenFull, of: name, &tx)
+            return .ok(GroupView(name, try queues.group(name), isDetailed: true, tx), stamp: stamp)
+        },
+        Route(
             .delete, "/api/groups/{name}", "Delete a queue group",
             about: "Its consumers are unsubscribed. A later group of this name starts empty.", tag: tag,
             needs: [.write(.group, "{name}")], statuses: [204: "The group is deleted.", 404: noGroup]
@@ -140,6 +154,18 @@ private struct GroupPath: JSONRecord {
     static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "The group's name.")]
 }
 
+private struct GroupPatch: JSONRecord {
+    var path = GroupPath(), whenFull: RetentionPolicy.WhenFull?, fixed = FixedFields()
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path),
+        .field(
+            "when_full", \.whenFull, .optional(.choice),
+            "Whether a full backlog refuses publishers, or drops its oldest events."),
+        .fixed(GroupOptions.fieldNames.filter { $0 != "when_full" }, \.fixed), .readOnly(GroupView.fieldNames),
+    ]
+}
+
 struct EventIDs: JSONRecord {
     private static let maximum = 10_000
     private var one: UUID?
@@ -231,6 +257,7 @@ private struct GroupView: JSONView {
     static let fields: [JSONField<Self>] = [
         .computed("group", \.name, .text, "The group's name."), .inline(computed: \.group.options),
         .computed("created_at", \.createdMs, .optional(.time)).omittingNull,
+        .computed("owner", \.group.owner.name, .anyName, "The caller to whom the backlog is charged."),
         .computed("consumers", \.group.decider.consumers.count, .count),
         .computed("open", \.open, .count, "Events in the whole cluster that are delivered and not acknowledged."),
         .computed("in_flight", \.group.decider.inFlight, .count),

@@ -11,8 +11,8 @@ import Kit
 extension Queues {
     private static let spilledPrefix = "s/"
 
-    /// Whether a group's events may be kept in the archive alone. The client of a temporary group may never return.
-    package func maySpill(_ name: String) -> Bool { groups[name] != nil && !isTemporary(name) }
+    /// Whether a group's events may be kept in the archive alone. A group that drops could fill the disk.
+    package func maySpill(_ name: String) -> Bool { groups[name]?.options.whenFull == .refuse }
 
     package func isSpilled(_ position: Int, in name: String, _ tx: borrowing Transaction) -> Bool {
         let key = tx.events.entryKey(at: position)
@@ -72,8 +72,8 @@ extension Queues {
 
     /// Tells the archive which events a group still needs.
     func renewHold(of name: String, _ tx: inout Transaction) {
-        guard maySpill(name), let group = groups[name],
-            tx.retention.archivedThrough != nil || !group.decider.spilled.entries.isEmpty
+        guard let group = groups[name],
+            maySpill(name) && tx.retention.archivedThrough != nil || !group.decider.spilled.entries.isEmpty
         else { return tx.retention.setHold(nil, of: name) }
         var settled = EntrySet()
         for log in Set(
@@ -85,6 +85,9 @@ extension Queues {
             for entry in progress.open { settled.remove(log, entry.sequence...entry.sequence) }
             if first > 1 { settled.insert(log, 1...first - 1) }
         }
-        tx.retention.setHold(BacklogHold(group.filter, settled: settled, spilled: group.decider.spilled), of: name)
+        tx.retention.setHold(
+            BacklogHold(
+                group.filter, settled: settled, spilled: group.decider.spilled, whenFull: group.options.whenFull),
+            of: name)
     }
 }

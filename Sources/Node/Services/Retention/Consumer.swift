@@ -13,14 +13,31 @@ struct Consumer: Hashable, Comparable, Sendable {
     let kind: Kind
     /// For a mailbox, the receiver's canonical text.
     let name: Name
+    /// The owner that is charged: the creator of a group, the starter of an execution, or the sender of a message. So
+    /// a mailbox is one consumer for each sender.
+    let owner: Owner
 
-    /// The message for a publisher that this consumer holds up.
-    func refusal(exceeding limit: String) -> String {
-        "the \(kind.rawValue) \(name.shown) is too far behind: its pending events exceed \(limit); let it "
-            + "catch up, remove it, or set the topic's retention policy to drop the oldest"
+    /// The refusal of the publishers that this consumer holds up.
+    func backlog(_ filter: Filter, rule: Int?, exceeding limit: String) -> FullBacklog {
+        let remedy =
+            switch kind {
+            case .group: "delete it with DELETE /api/groups/{name}"
+            case .mailbox: "close it with DELETE /api/bus/mailbox/{agent_id}"
+            case .execution: "cancel it"
+            }
+        return FullBacklog(
+            filter, rule: rule, sender: kind == .mailbox ? owner : nil,
+            "the \(kind.rawValue) \(name.shown) is too far behind: its pending events exceed \(limit); let it "
+                + "catch up, \(remedy), or set the topic's retention policy to drop the oldest")
     }
 
-    static func < (a: Self, b: Self) -> Bool { (a.kind.rawValue, a.name) < (b.kind.rawValue, b.name) }
+    static func < (a: Self, b: Self) -> Bool { (a.kind.rawValue, a.name, a.owner) < (b.kind.rawValue, b.name, b.owner) }
+}
+
+extension Consumer {
+    init(group name: String, _ tx: borrowing Transaction) {
+        self.init(kind: .group, name: Name(name), owner: Queues.owner(of: name, tx))
+    }
 }
 
 /// The services that own the consumers, borrowed for one step of retention.
@@ -54,26 +71,31 @@ struct Consumers: ~Copyable {
                 ? 1 : 0
         }
         guard mayBeAwaited == 1 else { return ([], false) }
-        return tx.events.read(at: position, for: .node) { json -> ([Consumer], Bool)? in
+        let found = tx.events.read(at: position, for: .node) { json -> ([Consumer], Bool)? in
             guard let view = EventView(json) else { return nil }
             guard view.kind != .message else {
-                let mailbox = Consumer(kind: .mailbox, name: Name(bytes: json.extracting(view.address).array))
+                let mailbox = Consumer(
+                    kind: .mailbox, name: Name(bytes: json.extracting(view.address).array),
+                    owner: tx.events.sender(at: position))
                 return (mailboxes.awaits(position, for: mailbox.name, tx) ? [mailbox] : [], true)
             }
             let groups = queues.groups(of: view, json, at: position, tx).sorted()
             var waiting = groups.filter { queues.awaits(position, in: $0, tx) }.map {
-                Consumer(kind: .group, name: Name($0))
+                Consumer(kind: .group, name: Name($0), owner: queues.owner(of: $0))
             }
-            if view.kind == .bus, let id = workflows.execution(awaiting: view, json, at: position, tx) {
-                waiting.append(Consumer(kind: .execution, name: id))
-            }
-            // The first consumer's limits apply, and a temporary group must not cause a drop that the others would prevent.
-            if waiting.count > 1 {
-                let isLossy = waiting.map { $0.kind == .group && queues.blockingFilter(of: $0.name.text) == nil }
-                if let at = isLossy.firstIndex(of: false) { waiting.swapAt(0, at) }
+            if view.kind == .bus {
+                waiting += workflows.executions(awaiting: view, json, at: position, tx).map {
+                    Consumer(kind: .execution, name: $0.id, owner: $0.owner)
+                }
             }
             return (waiting, !groups.isEmpty)
-        } ?? ([], false)
+        }
+        var (waiting, hasAny) = found ?? ([], false)
+        // The first consumer's limits apply, and one that drops must not cause a loss that another would prevent.
+        if waiting.count > 1, let at = waiting.firstIndex(where: { refusal(of: position, for: $0, tx) != nil }) {
+            waiting.swapAt(0, at)
+        }
+        return (waiting, hasAny)
     }
 
     /// A quick check for a consumer that `find` has returned for this position. False may also mean unknown.
@@ -92,7 +114,7 @@ struct Consumers: ~Copyable {
 
     /// The events to refuse because a consumer is behind. Nil if refusing is not possible, so that the backlog can only be limited by
     /// dropping.
-    func filterToRefuse(_ overflow: Overflow, _ tx: borrowing Transaction) -> Filter? {
+    mutating func filterToRefuse(_ overflow: Overflow, _ tx: borrowing Transaction) -> Filter? {
         let (consumer, address) = (overflow.consumer, overflow.address)
         guard overflow.kind != .bus || !tx.retention.isReserved(address.span.bytes) else { return nil }
         if consumer.kind == .group { return queues.blockingFilter(of: consumer.name.text) }
@@ -100,7 +122,21 @@ struct Consumers: ~Copyable {
         var filter = Filter.everySEMPEvent
         let segments = address.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
         (filter.kind, filter.address) = (overflow.kind, AddressPattern(segments.map { .text(Array($0)) }))
-        return filter
+        return consumer.kind == .mailbox || workflows.mayRefuse(filter, for: consumer.name, tx) ? filter : nil
+    }
+
+    /// Like `filterToRefuse`, for a consumer that has no space for the event at a position.
+    mutating func refusal(
+        of position: Int, for consumer: Consumer, _ tx: borrowing Transaction
+    ) -> (overflow: Overflow, filter: Filter)? {
+        guard let overflow = tx.retention.withAddress(at: position, { Overflow(consumer, kind: $0, address: $1.array) })
+        else { return nil }
+        return filterToRefuse(overflow, tx).map { (overflow, $0) }
+    }
+
+    /// Tells groups that pending events have left the memory.
+    mutating func forget(_ losses: Losses, _ tx: inout Transaction) {
+        queues.forgetDeleted(in: losses.groups.sorted().map(\.text), &tx)
     }
 
     /// Whether a consumer could read the event at a position from this node's archive. Reserved topics are excluded, because a full

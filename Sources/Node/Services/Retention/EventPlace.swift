@@ -10,7 +10,8 @@ import Engine
 /// ```
 ///
 /// The functions here are the rules of retention. They are pure: `Sweep` and `Retention` gather the facts, and carry out the moves.
-/// Only a `Spill` moves a pending event to `archived`, after this node's own archive has confirmed it.
+/// Only a `Spill` moves an event to `archived` while a consumer that may refuse publishers waits for it, after this
+/// node's own archive has confirmed it.
 enum EventPlace: Sendable {
     /// In a block of the log. An archive may already have a copy.
     case log
@@ -51,6 +52,8 @@ struct PendingLimits: Sendable {
         case drop
         /// Drop the event for lack of memory at this node, which therefore counts and records the drop itself.
         case dropHere
+        /// Stop pinning the event, because its consumer may not refuse publishers (`Losses`).
+        case unpin
     }
 
     enum Memory: Equatable, Sendable {
@@ -61,7 +64,7 @@ struct PendingLimits: Sendable {
 
     /// Whether the event exceeds its policy's `max_age_ms`, or its `max_bytes` for all events.
     var isPastLimit = false
-    /// Whether the pending events alone exceed `max_bytes`.
+    /// Whether the pending events of its owner exceed their share of `max_bytes`.
     var isBacklogOversized = false
     var memory = Memory.fits
 
@@ -72,7 +75,10 @@ struct PendingLimits: Sendable {
         case (.drop, .fits): .keep
         case (.drop, .exceeded(let isOwnTurn)): isOwnTurn ? .dropHere : .awaitTurn
         case (.refuse, .fits) where !isBacklogOversized: .keep
-        case (.refuse, _): canRefuse() ? .refusePublishers : .drop
+        case (.refuse, _): canRefuse() ? .refusePublishers : withoutRefusing
         }
     }
+
+    /// Only a policy deletes an event. One that merely exceeds its owner's share of `max_bytes` stays.
+    private var withoutRefusing: Verdict { isPastLimit ? .drop : memory == .fits ? .keep : .unpin }
 }

@@ -21,7 +21,7 @@ struct Overflow: Equatable, Sendable {
 
     fileprivate func encode(into out: inout [UInt8]) {
         out.append(text: consumer.kind.rawValue)
-        for bytes in [consumer.name.bytes, address] {
+        for bytes in [consumer.name.bytes, consumer.owner.key.bytes, address] {
             out.append(varint: UInt64(bytes.count))
             out += bytes
         }
@@ -31,11 +31,14 @@ struct Overflow: Equatable, Sendable {
     fileprivate init?(_ cursor: inout ByteCursor, _ bytes: RawSpan) {
         guard let consumer = (try? cursor.text(bytes, limit: 16)).flatMap(Consumer.Kind.init),
             let name = try? cursor.block(bytes, limit: bytes.byteCount),
+            let owner = try? cursor.block(bytes, limit: bytes.byteCount),
             let address = try? cursor.block(bytes, limit: bytes.byteCount),
             let kind = (try? cursor.u8(bytes)).flatMap(EventKind.init(rawValue:))
         else { return nil }
         self.init(
-            Consumer(kind: consumer, name: Name(bytes: bytes.extracting(name).array)), kind: kind,
+            Consumer(
+                kind: consumer, name: Name(bytes: bytes.extracting(name).array),
+                owner: Owner(key: Name(bytes: bytes.extracting(owner).array))), kind: kind,
             address: bytes.extracting(address).array)
     }
 }
@@ -74,7 +77,7 @@ struct Overflows: Sendable {
                 var cursor = ByteCursor(value.span.bytes)
                 while let overflow = Overflow(&cursor, value.span.bytes) {
                     guard let filter = consumers.filterToRefuse(overflow, tx) else { continue }
-                    backlogs.append(FullBacklog(filter, rule: nil, overflow.consumer.refusal(exceeding: limit)))
+                    backlogs.append(overflow.consumer.backlog(filter, rule: nil, exceeding: limit))
                 }
             }
         }

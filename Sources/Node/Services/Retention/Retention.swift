@@ -93,7 +93,7 @@ package struct Retention: Service {
         case .archiveConfirmed(let entries): spill?.confirm(entries, tx)
         case .backlogsDropped(let drops):
             for drop in drops where Sweep.reportsArchivedDeletion(in: drop.log, tx) {
-                unreported[Consumer(kind: .group, name: Name(drop.group)), default: 0] += drop.count
+                unreported[Consumer(group: drop.group, tx), default: 0] += drop.count
             }
         default: break
         }
@@ -262,6 +262,7 @@ package struct Retention: Service {
 
     private mutating func finish(_ done: Sweep, _ tx: inout Transaction) {
         tx.retention.release(done.released)
+        note(done.losses, &tx)
         if !done.deleted.isEmpty {
             tx.retention.recordDeletion(of: done.deletionsToRecord(tx), dropped: done.droppedPositions)
         }
@@ -291,8 +292,14 @@ package struct Retention: Service {
         sweepDue = sweepDue.map { max($0, mayResweep) }
     }
 
+    private mutating func note(_ losses: Losses, _ tx: inout Transaction) {
+        if !losses.groups.isEmpty { _ = Consumers.with(&tx) { $0.forget(losses, &$1) } }
+        unreported.merge(losses.counts, uniquingKeysWith: +)
+    }
+
     private mutating func continueSpill(_ tx: inout Transaction) {
         spill?.advance(&tx)
+        if let losses = spill?.takeLosses() { note(losses, &tx) }
         guard spill?.isDone == true, let done = spill.take() else { return }
         if done.releasedCount > 0 || done.stuck != stuck { scheduleSweep(at: mayResweep) }
         // The missing entries may arrive from a peer.

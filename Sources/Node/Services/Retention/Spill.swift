@@ -20,6 +20,9 @@ struct Spill: Sendable {
     /// of its log. That does not make its group stuck, because the events of other logs can still be spilled.
     private(set) var hasUnmarked = false
     private(set) var releasedCount = 0
+    /// The released events for which other consumers were waiting. Those may not refuse publishers, so they must not
+    /// keep a backlog from moving to the disk either.
+    private var losses = Losses()
 
     init(_ positions: [Consumer: [Int]]) {
         (unchecked, stuck) = (positions.values.joined().sorted()[...], Set(positions.keys))
@@ -27,6 +30,8 @@ struct Spill: Sendable {
 
     var isWaiting: Bool { checking != nil }
     var isDone: Bool { !isWaiting && unchecked.isEmpty && confirmed.isEmpty }
+
+    mutating func takeLosses() -> Losses { exchange(&losses, with: Losses()) }
 
     mutating func confirm(_ entries: EntrySet, _ tx: borrowing Transaction) {
         confirmed += (checking.take() ?? []).filter { position in
@@ -56,11 +61,13 @@ struct Spill: Sendable {
     }
 
     private mutating func release(_ positions: ArraySlice<Int>, _ consumers: inout Consumers, _ tx: inout Transaction) {
-        var (events, lasts) = ([(position: Int, groups: [Consumer])](), [Consumer: VersionVector]())
+        var (events, lasts) = ([(position: Int, groups: [Consumer], others: [Consumer])](), [Consumer: VersionVector]())
         for position in positions where tx.events.holds(position) {
-            let (waiting, name) = (consumers.find(position, tx).waiting, tx.events.name(ofEntryAt: position))
+            var all = consumers.find(position, tx).waiting
+            let split = all.partition { consumers.refusal(of: position, for: $0, tx) == nil }
+            let (waiting, name) = (Array(all[..<split]), tx.events.name(ofEntryAt: position))
             guard !waiting.isEmpty, waiting.allSatisfy({ consumers.maySpill(position, of: $0, tx) }) else { continue }
-            events.append((position, waiting))
+            events.append((position, waiting, Array(all[split...])))
             for group in waiting { lasts[group, default: VersionVector()].advance(name.log, to: name.sequence) }
         }
         for (group, last) in lasts.sorted(by: { $0.key < $1.key }) {
@@ -68,7 +75,8 @@ struct Spill: Sendable {
             stuck.remove(group)
         }
         let count = events.count
-        events.removeAll { position, groups in !groups.allSatisfy { consumers.isSpilled(position, of: $0, tx) } }
+        events.removeAll { position, groups, _ in !groups.allSatisfy { consumers.isSpilled(position, of: $0, tx) } }
+        for event in events { losses.add(event.position, of: event.others, tx) }
         tx.retention.release(events.map(\.position))
         releasedCount += events.count
         if events.count < count { hasUnmarked = true }

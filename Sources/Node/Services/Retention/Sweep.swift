@@ -11,25 +11,11 @@ struct Sweep: Sendable {
     /// The size of a group's pinned events at which it starts to spill, and the bytes that publishers can add meanwhile.
     private static let spillBytes = 8 << 20, toleranceBytes = 32 << 20
 
-    /// The bytes that each user takes from a shared limit.
-    struct Shares<User: Hashable & Sendable>: Equatable, Sendable {
-        private(set) var bytes: [User: Int] = [:]
-        private(set) var total = 0
-
-        mutating func add(_ count: Int, to user: User) {
-            bytes[user, default: 0] += count
-            total += count
-        }
-
-        /// The most that one user may take: an equal share, or all that the others leave.
-        func allowance(of user: User, limit: Int) -> Int {
-            max(limit / (bytes.count + (bytes[user] == nil ? 1 : 0)), limit - (total - bytes[user, default: 0]))
-        }
-    }
-
     struct Totals: Equatable, Sendable {
         /// The kept events: pending ones by consumer, and the others by rule.
-        var pinned = Shares<Consumer>(), reserved = Shares<Int>()
+        var pinned = BacklogShares(), reserved = FairShares<Int>()
+        /// For each rule with `max_bytes`: the size of its pending events in memory.
+        var pending: [Int: FairShares<Owner>] = [:]
         /// The size of all tracked events.
         var bytes = 0
         var hasPending = false
@@ -50,6 +36,8 @@ struct Sweep: Sendable {
     private(set) var hasRemovals = false
     /// The pending events among `deleted` that this node has to announce.
     private(set) var dropped: [Consumer: Int] = [:]
+    /// The pending events among `released`.
+    private(set) var losses = Losses()
     /// The events among `deleted` that a policy has dropped, and those that this node has dropped for lack of memory.
     private(set) var droppedPositions: Set<Int> = []
     private var ownDrops: Set<Int> = []
@@ -64,8 +52,10 @@ struct Sweep: Sendable {
     private let isReserved: [Bool]
     /// The wall time; nil while the clock cannot be trusted.
     private let nowMs: UInt64?
-    /// By rule: the size of the events so far, of the pending ones among them, and of those that are not archived yet.
-    private var sizes: [(all: Int, pending: Int, unarchived: Int)]
+    /// By rule: the size of the events so far.
+    private var sizes: [Int]
+    /// The part of `Totals.pending` that is not archived yet.
+    private var unarchived: [Int: FairShares<Owner>] = [:]
     /// The events to refuse for a backlog that is past a limit.
     private var filters: [Backlog: Filter] = [:]
     /// Those among them that exceed their share of the memory, rather than their rule's `max_bytes`.
@@ -77,7 +67,7 @@ struct Sweep: Sendable {
     private let stuck: Set<Consumer>
     /// The size of each group's events in the archive, by rule and as its share of `archiveLimit`.
     private var archivedBytes: [Backlog: Int] = [:]
-    private var archived = Shares<Consumer>()
+    private var archived = BacklogShares()
     /// Backlogs may fill half of the archive. Nil for a node without one.
     private let archiveLimit: Int?
     private let untalliedBytes: Int
@@ -87,7 +77,7 @@ struct Sweep: Sendable {
         archiveLimit = tx.retention.archivedThrough == nil ? nil : tx.settings.archiveBytes / 2
         untalliedBytes = tx.retention.untalliedBytes
         for (name, rules) in tx.retention.heldBytes {
-            let group = Consumer(kind: .group, name: Name(name))
+            let group = Consumer(group: name, tx)
             for (rule, bytes) in rules {
                 archivedBytes[Backlog(consumer: group, rule: rule)] = bytes
                 archived.add(bytes, to: group)
@@ -100,7 +90,7 @@ struct Sweep: Sendable {
         isReserved = tx.retention.rules.all.map { Retention.isReserved($0, tx) }
         nowMs = tx.cluster.clockDoubtMs == nil ? tx.nowMs : nil
         usage = Array(repeating: RuleUsage(), count: policies.count)
-        sizes = Array(repeating: (0, 0, 0), count: policies.count)
+        sizes = Array(repeating: 0, count: policies.count)
     }
 
     /// Whether the node's mode has kept this sweep from deleting by age.
@@ -117,7 +107,7 @@ struct Sweep: Sendable {
     var toSpill: [Consumer: [Int]] {
         spillable.filter { group, positions in
             let isLarge =
-                totals.pinned.bytes[group, default: 0]
+                totals.pinned[group]
                 > min(Self.spillBytes, totals.pinned.allowance(of: group, limit: pinnedLimit) / 2)
                 || positions.count > pinnedEvents / 2
             return isLarge && !isArchiveFull(for: group)
@@ -126,7 +116,7 @@ struct Sweep: Sendable {
 
     private func isArchiveFull(for group: Consumer) -> Bool {
         archiveLimit.map {
-            archived.bytes[group, default: 0] + untalliedBytes > archived.allowance(of: group, limit: $0)
+            archived[group] + untalliedBytes > archived.allowance(of: group, limit: $0)
         } ?? false
     }
 
@@ -135,8 +125,8 @@ struct Sweep: Sendable {
         end = position
         guard tx.events.holds(position) else { return hasRemovals = true }
         let (bytes, stamp) = (tx.events.byteCount(at: position), tx.events.stamp(at: position))
-        sizes[rule].all += bytes
-        let isOversized = sizes[rule].all > policy.maxBytes ?? .max
+        sizes[rule] += bytes
+        let isOversized = sizes[rule] > policy.maxBytes ?? .max
         let expiryMs = policy.maxAgeMs.map { tx.wallMs(of: stamp) + $0 + 1 }
         let isExpired = expiryMs ?? .max <= nowMs ?? 0
         if let expiryMs, !isExpired {
@@ -145,16 +135,17 @@ struct Sweep: Sendable {
         let (share, isPastLimit) = (bytes + Self.overheadBytes, isOversized || isExpired)
         let fitsReserve =
             event.place.isKept && isReserved[rule]
-            && totals.reserved.bytes[rule, default: 0] + share <= last.reserved.allowance(of: rule, limit: reserveLimit)
+            && totals.reserved[rule] + share <= last.reserved.allowance(of: rule, limit: reserveLimit)
         // A known answer is checked again before the event is removed, because a consumer may have appeared since.
         let isAtRisk = isPastLimit || event.place.isKept && !fitsReserve
         if isAtRisk || event.demand != .unknown || policy.maxBytes != nil || policy.untilAcknowledged {
             update(&event, isAtRisk: isAtRisk, &consumers, tx)
         }
+        reassign(&event, isPastLimit: isPastLimit, &consumers, tx)
         let place: EventPlace
         if case .pending(let consumer) = event.demand {
             let backlog = Backlog(consumer: consumer, rule: rule)
-            place = visitPending(&event, backlog, isPastLimit: isPastLimit, &consumers, tx)
+            place = visitPending(&event, backlog, isPastLimit: isPastLimit, fitsReserve: fitsReserve, &consumers, tx)
         } else {
             place = event.place.whenIdle(
                 policy, isPastLimit: isPastLimit, isFinished: event.demand == .finished, fitsReserve: fitsReserve)
@@ -184,9 +175,46 @@ struct Sweep: Sendable {
         event.demand = waiting.first.map { .pending($0) } ?? (hasAny ? .finished : .none)
     }
 
+    /// The bytes by which a consumer would exceed its share of the memory if it pinned the event at a position.
+    private func excess(of consumer: Consumer, pinning position: Int, _ tx: borrowing Transaction) -> Int {
+        totals.pinned[consumer] + tx.events.byteCount(at: position) + Self.overheadBytes
+            - last.pinned.allowance(of: consumer, limit: pinnedLimit)
+    }
+
+    /// An event is charged to only one of its consumers. Before that one gives it up, this charges it to another that
+    /// may refuse publishers, or to one of another owner that has space. So one owner's backlog costs no other an event.
+    private func reassign(
+        _ event: inout Retention.Tracked, isPastLimit: Bool, _ consumers: inout Consumers, _ tx: borrowing Transaction
+    ) {
+        let (position, mayRefuse) = (event.position, policies[event.rule].whenFull == .refuse)
+        guard case .pending(let current) = event.demand,
+            isPastLimit || event.place.isKept && excess(of: current, pinning: position, tx) > 0,
+            !mayRefuse || consumers.refusal(of: position, for: current, tx) == nil
+        else { return }
+        let heir = consumers.find(position, tx).waiting.first {
+            mayRefuse && consumers.refusal(of: position, for: $0, tx) != nil
+                || $0.owner != current.owner && excess(of: $0, pinning: position, tx) <= 0
+        }
+        if let heir { event.demand = .pending(heir) }
+    }
+
+    /// Whether a pending event exceeds its owner's share of the policy's `max_bytes`.
+    private mutating func isOversized(_ backlog: Backlog, at position: Int, _ tx: borrowing Transaction) -> Bool {
+        let (rule, owner, bytes) = (backlog.rule, backlog.consumer.owner, tx.events.byteCount(at: position))
+        guard let limit = policies[rule].maxBytes else { return false }
+        // The archive's figure includes the events that are also in memory, and lags behind them.
+        if position >= tx.retention.archivedThrough ?? .max {
+            unarchived[rule, default: FairShares()].add(bytes, to: owner)
+        }
+        let inMemory = (totals.pending[rule]?[owner] ?? 0) + bytes
+        let withArchive = (unarchived[rule]?[owner] ?? 0) + archivedBytes[backlog, default: 0]
+        return max(inMemory, withArchive) > last.pending[rule]?.allowance(of: owner, limit: limit) ?? limit
+    }
+
     /// Applies the limits to a pending event, counts it, and returns its next place.
     private mutating func visitPending(
-        _ event: inout Retention.Tracked, _ backlog: Backlog, isPastLimit: Bool, _ consumers: inout Consumers,
+        _ event: inout Retention.Tracked, _ backlog: Backlog, isPastLimit: Bool, fitsReserve: Bool,
+        _ consumers: inout Consumers,
         _ tx: borrowing Transaction
     ) -> EventPlace {
         let (position, isKept) = (event.position, event.place.isKept)
@@ -198,15 +226,8 @@ struct Sweep: Sendable {
         let tolerance =
             maySpill && !stuck.contains(consumer) && !isArchiveFull(for: consumer)
             ? pinnedLimit + Self.toleranceBytes : 0
-        let isOverShare =
-            isKept
-            && totals.pinned.bytes[consumer, default: 0] + share > last.pinned.allowance(
-                of: consumer, limit: pinnedLimit) + tolerance
-        // The archive's figure includes the events that are also in memory, and lags behind them.
-        if position >= tx.retention.archivedThrough ?? .max { sizes[backlog.rule].unarchived += bytes }
-        let pendingBytes = max(
-            sizes[backlog.rule].pending + bytes, sizes[backlog.rule].unarchived + archivedBytes[backlog, default: 0])
-        var limits = PendingLimits(isPastLimit: isPastLimit, isBacklogOversized: pendingBytes > policy.maxBytes ?? .max)
+        let isOverShare = isKept && excess(of: consumer, pinning: position, tx) > tolerance
+        var limits = PendingLimits(isPastLimit: isPastLimit, isBacklogOversized: isOversized(backlog, at: position, tx))
         event.overShareSince = isOverShare ? event.overShareSince ?? tx.now : nil
         if let since = event.overShareSince {
             // Only drops take turns.
@@ -215,8 +236,7 @@ struct Sweep: Sendable {
         }
         var refusal: (overflow: Overflow, filter: Filter)?
         let verdict = limits.verdict(policy.whenFull) {
-            let overflow = tx.retention.withAddress(at: position) { Overflow(consumer, kind: $0, address: $1.array) }
-            if let overflow, let filter = consumers.filterToRefuse(overflow, tx) { refusal = (overflow, filter) }
+            refusal = consumers.refusal(of: position, for: consumer, tx)
             return refusal != nil
         }
         switch verdict {
@@ -225,7 +245,12 @@ struct Sweep: Sendable {
         case .refusePublishers:
             filters[backlog] = refusal?.filter
             if isOverShare { pinning[backlog] = refusal?.overflow }
-        case .drop, .dropHere:
+        case .unpin where consumer.kind != .mailbox:
+            if fitsReserve { return .reserved }
+            losses.add(position, of: consumers.find(position, tx).waiting, tx)
+            return .archived
+        // A broadcast is deleted, because all nodes must agree on the contents of a mailbox.
+        case .drop, .dropHere, .unpin:
             if verdict == .dropHere { ownDrops.insert(position) }
             if verdict == .dropHere || Self.reportsDeletion(of: tx.events.stamp(at: position), tx) {
                 for other in consumers.find(position, tx).waiting { dropped[other, default: 0] += 1 }
@@ -235,7 +260,7 @@ struct Sweep: Sendable {
         }
         totals.hasPending = true
         if consumers.isPresumed(consumer, for: position, tx) { hasPresumed = true }
-        sizes[backlog.rule].pending += bytes
+        if policy.maxBytes != nil { totals.pending[backlog.rule, default: FairShares()].add(bytes, to: consumer.owner) }
         if isKept { totals.pinned.add(share, to: consumer) }
         return isKept ? .pinned : .log
     }
@@ -248,7 +273,7 @@ struct Sweep: Sendable {
     }
 
     /// All nodes delete an event at about the same time. The one that accepted it reports that, or a fixed substitute.
-    private static func reportsDeletion(of stamp: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
+    static func reportsDeletion(of stamp: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
         let writer = tx.cluster.node(of: stamp.replica)
         return writer == tx.cluster.me
             || !tx.cluster.isPresent(writer) && tx.cluster.presentNodes.min() == tx.cluster.me
@@ -294,9 +319,7 @@ struct Sweep: Sendable {
                 ? "this node's memory for pending events (--log-bytes)"
                     + (isArchiveFull(for: consumer) ? " and their share of its disk (half of --history-bytes)" : "")
                 : "max_bytes of the retention policy \(tx.retention.rules.all[backlog.rule].topic.shown)"
-            return FullBacklog(
-                filter, rule: isPinning ? nil : backlog.rule,
-                consumer.refusal(exceeding: limit))
+            return consumer.backlog(filter, rule: isPinning ? nil : backlog.rule, exceeding: limit)
         }
     }
 }

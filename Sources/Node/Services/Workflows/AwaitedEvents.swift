@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import JSON
@@ -54,6 +55,7 @@ struct AwaitedEvents: Sendable {
     private static let eventsPerWait = 16
 
     private struct Waiter: Sendable {
+        let author: Author
         let createdMs: UInt64
         let waitCount: Int
         /// The waits by their exact correlation id, or under nil.
@@ -92,7 +94,8 @@ struct AwaitedEvents: Sendable {
             if case .exactly(let name) = $0.correlation { name } else { Name?.none }
         }
         waiters[id] = Waiter(
-            createdMs: execution.created.milliseconds, waitCount: execution.waitCount, waits: waits,
+            author: execution.terms.author, createdMs: execution.created.milliseconds, waitCount: execution.waitCount,
+            waits: waits,
             oldest: old?.oldest.filter { all.contains($0.key) } ?? [:])
         for key in waits.keys { byCorrelation[key, default: []].insert(id) }
         for wait in all { topics[wait.topic, default: 0] += 1 }
@@ -102,29 +105,41 @@ struct AwaitedEvents: Sendable {
         !topics.isEmpty && Name(canonical: topic).map { name in topics.keys.contains { $0.matches(name) } } == true
     }
 
-    fileprivate mutating func execution(
+    fileprivate mutating func executions(
         awaiting topic: Name, correlation: Name?, at position: Int, _ tx: borrowing Transaction
-    ) -> Name? {
+    ) -> [(id: Name, owner: Owner)] {
         let timeMs = tx.events.stamp(at: position).milliseconds
+        var (found, authors) = ([(id: Name, owner: Owner)](), Set<Author>())
         for key in correlation == nil ? [nil] : [correlation, nil] {
             for id in byCorrelation[key]?.sorted() ?? [] {
-                guard let createdMs = waiters[id]?.createdMs else { continue }
+                guard let author = waiters[id]?.author, !authors.contains(author),
+                    let createdMs = waiters[id]?.createdMs
+                else { continue }
                 for wait in waiters[id]?.waits[key] ?? [] where wait.topic.matches(topic) {
                     let counts =
                         wait.correlation.map { correlation.map($0.matches) ?? false }
                         ?? (timeMs + EventFinder.earlyMs > createdMs)
-                    guard counts else { continue }
-                    guard wait.isDefinite else { return id }
-                    let known = waiters[id]?.oldest[wait]?.filter { $0 != position && tx.events.holds($0) } ?? []
-                    let oldest = Array(
-                        (known + [position]).sorted().prefix(Self.eventsPerWait + (waiters[id]?.waitCount ?? 0)))
-                    waiters[id]?.oldest[wait] = oldest
-                    if oldest.contains(position) { return id }
+                    guard counts, !wait.isDefinite || isAmongOldest(position, for: wait, of: id, tx) else { continue }
+                    found.append((id, author.owner))
+                    authors.insert(author)
+                    break
                 }
             }
         }
-        return nil
+        return found
     }
+
+    /// Records a match of a definite wait, and returns whether its event is one of those to pin.
+    private mutating func isAmongOldest(
+        _ position: Int, for wait: AwaitedEvent, of id: Name, _ tx: borrowing Transaction
+    ) -> Bool {
+        let known = waiters[id]?.oldest[wait]?.filter { $0 != position && tx.events.holds($0) } ?? []
+        let oldest = Array((known + [position]).sorted().prefix(Self.eventsPerWait + (waiters[id]?.waitCount ?? 0)))
+        waiters[id]?.oldest[wait] = oldest
+        return oldest.contains(position)
+    }
+
+    fileprivate func author(of id: Name) -> Author? { waiters[id]?.author }
 }
 
 extension Workflows {
@@ -138,14 +153,23 @@ extension Workflows {
         return awaited.includes(topic: topic)
     }
 
-    /// An execution that needs a bus event to end a wait, now or in a later step.
-    package mutating func execution(
+    /// For each author, one execution that needs a bus event to end a wait, now or in a later step.
+    package mutating func executions(
         awaiting event: EventView, _ json: RawSpan, at position: Int, _ tx: borrowing Transaction
-    ) -> Name? {
+    ) -> [(id: Name, owner: Owner)] {
         guard mayAwait(topic: json.extracting(event.address), tx),
             let topic = Name(canonical: json.extracting(event.address))
-        else { return nil }
+        else { return [] }
         let correlation = Name(canonical: json.extracting(event.correlation))
-        return awaited.execution(awaiting: topic, correlation: correlation, at: position, tx)
+        return awaited.executions(awaiting: topic, correlation: correlation, at: position, tx)
+    }
+
+    /// Whether the backlog of an execution may hold up the publishers of a filter's events, by the current grants of
+    /// the caller who started it.
+    package mutating func mayRefuse(_ filter: Filter, for id: Name, _ tx: borrowing Transaction) -> Bool {
+        guard let author = awaited.author(of: id) ?? (try? execution(id, for: .node, tx))?.terms.author,
+            let caller = try? authors.caller(author, tx)
+        else { return false }
+        return tx.retention.mayRefuse(filter, for: caller)
     }
 }

@@ -8,7 +8,7 @@ extension Archive {
 
     /// Whether a hold exempts an event from a policy's limits, and from the size limit.
     func isHeld(_ event: ArchivedEvent, by hold: BacklogHold, _ whenFull: RetentionPolicy.WhenFull) -> Bool {
-        guard hold.isUnfinished(event) else { return false }
+        guard hold.isUnfinished(event), hold.whenFull == .refuse || hold.isSpilled(event.name) else { return false }
         // Unless it is spilled, a pending event is also in memory, so its log is active. A backlog whose publishers cannot be refused
         // must not grow on the disk.
         return hold.isSpilled(event.name)
@@ -29,6 +29,9 @@ extension Archive {
         guard holds != talliedHolds else { return }
         for name in Set(holds.keys).union(talliedHolds.keys) where holds[name] != talliedHolds[name] {
             let (old, new) = (talliedHolds[name], holds[name])
+            if let old, let new, old.whenFull != new.whenFull {
+                for at in segments.indices { segments[at].tallies = nil }
+            }
             let isWider =
                 new.map { $0.filter != old?.filter || old?.settled.subtracting($0.settled).isEmpty != true } ?? false
             for at in segments.indices where isWider || segments[at].held[name] != nil {
