@@ -71,6 +71,14 @@ extension DocumentMap {
         existing(document).flatMap { Owner(usage.accounts[Int(documents[$0].owner)]) }
     }
 
+    /// The owner of a field's last write; nil if that had none, or if the field does not exist.
+    package func owner(of field: String, in document: String) -> Owner? {
+        guard let slot = existing(document) else { return nil }
+        let key = Array(field.utf8)
+        let at = find(key.span.bytes, XXH64.hash(key.span.bytes, seed: documents[slot].hash), in: slot)
+        return at == noSlot || registers[at].isRemoved ? nil : Owner(usage.accounts[Int(registers[at].owner)])
+    }
+
     /// Counts the fields of a document whose names have a prefix, and those among them that `owner` wrote last. The
     /// time is linear in the number of all its fields.
     package func fieldCounts(of document: String, prefix: String = "", by owner: Owner?) -> (held: Int, total: Int) {
