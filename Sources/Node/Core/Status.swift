@@ -20,14 +20,19 @@ package struct ServerStatus: Sendable {
     /// The data that a tenant's core still lacks, or a disk fault that it has found. The node's own core notices such a
     /// fault only when it writes.
     let tenantProblem: HealthProblem?
+    /// The levels of the server's own limits.
+    let levels: [Level]
+    /// The warnings of the node and of all its tenants.
+    let warnings: [HealthWarning]
     let writeMetrics: @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
 
     package init(
-        connections: Int, longestTurnMicroseconds: UInt64, tenantProblem: HealthProblem?,
+        connections: Int, longestTurnMicroseconds: UInt64, tenantProblem: HealthProblem?, levels: [Level], warnings: [HealthWarning],
         writeMetrics: @escaping @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
     ) {
         (self.connections, self.longestTurnMicroseconds) = (connections, longestTurnMicroseconds)
         (self.tenantProblem, self.writeMetrics) = (tenantProblem, writeMetrics)
+        (self.levels, self.warnings) = (levels, warnings)
     }
 }
 
@@ -64,14 +69,19 @@ extension NodeCore {
 
     // MARK: - Health and metrics
 
+    package var readings: Readings { engine.readings(levels: services.levels(engine)) }
+
     private struct Health: JSONView {
-        let engine: EngineHealth, groups: Int, server: ServerStatus?
+        let engine: EngineHealth, groups: Int, server: ServerStatus?, warnings: [HealthWarning]
 
         static let schemaName: String? = "Health"
         static let fields: [JSONField<Self>] = [
             .inline(computed: \.engine), .computed("groups", \.groups, .count),
             .computed("connections", { $0.server?.connections ?? 0 }, .count),
             .computed("loop_lag_ms", { Double($0.server?.longestTurnMicroseconds ?? 0) / 1_000 }, .number),
+            .computed(
+                "warnings", \.warnings, JSONType<[HealthWarning]>.record,
+                "Conditions that need an operator, but do not change `status`. Details need `read cluster status`."),
         ]
     }
 
@@ -82,7 +92,8 @@ extension NodeCore {
         } _: { (core, _: NoInput, request, reaction) -> Response<Health> in
             let server = request.attachment as? ServerStatus
             let engine = EngineHealth(core.engine, now: reaction.now, problem: server?.tenantProblem)
-            let health = Health(engine: engine, groups: core.service(Queues.self).count, server: server)
+            let warnings = server?.warnings.visible(to: core.engine.currentRequest.caller, in: core.engine.settings.tenant)
+            let health = Health(engine: engine, groups: core.service(Queues.self).count, server: server, warnings: warnings ?? [])
             return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
         }
     }
@@ -101,7 +112,14 @@ extension NodeCore {
             var out = MetricsWriter()
             core.engine.measure(now: reaction.now, into: &out)
             core.services.measure(into: &out, &core.engine, &reaction)
-            (request.attachment as? ServerStatus)?.writeMetrics(core.engine.cluster, &out)
+            let server = request.attachment as? ServerStatus
+            let levels = core.readings.levels + (server?.levels ?? [])
+            out.family("limit_used", .gauge, "The used amount of a limit.")
+            for level in levels { out.sample(["limit": level.name], level.used) }
+            out.family("limit_size", .gauge, "The size of a limit.")
+            for level in levels { out.sample(["limit": level.name], level.limit) }
+            server?.warnings.writeMetrics(in: core.engine.settings.tenant, into: &out)
+            server?.writeMetrics(core.engine.cluster, &out)
             return .ok(Exposition(bytes: out.bytes))
         }
     }

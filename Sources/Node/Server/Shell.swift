@@ -88,6 +88,7 @@ final class Shell {
     var datagrams: DatagramSocket!
     private let keys: KeyStore
     let certificates: Certificates
+    var warnings = WarningChecks()
     private var turns = Histogram(.seconds)
     private var orders: StandardInputCommands?
     var knownSeeds = SeedResolver.Found()
@@ -167,7 +168,8 @@ final class Shell {
         settings.documentsBytes = options.documentsBytes
         settings.countLimits = Dictionary(options.limits.map { ($0.name, $0.count) }) { $1 }
         if let store {
-            settings.archiveBytes = options.historyBytes ?? (ArchiveDirectory.capacity(at: store.path) ?? .max) / 2
+            warnings.diskCapacity = ArchiveDirectory.capacity(at: store.path)
+            settings.archiveBytes = options.historyBytes ?? (warnings.diskCapacity ?? .max) / 2
         }
         settings.limits.forgetAfterMs = options.forgetAfterMs
         settings.clusterSize = options.clusterSize
@@ -199,6 +201,7 @@ final class Shell {
             for tenant in tenants.instances.values where tenant.wake <= now { feed(.tick, to: tenant) }
             announceMembers()
             if certificates.isDue(now: now) { renewCertificate() }
+            if now >= warnings.due { checkWarnings() }
             setDeadline()
         }
         try loop.onSignals([SIGTERM, SIGINT, SIGHUP]) { [unowned self] number in
@@ -542,11 +545,12 @@ final class Shell {
         let type = request.endpoint?.operation.attachment
         if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) }
         if type == NewToken.self { return try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
+        if loop.now >= warnings.allowed { checkWarnings() }
         let metrics = ServerMetrics(
             clients: clients.metrics, links: links.counters, traffic: links.traffic, datagrams: datagrams.counters,
             turns: turns, longestTurnMicroseconds: loop.longestTurn(), processorMicroseconds: ProcessorClock.now(),
             disk: instance.store?.health, traces: traces?.counts ?? TraceExporter.Counts(),
-            certificateExpiryMs: certificates.expiryMs)
+            certificateExpiryMs: certificates.expiryMs, levels: clients.levels, warnings: warnings.monitor.warnings)
         return metrics.status(tenantProblem: tenantProblem)
     }
 
@@ -611,7 +615,7 @@ final class Shell {
 
     func setDeadline() {
         let wakes = tenants.instances.values.reduce(own.wake) { min($0, $1.wake) }
-        loop.deadline = min(wakes, leavingUntil ?? .max, certificates.deadline)
+        loop.deadline = min(wakes, leavingUntil ?? .max, certificates.deadline, warnings.due)
     }
 
     func perform(_ list: [Effect], _ bytes: RawSpan) {

@@ -182,6 +182,9 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// one.
     private var taken: Int { counts.open + (proxy?.descriptors ?? 0) + (lineProxy?.descriptors ?? 0) }
 
+    /// The file descriptors that connections use, and their limit.
+    package var connectionUse: (used: Int, limit: Int) { (taken, settings.connections) }
+
     /// Starts serving a connected stream socket. Returns nil and closes the socket if the server is full or draining.
     @discardableResult
     package func adopt(

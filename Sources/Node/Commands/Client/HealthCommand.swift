@@ -12,6 +12,7 @@ struct HealthCommand: AsyncCommand {
         detail: """
             The exit code is 0 if the node is ready for clients. It is 1 if the node is unreachable or not ready, for
             example because it is still catching up with its peers. With several nodes, all are checked and all must be ready.
+            Warnings, such as a limit that is near, are printed too. They do not change the exit code.
             """,
         examples: [("health", "readiness probe"), ("health --alive", "liveness probe")])
     static var flags: [Flag<Self>] {
@@ -41,6 +42,10 @@ struct HealthCommand: AsyncCommand {
         let status = isReady ? "ready" : health["status"]?.plain ?? "not ready"
         let peers = health["peers_alive"]?.plain ?? "?"
         printOutput(options.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers) peers\n")
+        for warning in health["warnings"]?.elements ?? [] where !options.json {
+            let tenant = (warning["tenant"]?.plain).map { "tenant \($0): " } ?? ""
+            printOutput("  warning: \(printable(tenant + (warning["message"]?.plain ?? "")))\n")
+        }
         return isReady || checksLivenessOnly
     }
 }

@@ -122,6 +122,11 @@ struct Journal: Sendable {
     var takesMore: Bool { hasCapacity && !isBehind }
     /// Whether too many bytes wait for the disk.
     var isBehind: Bool { unsyncedBytes >= limits.unsyncedBytes }
+    var level: Level {
+        Level(
+            name: "unsynced_bytes", used: unsyncedBytes, limit: limits.unsyncedBytes,
+            remedy: "write less, or move --data to a faster disk")
+    }
 
     /// Appends one record, whose body is written by `body`.
     mutating func note(_ kind: Record.Kind, _ body: (inout [UInt8]) -> Void) {

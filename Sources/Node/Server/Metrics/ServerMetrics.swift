@@ -23,12 +23,14 @@ struct ServerMetrics: Sendable {
     var traces = TraceExporter.Counts()
     /// When the TLS certificate expires, in milliseconds since the Unix epoch; nil if no listener uses TLS.
     var certificateExpiryMs: UInt64?
+    var levels: [Level] = []
+    var warnings: [HealthWarning] = []
 
     /// The status that the server attaches to requests for `/health` and `/metrics`.
     func status(tenantProblem: HealthProblem? = nil) -> ServerStatus {
         ServerStatus(
             connections: clients.counters.open, longestTurnMicroseconds: longestTurnMicroseconds,
-            tenantProblem: tenantProblem, writeMetrics: { write($0, into: &$1) })
+            tenantProblem: tenantProblem, levels: levels, warnings: warnings, writeMetrics: { write($0, into: &$1) })
     }
 
     private func write(_ cluster: borrowing Cluster, into out: inout MetricsWriter) {
@@ -61,6 +63,7 @@ struct ServerMetrics: Sendable {
         out.counter(
             "cpu_seconds_total", "CPU time used by the process.",
             microseconds: processorMicroseconds)
+        ProcessUsage.writeMetrics(into: &out)
         out.histogram("loop_turn_seconds", "Duration of event loop iterations, excluding idle time.", turns)
         out.gauge(
             "loop_longest_turn_seconds", "The longest event loop iteration of the last ten seconds.",

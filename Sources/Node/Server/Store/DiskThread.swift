@@ -18,6 +18,7 @@ final class DiskThread: Sendable {
         /// No more jobs will come: the thread ends after the last one.
         var isClosing = false
         var hasEnded = false
+        var wantsFreeSpace = false
     }
 
     private let state = Mutex(State())
@@ -57,7 +58,16 @@ final class DiskThread: Sendable {
             }
             if result != nil { wake() }
         }
+        if state.withLock({ exchange(&$0.wantsFreeSpace, with: false) }) {
+            writer.measureFreeSpace()
+            state.withLock { $0.health = writer.health }
+        }
         return !isClosing
+    }
+
+    /// Lets the thread update the free space in `health`, which other programs change while this node is idle.
+    func measureFreeSpace() {
+        if !state.withLock({ exchange(&$0.wantsFreeSpace, with: true) }) { signal.signal() }
     }
 
     /// Adds a job, and returns at once.

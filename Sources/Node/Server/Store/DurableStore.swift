@@ -81,6 +81,8 @@ final class DurableStore {
     /// The disk's statistics, for `/health` and `/metrics`.
     var health: DiskHealth? { thread?.health() }
 
+    func measureFreeSpace() { thread?.measureFreeSpace() }
+
     /// Ends the thread, after at most one second for its remaining jobs.
     func close() {
         thread?.close()

@@ -4,7 +4,7 @@ import { api } from "./api.js";
 import { meter } from "./charts.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, duration, elapsed, line, plural } from "./format.js";
-import { agree, opinion, sidesOf, useConflicts, usePartitions, useTopology } from "./health.js";
+import { agree, opinion, sidesOf, useConflicts, useNodeHealth, usePartitions, useTopology, warningText } from "./health.js";
 import { use } from "./store.js";
 import { badge, card, code, empty, facts, heading, json, link, muted, separated, show, staleNote, table, tone } from "./ui.js";
 
@@ -114,10 +114,11 @@ function nodeView(name) {
   const detail = (topology) => {
     const node = topology.nodes.find((one) => one.name === name);
     if (!node) return empty("No current member has this name.");
-    const health = node.url || name === topology.name ? use(api`/health`, { at: name === topology.name ? undefined : node.url, everyMs: 3_000 }) : null;
+    const health = useNodeHealth(node, topology);
     if (!health) return empty("This node has not announced an address for clients.");
     return show(health, (data) => [
       facts({ Status: data.status, Version: data.version, Uptime: duration(data.uptime_ms), Connections: count(data.connections), Events: count(data.events), Logs: bytes(data.log_bytes) }),
+      data.warnings.map((warning) => h("p.note", {}, warningText(warning))),
       json(data, "Health report"),
     ]);
   };

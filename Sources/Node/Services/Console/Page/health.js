@@ -4,7 +4,7 @@
 
 import { api, learnNodes, request } from "./api.js";
 import { clock, plural } from "./format.js";
-import { useList, useResource } from "./store.js";
+import { use, useList, useResource } from "./store.js";
 
 const VIEWS = api`/api/cluster/views`;
 /** How long the health line mentions a healed partition. */
@@ -83,6 +83,26 @@ export function clusterProblems({ nodes }) {
     parts.length > 1 ? `Partitioned: ${parts.join(" | ")}. Each side keeps working.` : isDoubtful && "Some nodes do not see each other.",
     silent.length && `${silent.map(({ name }) => name).join(", ")} ${silent.length > 1 ? "do" : "does"} not respond.`,
   ].filter(Boolean);
+}
+
+/** The health report of a node; null if this page cannot reach it. */
+export function useNodeHealth({ name, url }, topology) {
+  const isOwn = name === topology.name;
+  return isOwn || url ? use(api`/health`, { at: isOwn ? undefined : url, everyMs: 3_000 }) : null;
+}
+
+export const warningText = ({ tenant, message }) => (tenant ? `Tenant ${tenant}: ${message}` : message);
+
+/** The warnings of the first responding nodes. One that several nodes have appears once, with their names. */
+export function useWarnings(topology) {
+  const found = new Map();
+  for (const node of topology.nodes.filter(({ sees, name }, at) => sees && (at < 8 || name === topology.name))) {
+    for (const warning of useNodeHealth(node, topology)?.data?.warnings ?? []) {
+      const key = [warning.code, warning.limit, warning.tenant].join(" ");
+      found.set(key, { ...warning, nodes: [...(found.get(key)?.nodes ?? []), node.name] });
+    }
+  }
+  return [...found.values()];
 }
 
 /** The `text` and the `tone` of the health line. */

@@ -10,7 +10,7 @@ import { executionTable } from "./execution.js";
 import { noExecutions } from "./executions.js";
 import { clock, compact, count, day, dollars, line, plural, shortId } from "./format.js";
 import { backlog, groupProblem, useGroups } from "./groups.js";
-import { clusterProblems, useTopology } from "./health.js";
+import { clusterProblems, useTopology, useWarnings, warningText } from "./health.js";
 import { href } from "./routes.js";
 import { strongestSignals } from "./signals.js";
 import { use, useList } from "./store.js";
@@ -44,6 +44,9 @@ function attention(failedToday) {
   const recent = executions.filter(({ completed_at }) => Date.now() - Date.parse(completed_at) < DAY_MS);
   const entries = [
     topology && clusterProblems(topology).map((text) => entry("cluster", "bad", href(["cluster"]), text)),
+    topology && useWarnings(topology).map((warning) =>
+      entry(warning.code.replace("_", " "), "warn", href(["cluster", warning.nodes[0]]),
+        line([warning.tenant, warning.limit, `at ${warning.nodes.join(", ")}`].filter(Boolean).join(" "), 120), warningText(warning))),
     some(recent, (run) =>
       entry("failed", "bad", href(["executions", run.id]), `${line(run.workflow, 60)} ${shortId(run.id)}`, line(run.error?.message ?? ""), run.completed_at),
     recent.length && (failedToday ?? 0), ["executions"], { status: "failed" }),

@@ -1,0 +1,38 @@
+import CRDT
+import Gossip
+
+extension Engine {
+    /// The measurements for warnings, given the levels of the ledger and the services.
+    package func readings(levels: [Level]) -> Readings {
+        var readings = Readings()
+        (readings.tenant, readings.levels) = (settings.tenant, levels)
+        (readings.nearShare, readings.atShare) = (ledger.nearShare, ledger.atShare)
+        if let level = journal?.level { readings.levels.append(level) }
+        if !isLeaving { readings.membership = [voterWarning, majorityWarning].compactMap { $0 } }
+        return readings
+    }
+
+    private var voterWarning: HealthWarning? {
+        let (roster, me) = (cluster.roster, replica)
+        guard !admission.isComplete || !roster.voters.contains(where: { $0.replica == me }) else { return nil }
+        let advice =
+            if isIn(.removed) {
+                "it was removed; start it with an empty --data directory"
+            } else if !admission.isComplete {
+                "it lacks some of the cluster's data; `hypha members` shows the progress"
+            } else if roster.electorate.contains(where: { $0.replica == me }) {
+                "no majority has admitted it yet; start the absent members, or remove them with `hypha members remove`"
+            } else {
+                "it has no disk, and other members have one; start it with --data if it should count toward majorities"
+            }
+        return HealthWarning(.notVoter, tenant: settings.tenant, "this node is not a voter, because \(advice)")
+    }
+
+    private var majorityWarning: HealthWarning? {
+        guard admission.hasState, case let votes = majority, !votes.isHere else { return nil }
+        let message =
+            "this node reaches only \(votes.reachable) of the \(votes.needed) nodes that a majority needs, so strict "
+            + "requests and ack=majority fail; start the absent members or repair the network (`hypha members` lists them)"
+        return HealthWarning(.noMajority, tenant: settings.tenant, votes.isLost ? Majority.lostAdvice : message)
+    }
+}
