@@ -12,6 +12,15 @@ tests:
       - {series: 'hypha_peers_alive{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_peers_linked{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_joined{job="hypha", instance="a"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="near_limit"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="at_limit"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="near_share"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="at_share"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="disk_low"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="not_voter"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="no_majority"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="certificate_expiring"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="without-a-disk", code="not_voter"}', values: '1x30'}
       - {series: 'hypha_copying{job="hypha", instance="a"}', values: '0x5 1x10 0x15'}
       - {series: 'hypha_steps_waiting_since_seconds{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_journal_has_room{job="hypha", instance="a"}', values: '1x30'}
@@ -39,6 +48,14 @@ tests:
       - {series: 'hypha_peers_alive{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_peers_linked{job="hypha", instance="a"}', values: '1x30'}
       - {series: 'hypha_joined{job="hypha", instance="a"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="near_limit"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="at_limit"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="near_share"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="at_share"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="disk_low"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="not_voter"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="no_majority"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="certificate_expiring"}', values: '1x30'}
       - {series: 'hypha_copying{job="hypha", instance="a"}', values: '1x30'}
       - {series: 'hypha_journal_has_room{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_disk_busy_seconds{job="hypha", instance="a"}', values: '6x30'}
@@ -71,6 +88,14 @@ tests:
           - {labels: '{alertname="HyphaNotLinked"}', value: 1}
           - {labels: '{alertname="HyphaNotJoined"}', value: 1}
           - {labels: '{alertname="HyphaStillCopying"}', value: 1}
+          - {labels: '{alertname="HyphaNearLimit"}', value: 1}
+          - {labels: '{alertname="HyphaAtLimit"}', value: 1}
+          - {labels: '{alertname="HyphaCallerNearShare"}', value: 1}
+          - {labels: '{alertname="HyphaCallerAtShare"}', value: 1}
+          - {labels: '{alertname="HyphaDiskLow"}', value: 1}
+          - {labels: '{alertname="HyphaNotVoter"}', value: 1}
+          - {labels: '{alertname="HyphaNoMajority"}', value: 1}
+          - {labels: '{alertname="HyphaCertificateExpiring"}', value: 1}
           - {labels: '{alertname="HyphaDiskFull"}', value: 1}
           - {labels: '{alertname="HyphaDiskHangs"}', value: 1}
           - {labels: '{alertname="HyphaPeerBehind"}', value: 1}

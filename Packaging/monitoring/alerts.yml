@@ -38,6 +38,60 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is still copying the cluster's history, and does not vote"
           description: "Stop no other node. If the progress in `hypha members` does not rise, start or remove the absent member."
+      - alert: HyphaNearLimit
+        expr: hypha_warnings{code="near_limit"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} is near a limit"
+          description: "As the operator, run `hypha health` for the limit and its remedy, and `hypha usage` for the owners."
+      - alert: HyphaAtLimit
+        expr: hypha_warnings{code="at_limit"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} is at a limit, and refuses clients"
+          description: "As the operator, run `hypha health` for the limit and its remedy, and `hypha usage` for the owners."
+      - alert: HyphaCallerNearShare
+        expr: hypha_warnings{code="near_share"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A caller of {{ $labels.instance }} has almost filled its share of a limit"
+          description: "As the operator, run `hypha health` for the limit and its remedy, and `hypha usage` for the owners."
+      - alert: HyphaCallerAtShare
+        expr: hypha_warnings{code="at_share"} > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} refuses a caller that has filled its share of a limit"
+          description: "As the operator, run `hypha health` for the limit and its remedy, and `hypha usage` for the owners."
+      - alert: HyphaDiskLow
+        expr: hypha_warnings{code="disk_low"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is almost full"
+          description: "Free some space, or lower --history-bytes."
+      - alert: HyphaNotVoter
+        expr: hypha_warnings{code="not_voter"} > 0 and on (job, instance) hypha_disk_busy_seconds
+        for: 20m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has a disk, but does not count toward majorities"
+          description: "`hypha health` gives the reason."
+      - alert: HyphaNoMajority
+        expr: hypha_warnings{code="no_majority"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no majority, so strict requests fail there"
+          description: "Start the absent members, or repair the network."
+      - alert: HyphaCertificateExpiring
+        expr: hypha_warnings{code="certificate_expiring"} > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "The TLS certificate of {{ $labels.instance }} expires within two weeks"
+          description: "Replace the files of --tls-cert and --tls-key."
       - alert: HyphaDiskFull
         expr: hypha_journal_has_room == 0
         labels: {severity: page}

@@ -105,10 +105,10 @@ def test_incomplete_handshakes_affect_no_other_client(edge, tmp_path):
     assert edge.metric("hypha_sessions ") == 0 and edge.members()
 
 
-def certificate(directory, name: str) -> tuple[str, str]:
+def certificate(directory, name: str, days: int = 2) -> tuple[str, str]:
     """Creates a self-signed certificate."""
     key, made = directory / f"{name}.key", directory / f"{name}.pem"
-    subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
+    subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", str(days),
                     "-subj", f"/CN={name}", "-addext", "subjectAltName=IP:198.18.0.1", "-keyout", key, "-out", made],
                    check=True, capture_output=True)
     return key, made
@@ -134,6 +134,15 @@ def test_a_renewed_certificate_is_picked_up_and_ends_no_connection(machines, tmp
     end = subprocess.run(["openssl", "x509", "-enddate", "-noout", "-in", new[1]], capture_output=True, text=True).stdout.strip().split("=")[1]
     shown = next(line for line in metrics.splitlines() if line.startswith("hypha_tls_certificate_expiry_seconds"))
     assert int(shown.split()[1]) == pytest.approx(ssl.cert_time_to_seconds(end), abs=2)
+
+
+def test_a_certificate_near_its_end_causes_a_warning_until_it_is_renewed(machines, tmp_path):
+    key, made = certificate(tmp_path, "node")
+    node = machines(0, "--lan", "--http", f"127.0.0.1:5000,198.18.0.1:{PORT}", "--tls-cert", str(made), "--tls-key", str(key))
+    node.wait_for_output("certificate_expiring: the TLS certificate expires")
+    assert "certificate_expiring" in [warning["code"] for warning in node.health()["warnings"]]
+    certificate(tmp_path, "node", days=15)
+    node.wait_for_output("certificate_expiring has ended")
 
 
 def test_an_invalid_certificate_changes_nothing(machines, tmp_path):

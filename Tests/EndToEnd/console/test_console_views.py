@@ -59,6 +59,16 @@ def test_hypha_cluster_becomes_ready_if_its_nodes_require_tokens(page, tmp_path)
         expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
 
 
+def test_the_overview_shows_the_warning_of_another_node(page, make_cluster):
+    cluster = make_cluster(1, durable=True).start()
+    cluster.add().start()
+    cluster.wait_ready()
+    visit(page, f"{cluster.url(0)}/#/")
+    page.get_by_role("link", name="not voter").click()
+    expect(page.get_by_role("heading", name="n2")).to_be_visible()
+    expect(page.locator("p.note", has_text="start it with --data")).to_be_visible()
+
+
 def test_every_view_has_a_loading_an_error_and_an_empty_state(page, make_cluster):
     node = make_cluster(1).start()[0]
     for section in SECTIONS:

@@ -163,3 +163,14 @@ def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
     full.start()
     cluster.wait_ready(30)
     assert poll(cluster.same_events, 30, "and after a start it still has", every=0.5) == stored
+
+
+def test_an_idle_node_warns_while_another_program_fills_its_disk(small_disk, make_cluster_there):
+    node = make_cluster_there(1).start()[0]
+    assert node.get("/health").json()["warnings"] == []
+    space = os.statvfs(small_disk)
+    (small_disk / "other").write_bytes(bytes((space.f_bavail - space.f_blocks // 20) * space.f_frsize))
+    node.wait_for_output("disk_low: ")
+    assert node.alive()
+    (small_disk / "other").unlink()
+    node.wait_for_output("disk_low has ended")
