@@ -27,7 +27,8 @@ package struct ServerStatus: Sendable {
     let writeMetrics: @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
 
     package init(
-        connections: Int, longestTurnMicroseconds: UInt64, tenantProblem: HealthProblem?, levels: [Level], warnings: [HealthWarning],
+        connections: Int, longestTurnMicroseconds: UInt64, tenantProblem: HealthProblem?, levels: [Level],
+        warnings: [HealthWarning],
         writeMetrics: @escaping @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
     ) {
         (self.connections, self.longestTurnMicroseconds) = (connections, longestTurnMicroseconds)
@@ -92,8 +93,10 @@ extension NodeCore {
         } _: { (core, _: NoInput, request, reaction) -> Response<Health> in
             let server = request.attachment as? ServerStatus
             let engine = EngineHealth(core.engine, now: reaction.now, problem: server?.tenantProblem)
-            let warnings = server?.warnings.visible(to: core.engine.currentRequest.caller, in: core.engine.settings.tenant)
-            let health = Health(engine: engine, groups: core.service(Queues.self).count, server: server, warnings: warnings ?? [])
+            let warnings = server?.warnings.visible(
+                to: core.engine.currentRequest.caller, in: core.engine.settings.tenant)
+            let health = Health(
+                engine: engine, groups: core.service(Queues.self).count, server: server, warnings: warnings ?? [])
             return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
         }
     }

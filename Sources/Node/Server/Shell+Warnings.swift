@@ -26,7 +26,9 @@ extension Shell {
         var node = own.core.readings
         node.levels += clients.levels
         node.certificateLeftMs = certificates.expiryMs.map { Int(clamping: $0) - Int(WallClock.milliseconds()) }
-        if let free = own.store?.health?.freeBytes, let capacity = warnings.diskCapacity { node.disk = (free, capacity) }
+        if let free = own.store?.health?.freeBytes, let capacity = warnings.diskCapacity {
+            node.disk = (free, capacity)
+        }
         own.store?.measureFreeSpace()
         let others = tenants.instances.values.sorted { $0.tenant < $1.tenant }.map { $0.core.readings }
         for line in warnings.monitor.update(node: node, tenants: others, now: Instant(microseconds: loop.now)) {

@@ -62,7 +62,8 @@ struct WarningMonitorTests {
     @Test("A disk is low below a tenth of its size, unless 10 GiB are free")
     func disk() {
         var (monitor, readings) = (WarningMonitor(), Readings())
-        for (free, capacity, isLow) in [(4, 40, false), (3, 40, true), (4, 40, true), (5, 40, false), (10, 999, false)] {
+        for (free, capacity, isLow) in [(4, 40, false), (3, 40, true), (4, 40, true), (5, 40, false), (10, 999, false)]
+        {
             readings.disk = (free << 30, capacity << 30)
             _ = monitor.update(node: readings, now: at(0))
             #expect(monitor.warnings.isEmpty != isLow, "\(free) of \(capacity) GiB")

@@ -10,6 +10,16 @@ struct LedgerState: Sendable {
     var neighbourBytes = 0
     /// The number of refusals since the start, by the name of the limit.
     var refusals: [String: Int] = [:]
+    /// Likewise, for `Readings`: the writes of owners near their shares, and the refusals at a share.
+    private(set) var nearShare: [String: Int] = [:], atShare: [String: Int] = [:]
+
+    /// Applies the quota of the limit `name`, and counts an owner that is near its share or at it.
+    mutating func check(_ quota: Quota, _ name: String, for owner: Owner, held: Int, total: Int) -> Quota.Refusal? {
+        let refusal = quota.refusal(to: owner, held: held, total: total)
+        if case .shareUsed = refusal { atShare[name, default: 0] += 1 }
+        if refusal == nil, quota.isNearShare(owner, held: held, total: total) { nearShare[name, default: 0] += 1 }
+        return refusal
+    }
 }
 
 /// The ledger: it charges documents and signals to their owners, and refuses a write that exceeds a `Quota`.
@@ -90,7 +100,8 @@ extension Engine {
             isEnding
             ? Quota(limit + limit / 3, share: .granted(2 * min(limit, granted ?? limit / Self.defaultShare)))
             : Quota(limit, share: granted.map { .granted($0) } ?? .part(of: Self.defaultShare))
-        switch quota.refusal(to: rights.owner, held: bytes(inShareOf: rights.owner), total: used) {
+        let held = bytes(inShareOf: rights.owner)
+        switch ledger.check(quota, Self.memoryName, for: rights.owner, held: held, total: used) {
         case nil: return
         case .limitReached:
             let scope = settings.tenant.map { "of the tenant \($0)" } ?? "at this node"
@@ -114,7 +125,11 @@ extension Engine {
     // MARK: - Counts
 
     mutating func checkCapacity(toCreate document: String, _ kind: DocumentKind, for owner: Owner) throws(NodeError) {
-        guard let limit = declarations.limit(of: kind), !hasCapacity(limit, for: owner) else { return }
+        guard let limit = declarations.limit(of: kind) else { return }
+        let (quota, all) = (Quota(limit.value(settings)), counts(limit, of: owner))
+        guard quota.isNearShare(owner, held: all.held, total: all.total) || !hasCapacity(limit, for: owner) else {
+            return
+        }
         if documents.exists(document), limit.isLive?(document, documents) ?? true { return }
         let (held, total) = liveCounts(limit, of: owner)
         try checkCapacity(limit, for: owner, held: held, total: total)
@@ -128,7 +143,7 @@ extension Engine {
 
     mutating func checkCapacity(_ limit: CountLimit, for owner: Owner, held: Int, total: Int) throws(NodeError) {
         let quota = Quota(limit.value(settings))
-        guard let reason = quota.refusal(to: owner, held: held, total: total) else { return }
+        guard let reason = ledger.check(quota, limit.name, for: owner, held: held, total: total) else { return }
         throw refusal(limit.name, "\(quota.describe(reason, to: owner, unit: limit.unit)); \(limit.remedy(settings))")
     }
 
@@ -158,7 +173,7 @@ extension Engine {
     package var levels: [Level] {
         let counted = declarations.limits.filter { !$0.kinds.isEmpty }.map { limit in
             let all = counts(limit, of: .operator).total
-            let isNear = all >= limit.value(settings) / 4 * 3
+            let isNear = all >= limit.value(settings) / 3 * 2
             return limit.level(used: isNear ? liveCounts(limit, of: .operator).total : all, settings)
         }
         return [Level(name: Self.memoryName, used: memory.used, limit: memory.limit, remedy: Self.memoryRemedy)]

@@ -30,6 +30,9 @@ package struct Quota: Sendable {
     /// The amount that all owners except operators may use together.
     package var unreserved: Int { limit - limit / 16 }
 
+    /// The part of a limit or share from which on a node warns.
+    static func warningThreshold(of amount: Int) -> Int { amount - amount / 4 }
+
     /// The amount from which on an owner is refused, while all owners together hold `total`.
     package func allowance(total: Int) -> Int {
         switch share {
@@ -45,6 +48,10 @@ package struct Quota: Sendable {
         case .part(let parts): min(limit / parts, free - free / 3)
         case .granted(let amount): min(amount, free)
         }
+    }
+
+    func isNearShare(_ owner: Owner, held: Int, total: Int) -> Bool {
+        !owner.isOperator && held > 0 && held >= Self.warningThreshold(of: allowance(total: total))
     }
 
     /// The reason why an owner that holds `held` of `total` may not take `amount` more; nil if it may. Its last item

@@ -89,7 +89,8 @@ package struct WarningMonitor: Sendable {
             let state = code == .atShare ? "was refused at" : "has almost filled"
             found = HealthWarning(
                 code, limit: level.name, tenant: core.tenant,
-                "a caller \(state) its share of the limit \(level.name); find it with `hypha usage`, then \(level.remedy)")
+                "a caller \(state) its share of the limit \(level.name); find it with `hypha usage`, then \(level.remedy)"
+            )
         }
         return found
     }
@@ -104,7 +105,9 @@ package struct WarningMonitor: Sendable {
 
     private static func certificate(_ node: Readings) -> HealthWarning? {
         guard let leftMs = node.certificateLeftMs, leftMs < certificateMs else { return nil }
-        let end = leftMs <= 0 ? "has expired" : leftMs < dayMs ? "expires within a day" : "expires within \(leftMs / dayMs + 1) days"
+        let end =
+            leftMs <= 0
+            ? "has expired" : leftMs < dayMs ? "expires within a day" : "expires within \(leftMs / dayMs + 1) days"
         return HealthWarning(
             .certificateExpiring, "the TLS certificate \(end); replace the files of --tls-cert and --tls-key")
     }

@@ -5,7 +5,9 @@ import Glibc
 /// The memory and the file descriptors of this process, as proc(5) reports them.
 enum ProcessUsage {
     static func writeMetrics(into out: inout MetricsWriter) {
-        if let residentBytes { out.gauge("resident_memory_bytes", "Resident memory (RSS) of the process.", residentBytes) }
+        if let residentBytes {
+            out.gauge("resident_memory_bytes", "Resident memory (RSS) of the process.", residentBytes)
+        }
         if let openDescriptors { out.gauge("open_descriptors", "Open file descriptors.", openDescriptors) }
         out.gauge("open_descriptors_limit", "The limit on open file descriptors.", sysconf(Int32(_SC_OPEN_MAX)))
     }
