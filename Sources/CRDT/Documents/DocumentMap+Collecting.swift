@@ -23,6 +23,22 @@ extension DocumentMap {
     /// Returns whether ``collect(through:atMost:)`` has tombstones to examine up to the hybrid clock time `time`.
     public func isCollectionDue(through time: UInt64) -> Bool { tombstones.first.map { $0.time <= time } ?? false }
 
+    /// Returns up to `limit` documents that do not exist but have fields, all written up to the hybrid clock time `time`.
+    /// Such fields come from writes that were concurrent with a removal. This scans all documents.
+    ///
+    /// They cannot be collected like tombstones, because a new creation would show them at some replicas only.
+    package func orphans(through time: UInt64, atMost limit: Int) -> [(name: String, lastWrite: HybridTimestamp)] {
+        var found: [(name: String, lastWrite: HybridTimestamp)] = []
+        for slot in 0..<UInt32(documents.end) where found.count < limit {
+            let document = documents[slot]
+            guard document.text != noSlot, document.fieldCount > 0, !document.exists else { continue }
+            var (at, last) = (document.first, HybridTimestamp.never)
+            while at != noSlot { (at, last) = (registers[at].following, max(last, registers[at].stamp)) }
+            if last.time <= time { found.append((String(decoding: bytes(of: document.text), as: UTF8.self), last)) }
+        }
+        return found
+    }
+
     private mutating func collectField(_ at: UInt32, _ time: UInt64) -> Bool {
         let register = registers[at]
         registers[at].isQueued = false
@@ -56,10 +72,12 @@ extension DocumentMap {
         return true
     }
 
-    /// Frees a document's record if nothing is left in it: no fields, no creation timestamp and no tombstone.
+    /// Frees a document's record if nothing is left in it: no fields, no tombstone, and no creation that keeps it in
+    /// existence.
     mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
-        guard document.first == noSlot, document.created == .never, document.removed == .never else { return }
+        guard document.first == noSlot, document.created == .never || document.isContainer, document.removed == .never
+        else { return }
         charge(document, sign: -1)
         texts.remove(document.text)
         documents[slot].text = noSlot

@@ -98,7 +98,7 @@ extension DocumentMap {
             } else {
                 let slot = UInt32(join.next - registers.end)
                 let document = documents[slot]
-                guard document.text != noSlot, document.exists, !join.sharedDocuments.contains(slot),
+                guard document.text != noSlot, document.created > .never, !join.sharedDocuments.contains(slot),
                     join.theirs.covers(document.created)
                 else { continue }
                 drop(from: slot) { $0.documents[slot].created = .never }

@@ -16,7 +16,7 @@ extension DocumentMap {
         }
     }
 
-    /// Returns whether the document was created after its last removal.
+    /// Returns whether the document was created after its last removal or, for a container, has a field.
     public func exists(_ document: String) -> Bool { existing(document) != nil }
 
     /// Returns whether a document that does not exist still has fields, which re-creating it would make visible. This
@@ -24,13 +24,7 @@ extension DocumentMap {
     package func hasOrphanedFields(_ document: String) -> Bool {
         let key = Array(document.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
-        guard slot != noSlot, !documents[slot].exists else { return false }
-        var at = documents[slot].first
-        while at != noSlot {
-            if !registers[at].isRemoved { return true }
-            at = registers[at].following
-        }
-        return false
+        return slot != noSlot && !documents[slot].exists && documents[slot].fieldCount > 0
     }
 
     /// Returns a hash of the document's stamps, which changes whenever the document does. Nil if it does not exist.
@@ -79,14 +73,7 @@ extension DocumentMap {
 
     /// Returns the number of fields, or 0 if the document does not exist.
     package func fieldCount(of document: String) -> Int {
-        guard let slot = existing(document) else { return 0 }
-        var count = 0
-        var at = documents[slot].first
-        while at != noSlot {
-            if !registers[at].isRemoved { count += 1 }
-            at = registers[at].following
-        }
-        return count
+        existing(document).map { Int(documents[$0].fieldCount) } ?? 0
     }
 
     /// Returns the last write to a field, even if the document does not exist. Its value is nil if it was a removal.

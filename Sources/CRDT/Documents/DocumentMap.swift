@@ -6,6 +6,8 @@
 /// - A field has the value of the write with the highest stamp. Ties in time are broken by replica id, never by value
 ///   (Shapiro et al., "A comprehensive study of CRDTs", INRIA RR-7506, 2011, specification 8).
 /// - A document exists if it was created after it was last removed. Writing a field does not create it.
+/// - A *container* (see ``init(containers:)``) instead exists exactly while it has a field. No write is needed to end
+///   it, so its end cannot conflict with a concurrent write.
 /// - A removal deletes every write stamped up to it, including those in its own put. A delayed write therefore cannot
 ///   resurrect a document, and a re-created document does not inherit old fields.
 /// - A stamp identifies one put. If a stamp is used twice for a field, the change that is applied first wins. The stamp
@@ -41,13 +43,18 @@ public struct DocumentMap: Mergeable, Sendable {
         var isQueued = false
         /// The number of its kind in the `UsageTable`.
         let kind: UInt8
+        let isContainer: Bool
+        /// The number of its fields, excluding removed ones.
+        var fieldCount: UInt32 = 0
         /// The writer whose memory quota is charged for this record: the one that last created or removed the document.
         /// Zero for none.
         var owner: UInt32 = 0
 
-        var exists: Bool { removed < created }
+        var exists: Bool { isContainer ? fieldCount > 0 : removed < created }
         /// The amount that this document adds to the hash of the whole map, which is a sum over all existing documents.
-        var contribution: UInt64 { exists ? sum &+ DocumentMap.contribution(hash, created) : 0 }
+        ///
+        /// A container's creation only names its owner. It is left out, because replicas forget it at different times.
+        var contribution: UInt64 { exists ? sum &+ DocumentMap.contribution(hash, isContainer ? .never : created) : 0 }
     }
 
     /// An LWW register: the last write to one field of one document.
@@ -98,6 +105,7 @@ public struct DocumentMap: Mergeable, Sendable {
     var texts = ByteArena()
     var tombstones = TombstoneQueue()
     var usage = UsageTable()
+    private var containerPrefixes: [[UInt8]] = []
     /// Converts the hybrid timestamps of fields to wall-clock time when they are read. This is local state, which
     /// merging and comparison ignore.
     package var leads = Leads()
@@ -118,13 +126,19 @@ public struct DocumentMap: Mergeable, Sendable {
     /// Creates an empty map.
     public init() {}
 
+    /// Creates an empty map in which the documents whose names have one of these prefixes are containers. All replicas
+    /// must use the same prefixes.
+    public init(containers prefixes: [String]) { containerPrefixes = prefixes.map { Array($0.utf8) } }
+
     // MARK: - Writing
 
     /// Returns the index of a document's record, creating the record if necessary. `hash` is the XXH64 of `name`.
     mutating func slot(ofDocument name: RawSpan, _ hash: UInt64) -> UInt32 {
         let known = find(name, hash)
         if known != noSlot { return known }
-        let slot = documents.insert(Document(hash: hash, text: 0, kind: usage.kind(ofDocument: name)))
+        let isContainer = name.withUnsafeBytes { name in containerPrefixes.contains { name.starts(with: $0) } }
+        let slot = documents.insert(
+            Document(hash: hash, text: 0, kind: usage.kind(ofDocument: name), isContainer: isContainer))
         let place = texts.insert(owner: slot | Self.documentOwner, name: name, value: nil)
         documents[slot].text = place
         charge(documents[slot], sign: 1)
@@ -179,7 +193,7 @@ public struct DocumentMap: Mergeable, Sendable {
         let hash = XXH64.hash(field, seed: documentHash)
         guard documents[slot].removed < stamp else { return false }
         var at = find(field, hash, in: slot)
-        var delta: UInt64 = 0
+        var (delta, hadValue) = (UInt64(0), false)
         if at == noSlot {
             at = add(field, value, hash, to: slot, at: stamp)
         } else {
@@ -189,6 +203,7 @@ public struct DocumentMap: Mergeable, Sendable {
             moveToEnd(at, of: slot)
 
             charge(old, sign: -1)
+            hadValue = !old.isRemoved
             if old.isRemoved { tombstoneCount -= 1 } else { delta = 0 &- Self.contribution(hash, old.stamp) }
             if !texts.replaceValue(old.text, value) {
                 let place = texts.insert(owner: at, name: field, value: value)
@@ -207,8 +222,14 @@ public struct DocumentMap: Mergeable, Sendable {
                 tombstones.insert(TombstoneQueue.Entry(time: stamp.time, slot: at, isDocument: false))
             }
         }
+        let before = documents[slot]
         documents[slot].sum &+= delta
-        if documents[slot].exists { self.hash &+= delta }
+        documents[slot].fieldCount = before.fieldCount + (value == nil ? 0 : 1) - (hadValue ? 1 : 0)
+        if before.exists != documents[slot].exists {
+            note(before, documents[slot])
+        } else if before.exists {
+            self.hash &+= delta
+        }
         if texts.isCompactionDue { compact() }
         return true
     }
@@ -249,6 +270,7 @@ public struct DocumentMap: Mergeable, Sendable {
             tombstoneCount -= 1
         } else {
             documents[slot].sum &-= Self.contribution(register.hash, register.stamp)
+            documents[slot].fieldCount -= 1
         }
         if register.previous == noSlot {
             documents[slot].first = register.following

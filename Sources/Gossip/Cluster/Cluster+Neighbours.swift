@@ -159,12 +159,12 @@ extension Cluster {
 
     /// Requests the notices of a member that was forgotten between the opening of a link and the news of its return.
     mutating func recoverNotices(of member: ReplicaID, into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard !mesh.isFull, notices.expired.contains(member) else { return }
+        guard !mesh.isFull, notices.expired[member] != nil else { return }
         for link in mesh.linkIDs where mesh.peer(on: link) != nil { requestNotices(on: link, into: &effects, &out) }
     }
 
     private mutating func requestNotices(on link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
-        notices.expired = []
+        notices.expired.removeAll()
         let start = Frame.begin(.noticeCounts, into: &out)
         notices.encodeCounts(into: &out)
         effects.append(.write(link, Frame.end(start, into: &out)))

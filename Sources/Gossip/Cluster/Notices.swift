@@ -130,7 +130,7 @@ struct Notices: Sendable {
 
     private(set) var series: [Key: Series] = [:]
     /// The forgotten members whose series were dropped since this node last requested notices from a neighbour.
-    var expired: Set<ReplicaID> = []
+    var expired = Cache<ReplicaID, Void>(maximumCount: maximumExpired)
     /// The number of notices that were discarded because of a size limit.
     private(set) var refused = 0
 
@@ -208,8 +208,7 @@ struct Notices: Sendable {
         let count = series.count
         forget(origin)
         guard series.count < count else { return }
-        if expired.count >= Self.maximumExpired { expired = [] }
-        expired.insert(origin)
+        expired[origin] = ()
     }
 
     /// Moves this node's own notices to its new id, and drops those of all other nodes.

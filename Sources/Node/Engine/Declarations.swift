@@ -6,6 +6,8 @@ package struct Declarations: Sendable {
     /// The document fields that are reported as conflicts if both sides of a partition wrote them. Kinds that are not
     /// listed are never reported, because their fields merge without loss.
     package var reportedFields: [DocumentKind: FieldRule] = [:]
+    /// The kinds whose documents exist exactly while they have a field, and so end with their last item.
+    package var containerKinds: [DocumentKind] = []
     /// The bus topics on which nodes publish their own reports.
     package var reports = [
         Report(SystemTopic.cluster, on: .cluster, .fixed("heals")),
@@ -27,6 +29,7 @@ package struct Declarations: Sendable {
     package var evictsBlocks = false
 
     package init(
+        containerKinds: [DocumentKind] = [],
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
@@ -40,10 +43,12 @@ package struct Declarations: Sendable {
         self.reports += reports
         self.interpretations = interpretations
         self.revocations = revocations
+        self.containerKinds = containerKinds
     }
 
     /// Merges the declarations of another service.
     package mutating func add(_ other: Declarations) {
+        containerKinds += other.containerKinds
         reportedFields.merge(other.reportedFields) { $1 }
         for report in other.reports where !reports.contains(report) { reports.append(report) }
         interpretations.merge(other.interpretations) { $1 }

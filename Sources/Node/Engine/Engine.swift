@@ -36,7 +36,7 @@ package struct Engine: ~Copyable, Sendable {
     package var cluster: Cluster
     package internal(set) var index = EventIndex()
     package internal(set) var signals: SignalMap
-    package internal(set) var documents = DocumentMap()
+    package internal(set) var documents: DocumentMap
     /// The clients subscribed at this node.
     package internal(set) var sessions = Sessions()
     /// The clients that are connected anywhere in the cluster.
@@ -112,6 +112,7 @@ package struct Engine: ~Copyable, Sendable {
         var rng = rng
         self.settings = settings
         self.declarations = declarations
+        documents = DocumentMap(containers: declarations.containerKinds.map(\.prefix))
         startedAt = now
         awakeSince = now
         origin = JSONText.canonical(settings.name)

@@ -52,7 +52,7 @@ struct ArchiveClient: Sendable {
     var maintenanceDue: Instant? = Instant(microseconds: 0)
     var scrubDue: Instant?
     var searching: Set<ArchiveQuery> = []
-    var answers: [ArchiveQuery: Answer] = [:]
+    var answers = Cache<ArchiveQuery, Answer>(maximumCount: maximumReads)
     /// Set when a handler has thrown in order to wait for a search.
     var isAwaited = false
     var copying = HistoryCopying()
@@ -127,8 +127,7 @@ extension Engine {
             let scrubDue = history.archive?.scrubDue
             history.archive?.maintenanceDue = nil
             if scrubDue ?? now <= now { history.archive?.scrubDue = now.advanced(milliseconds: ArchiveClient.scrubMs) }
-            let answers = history.archive?.answers.filter { $0.value.expires > now } ?? [:]
-            history.archive?.answers = answers
+            history.archive?.answers.removeAll { $0.expires <= now }
             submit(.maintain(scrubs: scrubDue.map { $0 <= now } ?? false), for: .maintain, &reaction)
         }
         if let due = history.archive?.storeDue, due <= now { history.archive?.storeDue = nil }
@@ -279,7 +278,6 @@ extension Engine {
                 .unavailable("this node cannot read its history (\(reason)); retry in a moment or at another node"))
         }
         history.archive?.searching.remove(query)
-        if history.archive?.answers.count ?? 0 >= ArchiveClient.maximumReads { history.archive?.answers.removeAll() }
         history.archive?.answers[query] = ArchiveClient.Answer(
             page: page, rulesVersion: rulesVersion, expires: now.advanced(milliseconds: 100))
         notifications.wakeups.append(.archive)

@@ -8,7 +8,6 @@ import Gossip
 /// 16-byte tag. Each start has its own salt, including a start from a copy of the directory.
 struct RecordSeal: Sendable {
     private static let mark: UInt8 = 0x6b
-    private static let maximumKnown = 1_024
 
     private struct Writer: Hashable {
         let key: ClusterKey.ID
@@ -18,7 +17,7 @@ struct RecordSeal: Sendable {
     private var secrets: Cluster.Secrets
     private let salt: DatagramSalt
     private var counter: UInt64 = 0
-    private var known: [Writer: any SenderKey] = [:]
+    private var known = Cache<Writer, any SenderKey>(maximumCount: 1_024)
 
     init(_ secrets: Cluster.Secrets) {
         self.secrets = secrets
@@ -33,7 +32,6 @@ struct RecordSeal: Sendable {
     private mutating func key(_ key: ClusterKey, _ salt: DatagramSalt) -> any SenderKey {
         let writer = Writer(key: key.id, salt: salt)
         if let found = known[writer] { return found }
-        if known.count >= Self.maximumKnown { known.removeAll() }
         let made = secrets.cipher.senderKey(key.content, salt: salt)
         known[writer] = made
         return made

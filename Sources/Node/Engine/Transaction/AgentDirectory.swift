@@ -23,14 +23,15 @@ package enum SkillField {
 /// Caches the capability graph and its closure for agents, until their documents change. It is a class so that code
 /// which only borrows the engine can fill it.
 final class SkillCache: @unchecked Sendable {
-    static let maximumAgents = 1_024
 
     fileprivate var graph: [Name: [Name]]?
-    fileprivate var byAgent: [Name: Set<Name>] = [:]
+    fileprivate var byAgent = Cache<Name, Set<Name>>(maximumCount: 1_024)
 
     func follow(_ change: Change) {
         switch change {
-        case .document(.capability, _), .everything: (graph, byAgent) = (nil, [:])
+        case .document(.capability, _), .everything:
+            graph = nil
+            byAgent.removeAll()
         case .document(.agent, let key): if !byAgent.isEmpty { byAgent[key] = nil }
         case .document, .event: break
         }
@@ -90,7 +91,6 @@ package struct AgentDirectory: ~Copyable, EngineView {
             engine.meter.charge(steps: 4 + included.count)
             open += included.filter { found.insert($0).inserted }
         }
-        if engine.skills.byAgent.count >= SkillCache.maximumAgents { engine.skills.byAgent = [:] }
         engine.skills.byAgent[agent] = found
         return found
     }

@@ -5,7 +5,7 @@ import JSON
 
 extension DocumentKind {
     /// Each agent's `Reputation`, by agent id.
-    static let reputation = DocumentKind(rawValue: "reputation")
+    package static let reputation = DocumentKind(rawValue: "reputation")
 }
 
 /// An event that affects an agent's reputation.

@@ -65,7 +65,9 @@ extension BoundedCounter {
         _ name: String, in document: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> DocumentMap.Change {
         let (node, log) = (tx.cluster.me, tx.cluster.myLog)
-        let field = "\(name)/\(node)" + (log == node ? "" : "/\(log)")
+        // The fields before a mark are deleted together, so none of them may change after it.
+        let generation = RetiredMark.stamp(in: document, tx).map { "/\($0)" } ?? ""
+        let field = "\(name)/\(node)" + (log == node ? "" : "/\(log)") + generation
         let earlier = try tx.documents.counter(name, of: document, without: field)?[node] ?? Slot()
         var slot = self[node]
         slot.added -= min(slot.added, earlier.added)

@@ -20,9 +20,8 @@ struct Credentials {
     /// The error from reloading the external key set, kept until it is logged.
     var problem: String?
     /// A cache of credentials by header value. Most clients send the same header with every request.
-    private var known: [[UInt8]: Credential] = [:]
+    private var known = Cache<[UInt8], Credential>(maximumCount: 1_024)
 
-    private static let maximumKnown = 1_024
     /// The prefix of the cluster's own tokens.
     private static let tokenPrefix = "hyt_"
 
@@ -98,7 +97,6 @@ struct Credentials {
 
     private mutating func note(_ header: [UInt8], _ token: String) throws(Refusal) -> Credential {
         let found = try check(token)
-        if known.count >= Self.maximumKnown { known.removeAll() }
         known[header] = found
         return found
     }

@@ -1,3 +1,4 @@
+import CRDT
 import CLISupport
 import Engine
 import JSON
@@ -11,9 +12,9 @@ struct FailedCredentials {
     private static let maximumRemembered = 4_096
     private static let minute: UInt64 = 60_000_000
 
-    private var counts: [SocketAddress: (since: UInt64, count: Int)] = [:]
+    private var counts = Cache<SocketAddress, (since: UInt64, count: Int)>(maximumCount: maximumRemembered)
     /// The credentials that the core has accepted.
-    private var accepted: Set<Credential> = []
+    private var accepted = Cache<Credential, Void>(maximumCount: maximumRemembered)
     /// The credentials of requests that have no response yet.
     private var asked: [ConnectionID: (credential: Credential, host: SocketAddress?)] = [:]
 
@@ -21,7 +22,7 @@ struct FailedCredentials {
     mutating func check(
         _ credential: Credential, of connection: ConnectionID, from host: SocketAddress?, at now: UInt64
     ) throws(Refusal) {
-        guard !accepted.contains(credential) else { return }
+        guard accepted[credential] == nil else { return }
         if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.maximumPerMinute {
             let seconds = (known.since + Self.minute - now) / 1_000_000 + 1
             let message =
@@ -35,14 +36,12 @@ struct FailedCredentials {
     mutating func answered(_ connection: ConnectionID, status: UInt16, at now: UInt64) {
         guard !asked.isEmpty, let (credential, host) = asked.removeValue(forKey: connection) else { return }
         if status == 401 { return note(host, at: now) }
-        if accepted.count >= Self.maximumRemembered { accepted.removeAll() }
-        accepted.insert(credential)
+        accepted[credential] = ()
     }
 
     /// Counts an invalid credential from a host.
     mutating func note(_ host: SocketAddress?, at now: UInt64) {
         guard let host, !host.isLoopback else { return }
-        if counts.count >= Self.maximumRemembered { counts.removeAll() }
         let current = counts[host].flatMap { now < $0.since + Self.minute ? $0 : nil } ?? (since: now, count: 0)
         counts[host] = (current.since, current.count + 1)
     }

@@ -16,9 +16,9 @@ package struct Access: Service {
     private static let maximumKnown = 4_096
 
     /// Caches the rights of verified credentials. It is cleared when a token, role or key changes.
-    private var known: [Credential: Rights] = [:]
+    private var known = Cache<Credential, Rights>(maximumCount: maximumKnown)
     /// Caches the rights of anonymous clients, by role and agent name.
-    private var anonymous: [AnonymousRole: [Name: Rights]] = [:]
+    private var anonymous: [AnonymousRole: Cache<Name, Rights>] = [:]
     /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
     private var tokenHolders: Set<Name>?
     package var rates = RateLimiter()
@@ -131,7 +131,6 @@ package struct Access: Service {
                 Name(statement.subject), roles: statement.roles.map { Name($0) }, untilMs: statement.untilMs,
                 tx.documents)
         }
-        if known.count >= Self.maximumKnown { known.removeAll() }
         known[credential] = found
         return found
     }
@@ -149,9 +148,8 @@ package struct Access: Service {
                 throw NodeError(.unauthenticated, "\(agent.shown) has a token; send it as Authorization: Bearer")
             }
         }
-        if anonymous[role]?.count ?? 0 >= Self.maximumKnown { anonymous[role] = nil }
         let found = try Self.rights(name, isAuthenticated: false, roles: Self.roles(role), documents)
-        anonymous[role, default: [:]][name] = found
+        anonymous[role, default: Cache(maximumCount: Self.maximumKnown)][name] = found
         return found
     }
 

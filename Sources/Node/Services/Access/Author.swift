@@ -72,16 +72,17 @@ package struct Author: Hashable, JSONRecord {
 
 /// Looks up the current rights of authors, and caches them until a token, role or key changes.
 package struct Authors: Sendable {
-    private static let maximumKnown = 4_096
-    private var known: [Author: Result<Caller, NodeError>] = [:]
+    private var known = Cache<Author, Result<Caller, NodeError>>(maximumCount: 4_096)
 
     package init() {}
 
     /// Clears the cache if the change affects access. Returns whether any cached rights were discarded.
     package mutating func note(_ change: Change) -> Bool {
         switch change {
-        case .document(.access, _), .everything: !exchange(&known, with: [:]).isEmpty
-        case .document, .event: false
+        case .document(.access, _), .everything:
+            defer { known.removeAll() }
+            return !known.isEmpty
+        case .document, .event: return false
         }
     }
 
@@ -100,7 +101,6 @@ package struct Authors: Sendable {
                 tx.documents)
             return Caller(author.agent, credential: nil, rights: rights)
         }
-        if known.count >= Self.maximumKnown { known.removeAll() }
         known[author] = found
         return try found.get()
     }

@@ -15,9 +15,18 @@ extension DocumentKind {
 /// The debit and the credit of a transfer are written together, so credits are conserved. Only grants by operators
 /// create credits, and only the reversal of a duplicate grant destroys them.
 package struct Accounts: Service {
-    package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
+    package static let declarations = Declarations(
+        containerKinds: [.account], reports: [Report(topic, on: .agent)])
     package static let reconcilers = [
-        Reconciler<Self>(\.documents, index: { try $0.checkBalance(of: $1, $2) }),
+        Reconciler<Self>(
+            \.documents,
+            index: { (accounts, agent, tx) -> Reconciler<Self>.Finding<Name> in
+                try accounts.checkBalance(of: agent, tx)
+                return .undecided(agent)
+            },
+            decide: { accounts, agent, _, tx in
+                try RetiredMark.reconcile(agent, in: &accounts.documents, &tx) { try isEmpty(agent, $0) }
+            }),
         Reconciler<Self>(\.payments, decide: { try $0.checkPayment($1, &$3) }),
     ]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
@@ -294,6 +303,19 @@ package struct Accounts: Service {
                 if error.code == .unreadableValue { tx.report(error, while: "handing over \(document.shown)") }
             }
         }
+    }
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        if case .document(.agent, let agent) = change { RetiredMark.noteChange(of: agent, in: &documents, tx) }
+    }
+
+    /// Whether deleting an account would change no balance, no node's share and no reserved reward.
+    private static func isEmpty(_ agent: Name, _ tx: borrowing Transaction) throws -> Bool {
+        let name = DocumentKind.account.name(agent)
+        let credits = try tx.documents.counter("credits", of: name) ?? BoundedCounter()
+        let reserved = try tx.documents.counter(reservedName, of: name)?.value ?? 0
+        let released = try tx.documents.counter(releasedName, of: name)?.value ?? 0
+        return credits.value == 0 && credits.holders.isEmpty && reserved == released
     }
 
     /// Logs an account that has fallen below zero.

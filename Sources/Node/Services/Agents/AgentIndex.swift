@@ -59,7 +59,9 @@ struct AgentIndex: Sendable {
         let (keys, isEverything) = stale.take()
         if !isEverything { for key in keys { read(key.bytes, documents) } }
         // Removed agents and terms keep their numbers. Rebuild the index once more than half of the numbers are unused.
-        guard isEverything || entries.count > 2 * count + 1_024 || terms.count > 2 * usedTerms + 1_024 else { return }
+        // A rebuild scans the documents of all kinds, so it waits longer if there are many.
+        let slack = 64 + documents.count / 256
+        guard isEverything || entries.count > 2 * count + slack || terms.count > 2 * usedTerms + slack else { return }
         (entries, terms, all, usedTerms) = (ByteMap(), ByteMap(), OrderedNumbers(), 0)
         for key in documents.names(prefix: DocumentKind.agent.prefix) { read(key, documents) }
     }

@@ -3,6 +3,7 @@ import Chats
 import Engine
 import JSON
 import Kit
+import Mailboxes
 
 /// The agent registry (docs/reference/agents.md).
 ///
@@ -11,6 +12,7 @@ import Kit
 /// Searches use an `AgentIndex` that each node derives from the documents.
 package struct Agents: Service {
     package static let declarations = Declarations(
+        containerKinds: [.capability, .reputation],
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
         reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)],
         limits: [
@@ -24,6 +26,12 @@ package struct Agents: Service {
     /// The size limit of an agent's document. Most requests about an agent read all of it.
     private static let maximumBytes = 4 << 20
 
+    package static let reconcilers = [
+        Reconciler<Self>(
+            \.reputations, decide: { try RetiredMark.reconcile($1, in: &$0.reputations, &$3) { _ in true } })
+    ]
+
+    private var reputations = ReconcileQueue(.reputation)
     var index = AgentIndex()
     /// The number of registrations rejected because the agent limit was reached.
     /// Retired agents whose sessions at this node must be closed.
@@ -39,6 +47,7 @@ package struct Agents: Service {
         switch change {
         case .document(.agent, let agent):
             index.stale.note(agent)
+            RetiredMark.noteChange(of: agent, in: &reputations, tx)
             if tx.clients.sessions.hasAgents, !tx.agents.exists(agent) { retired.append(agent) }
         case .everything: index.stale.noteEverything()
         case .document, .event: break
@@ -145,6 +154,7 @@ package struct Agents: Service {
         try caller.check(is: agent)
         try tx.agents.check(agent)
         try tx.with(Chats.self) { try $0.retire(agent, &$1) }
+        try tx.with(Mailboxes.self) { $0.retire(agent, &$1) }
         let attention = DocumentKind.attention.name(agent)
         if tx.documents.exists(attention) { try tx.put(attention, [.remove]) }
         let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])

@@ -12,6 +12,10 @@ struct ChatIndex: Sendable {
     static let maximumPerAgent = 10_000
 
     private var all = ByteMap<Chat>()
+    /// The size of `all` at which `compact` is next due.
+    private var compactAt = 16
+    /// The engine's count of removed messages when it last ran at the limit.
+    private var removals: Int?
     /// For each agent, the chats in which its membership is active.
     private var memberships: [Name: [Int]] = [:]
     /// Existing chats, oldest first.
@@ -238,19 +242,26 @@ struct ChatIndex: Sendable {
     /// Returns a chat's number, adding the chat if it is new. Nil if the limit is reached.
     private mutating func add(_ id: [UInt8]) -> Int? {
         if let known = all.index(of: id.span.bytes) { return known }
-        if all.count >= 2 * Self.maximum { compact() }
         guard all.count < 2 * Self.maximum else { return nil }
         return all.index(of: id.span.bytes, default: Chat())
     }
 
-    /// Removes chats that do not exist and have no messages, and renumbers the rest.
-    private mutating func compact() {
-        all.removeAll { !$0.exists && $0.timeline.count == 0 }
-        (memberships, order, pendingReceipts) = ([:], [], [:])
-        for chat in all.values.indices {
-            all.values[chat].listedAt = nil
-            list(chat)
-            for participant in all.values[chat].participants.values.indices { enlist(participant, chat) }
-        }
+    /// Removes the deleted chats that have no messages in memory, whenever the index has grown by half. This renumbers the
+    /// other chats, so no request may be in progress.
+    mutating func compact(_ log: borrowing LogReader) {
+        guard all.count >= compactAt, all.count - count >= count / 2 else { return }
+        // A full index cannot grow, and waits for messages to leave memory instead.
+        guard removals != log.removalCount(of: .chat) else { return }
+        sweep(log)
+        func isUnused(_ chat: Chat) -> Bool { !chat.exists && chat.timeline.count == 0 }
+        var numbers = [Int?](repeating: nil, count: all.count)
+        for (new, old) in all.values.indices.filter({ !isUnused(all.values[$0]) }).enumerated() { numbers[old] = new }
+        all.removeAll(where: isUnused)
+        memberships = memberships.mapValues { $0.compactMap { numbers[$0] } }.filter { !$0.value.isEmpty }
+        order = order.compactMap { time, chat in numbers[chat].map { (time, $0) } }
+        pendingReceipts = Dictionary(
+            uniqueKeysWithValues: pendingReceipts.compactMap { chat, times in numbers[chat].map { ($0, times) } })
+        compactAt = min(all.count + max(16, all.count / 2), 2 * Self.maximum)
+        removals = all.count < 2 * Self.maximum ? nil : log.removalCount(of: .chat)
     }
 }

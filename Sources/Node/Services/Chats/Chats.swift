@@ -122,6 +122,7 @@ package struct Chats: Service {
         suspects.removeAll()
         for conflict in conflicts { tx.cluster.noteConflict(conflict) }
         conflicts.removeAll()
+        if !stale.isEverything { index.compact(tx.events) }
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {

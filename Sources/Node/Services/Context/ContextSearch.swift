@@ -7,9 +7,6 @@ import Search
 ///
 /// A namespace is indexed on its first search. Later searches index only the keys that have changed since.
 struct ContextSearch: Sendable {
-    /// When the indexes exceed this size in total, all but the most recently searched one are evicted.
-    private static let maximumBytes = 32 << 20
-
     private struct Namespace: Sendable {
         var index = TextIndex()
         /// The document version that was last indexed.
@@ -33,10 +30,13 @@ struct ContextSearch: Sendable {
         }
     }
 
-    private var namespaces: [Name: Namespace] = [:]
+    private var namespaces = Cache<Name, Namespace>(maximumCount: 1_024, maximumCost: 32 << 20)
 
     /// The memory used by all indexes.
-    var byteCount: Int { namespaces.values.reduce(0) { $0 + $1.index.byteCount } }
+    var byteCount: Int { namespaces.cost }
+
+    /// Frees the index of a namespace that has ended.
+    mutating func remove(_ document: String) { namespaces.remove(Name(document)) }
 
     /// Returns the keys that contain a word of `query`, best match first. `document` is the namespace's document, whose
     /// field names start with `prefix`.
@@ -45,7 +45,8 @@ struct ContextSearch: Sendable {
     mutating func find(
         _ query: String, in document: String, prefix: String, _ documents: borrowing DocumentMap, _ meter: Meter
     ) throws(NodeError) -> [Name] {
-        var namespace = namespaces.removeValue(forKey: Name(document)) ?? Namespace()
+        guard documents.exists(document) else { return [] }
+        var namespace = namespaces.remove(Name(document)) ?? Namespace()
         if namespace.version != documents.version(of: document) {
             Self.refresh(&namespace, document, prefix, documents, meter)
         }
@@ -53,8 +54,7 @@ struct ContextSearch: Sendable {
         namespace.index.forEachMatch(query) { number, score in
             if let (name, _) = namespace.keys[Int(number)] { found.append((name, score)) }
         }
-        if byteCount + namespace.index.byteCount > Self.maximumBytes { namespaces.removeAll() }
-        namespaces[Name(document)] = namespace
+        namespaces.insert(namespace, for: Name(document), cost: namespace.index.byteCount)
         guard namespace.version == documents.version(of: document) else {
             throw NodeError(.unavailable, "this node is still indexing the namespace; repeat the search")
         }

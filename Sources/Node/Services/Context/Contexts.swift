@@ -13,6 +13,7 @@ package struct Contexts: Service {
 
     package static let reconcilers = [Reconciler<Self>(\.expiries, decide: { try $0.expire($1, &$3) })]
     package static let declarations = Declarations(
+        containerKinds: [.context, .contextExpiry],
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
         limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
 
@@ -38,7 +39,13 @@ package struct Contexts: Service {
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.context, let key):
-            if tx.documents.exists(DocumentKind.context.name(key)) { names.insert(key) } else { names.remove(key) }
+            let document = DocumentKind.context.name(key)
+            if tx.documents.exists(document) {
+                names.insert(key)
+            } else {
+                names.remove(key)
+                search.remove(document)
+            }
         case .everything: (isStale, search) = (true, ContextSearch())
         case .document, .event: break
         }

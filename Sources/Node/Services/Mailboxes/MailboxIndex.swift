@@ -17,6 +17,8 @@ struct MailboxIndex: Sendable {
     private static let broadcastReceiverBytes = broadcastName.bytes
 
     private var boxes = ByteMap<Mailbox>()
+    /// The number of tracked agents, or of stale documents, at which `compact` is next due.
+    private var compactAt = 64
     /// The newest broadcasts, in timestamp order.
     private var broadcasts: [Mailbox.Entry] = []
     /// The newest messages of all agents, including copies, in timestamp order.
@@ -95,6 +97,16 @@ struct MailboxIndex: Sendable {
         // Read the documents first, so that taken messages are not indexed.
         for agent in tx.keys(of: .mailbox) { read(agent, tx) }
         for position in tx.events.index.positions(of: .message) { file(position, tx) }
+    }
+
+    /// Forgets the agents that have neither a mailbox nor a message in memory, whenever the index has grown by half.
+    mutating func compact(_ tx: borrowing Transaction) {
+        guard max(boxes.count, stale.keys.count) >= compactAt else { return }
+        refresh(tx)
+        uncountRemoved(tx)
+        forgetDropped(tx)
+        boxes.removeAll { $0.opened == nil && $0.direct.isEmpty && $0.sent + $0.received == 0 }
+        compactAt = boxes.count + max(64, boxes.count / 2)
     }
 
     /// Indexes a message, or records that an indexed message now has copies.

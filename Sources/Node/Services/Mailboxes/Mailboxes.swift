@@ -106,6 +106,12 @@ package struct Mailboxes: Service {
         return .noContent()
     }
 
+    /// Closes the mailbox of an agent that retires, if it has one.
+    package mutating func retire(_ agent: Name, _ tx: inout Transaction) {
+        let key = Name(bytes: agent.canonical)
+        if tx.documents.exists(DocumentKind.mailbox.name(key)) { put(key, [.remove], &tx) }
+    }
+
     /// Opens an agent's mailbox if it is not open yet. From then on, the mailbox also collects broadcasts.
     mutating func open(
         _ agent: Name, _ tx: inout Transaction
@@ -162,7 +168,10 @@ package struct Mailboxes: Service {
     }
 
     package static let background: [BackgroundWork<Self>] = [
-        .index { $0.index.rebuild($1) },
+        .index {
+            $0.index.rebuild($1)
+            $0.index.compact($1)
+        },
         .index(wake: { $0.reservations.wake }) { $0.reservations.sweep($1.now) },
         .record { $0.settleLateCopies(&$1) },
         .decide(wake: { $0.dropDue }) { $0.trim(&$1) },

@@ -7,6 +7,8 @@ import Kit
 extension DocumentKind {
     /// The model usage of one day.
     static let spend = DocumentKind(rawValue: "spend")
+    /// The one document that holds `EarlierCounts`.
+    static let earlierSpend = DocumentKind(rawValue: "earlier_spend")
 }
 
 /// Model calls and their costs, counted by agent, model, workflow and day.
@@ -42,6 +44,89 @@ extension Spending {
     }
 }
 
+extension Spending {
+    /// How long the counts of a day are kept apart: five weeks.
+    private static let dayKeptMs: UInt64 = 35 * 86_400_000
+
+    /// Moves the counts of an old day to `EarlierCounts`, once all members have them.
+    mutating func checkDay(_ day: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let document = DocumentKind.spend.name(day)
+        guard tx.documents.exists(document), let beganMs = ISOTime.milliseconds("\(day)T00:00:00Z") else {
+            return .onChange
+        }
+        let dueMs = beganMs + Self.dayKeptMs
+        if let untilMs = days.keptUntilMs(day, dueMs: dueMs, keptMs: Self.dayKeptMs, tx) {
+            return NextCheck(atMs: untilMs, isLive: false)
+        }
+        guard tx.cluster.coordinator(of: EarlierCounts.document, preferred: nil) == tx.cluster.me,
+            let last = tx.documents.fields(of: document).map(\.stamp).max(),
+            last.milliseconds < tx.cluster.stability.settledMs
+        else { return NextCheck(atMs: dueMs, isLive: false) }
+        try tx.atomically { try EarlierCounts.advance(through: last, &$0) }
+        return .onChange
+    }
+}
+
+/// The sums of all daily counts that were written up to a stamp. Those counts are deleted in the same step.
+///
+/// Both sides of a partition may do this. Each result is a field of its own, and only the one with the highest stamp is
+/// read. It includes the others, because a stamp is used only after all members have applied all writes up to it.
+private struct EarlierCounts: JSONRecord {
+    var through = HybridTimestamp(time: 0, replica: ReplicaID(0)), counts: [SpendCount] = []
+    static let fields: [JSONField<Self>] = [
+        .required("through", \.through, .stamp), .required("counts", \.counts, .record),
+    ]
+
+    private static let key: Name = "all"
+    private static let versions = Table(.earlierSpend, "through", jsonType)
+    static let document = DocumentKind.earlierSpend.name(key)
+    /// The size of the counts that are kept by name. The cheapest beyond it are counted under the model `others`.
+    private static let maximumBytes = 32 << 10
+
+    static func current(_ tx: borrowing Transaction) throws(NodeError) -> Self {
+        try versions.entries(of: key, tx).map(\.value).max { $0.through < $1.through } ?? Self()
+    }
+
+    static func advance(through stamp: HybridTimestamp, _ tx: inout Transaction) throws(NodeError) {
+        var next = try current(tx)
+        next.through = max(next.through, stamp)
+        for day in tx.keys(of: .spend) {
+            let name = DocumentKind.spend.name(day)
+            let fields = tx.documents.fields(of: name).filter { $0.stamp <= next.through }
+            guard !fields.isEmpty else { continue }
+            tx.meter.charge(steps: fields.parseSteps)
+            for field in fields { next.counts.append(try SpendCount.jsonType.read(stored: field.value, at: name)) }
+            try tx.put(name, [.expireDocument(written: next.through)])
+        }
+        next.combine()
+        let replaced = tx.documents.fields(of: document).map {
+            DocumentMap.Change.expire(field: $0.name, written: $0.stamp)
+        }
+        try tx.putOrCreate(document, replaced + [versions["\(next.through)"].set(next)])
+    }
+
+    /// Adds up the counts with the same names, and applies `maximumBytes`.
+    private mutating func combine() {
+        var sums: [[UInt8]: SpendCount] = [:]
+        for count in counts {
+            sums[count.key, default: SpendCount(model: count.model, agent: count.agent, workflow: count.workflow)].add(
+                count)
+        }
+        var (others, bytes) = (SpendCount(model: "others"), 0)
+        counts = []
+        let ranked = sums.values.sorted {
+            ($1.cost, $1.tokens, $0.model, $0.agent, $0.workflow) < (
+                $0.cost, $0.tokens, $1.model, $1.agent, $1.workflow
+            )
+        }
+        for count in ranked {
+            bytes += count.encoded().count
+            if bytes > Self.maximumBytes || count.key == others.key { others.add(count) } else { counts.append(count) }
+        }
+        if others.calls > 0 { counts.append(others) }
+    }
+}
+
 /// One field of the document `spend/<day>`: one log's counts for one agent, model and workflow on that day. Only that log writes
 /// the field, so the sums are exact after any partition.
 private struct SpendCount: JSONRecord {
@@ -67,8 +152,10 @@ private struct SpendCount: JSONRecord {
         cost += other.cost
     }
 
+    var key: [UInt8] { model.bytes + [0] + agent.bytes + [0] + workflow.bytes }
+
     func field(of log: ReplicaID) -> Stored<SpendCount> {
-        let key = model.bytes + [0] + agent.bytes + [0] + workflow.bytes
+        let key = key
         var hash: [UInt8] = []
         hash.append(hex: XXH64.hash(key.span.bytes), digits: 16)
         return Stored(.spend, "\(log)/\(Name(bytes: hash))", .record)
@@ -104,22 +191,27 @@ struct CostSummary: JSONView {
         .computed("execution_count", \.total.executions, .count),
         .computed("unpriced_tokens", \.total.unpricedTokens, .count),
         .computed("by_model", \.byModel, .map(of: .record)), .computed("by_agent", \.byAgent, .map(of: .record)),
-        .computed("by_day", \.byDay, .map(of: .record)),
+        .computed("by_day", \.byDay, .map(of: .record), "The last 35 days."),
         .computed("by_workflow", \.byWorkflow, .map(of: .record), "Excludes calls outside executions."),
     ]
 
     init(_ tx: borrowing Transaction) throws(NodeError) {
+        for count in try EarlierCounts.current(tx).counts { add(count) }
         for day in tx.keys(of: .spend).sorted() {
             let fields = tx.documents.fields(of: DocumentKind.spend.name(day))
             tx.meter.charge(steps: fields.parseSteps)
             for field in fields {
                 let count = try SpendCount.jsonType.read(stored: field.value, at: "\(field.name) of spend/\(day)")
-                total.add(count)
-                byModel[count.model, default: Sum()].count.add(count)
-                byAgent[count.agent, default: Sum()].count.add(count)
+                add(count)
                 byDay[day, default: Sum()].count.add(count)
-                if count.workflow != "" { byWorkflow[count.workflow, default: Sum()].count.add(count) }
             }
         }
+    }
+
+    private mutating func add(_ count: SpendCount) {
+        total.add(count)
+        byModel[count.model, default: Sum()].count.add(count)
+        byAgent[count.agent, default: Sum()].count.add(count)
+        if count.workflow != "" { byWorkflow[count.workflow, default: Sum()].count.add(count) }
     }
 }

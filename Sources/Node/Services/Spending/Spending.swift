@@ -20,9 +20,11 @@ package struct Spending: Service {
     /// The topic on which nodes publish each model call.
     package static let topic = "hypha.model_calls"
 
+    package static let declarations = Declarations(containerKinds: [.spend, .earlierSpend])
     package static let reconcilers = [
         Reconciler<Self>(\.slotChecks, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
         Reconciler<Self>(\.ledgers, decide: { (service, key, _, tx) in try service.checkLedger(key, &tx) }),
+        Reconciler<Self>(\.days, decide: { (service, day, _, tx) in try service.checkDay(day, &tx) }),
     ]
 
     /// The pause before peers are asked again for shares of the same ledger.
@@ -31,6 +33,7 @@ package struct Spending: Service {
     private static let ledgerKeptMs: UInt64 = 2 * 86_400_000
 
     private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
+    var days = ReconcileQueue(.spend)
     private var cachedSlots: (version: UInt64?, slots: Slots)?
     /// The sum of this node's unsettled reservations, by ledger.
     private var running: [Name: Charge] = [:]

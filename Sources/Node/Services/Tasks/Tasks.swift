@@ -415,6 +415,9 @@ package struct Tasks: Service {
             for task in index.claimed(by: agent) { documents.recheck(task) }
             workers.noteCapacity(of: agent)
         case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
+        case .document(.task, let key):
+            let name = DocumentKind.task.name(key)
+            if !tx.documents.exists(name) { decoded.remove(name) }
         case .document(.prompt, _): documents.recheckLive()
         case .everything: index = TaskIndex()
         case .event(let event):

@@ -2,6 +2,10 @@ import CRDT
 import JSON
 
 /// Recently read executions, so that an update parses only the changed fields.
+///
+/// An eviction costs one more read, and nothing else. An execution that is read from scratch reports all its parts as
+/// changed. If that reached its `Agenda`, executions that evict each other would restart their checks forever. So the
+/// version that `takeChanges` has last reported is kept outside the entries.
 struct ExecutionCache: Sendable {
     struct Entry: Sendable {
         var execution: Execution
@@ -9,54 +13,49 @@ struct ExecutionCache: Sendable {
         var version: UInt64, position: DocumentMap.ReadPosition
     }
 
-    /// The limits, the second in bytes of documents. At a limit, the small executions are dropped first, because they
-    /// are cheap to read again.
-    private static let maximumCount = 16_384, maximumBytes = 32 << 20
-    /// Executions that have ended are seldom read again.
-    private static let maximumEnded = 2_048
-    private static let smallBytes = 32 << 10
+    /// The costs are bytes of documents. Ended executions are seldom read again, and must not evict running ones.
+    private var running = Cache<Name, Entry>(maximumCount: 16_384, maximumCost: 32 << 20)
+    private var ended = Cache<Name, Entry>(maximumCount: 2_048, maximumCost: 8 << 20)
+    private var reportedVersions: [Name: UInt64] = [:]
 
-    private var entries: [Name: Entry] = [:]
-    private var bytes = 0, endedCount = 0
+    subscript(id: Name) -> Execution? { (running[id] ?? ended[id])?.execution }
 
-    subscript(id: Name) -> Execution? { entries[id]?.execution }
-    func version(of id: Name) -> UInt64? { entries[id]?.version }
+    func version(of id: Name) -> UInt64? { (running[id] ?? ended[id])?.version }
 
     /// Removes an entry, which the caller can then change without a copy.
     @discardableResult
-    mutating func remove(_ id: Name) -> Entry? {
-        let entry = entries.removeValue(forKey: id)
-        bytes -= entry?.execution.byteCount ?? 0
-        return entry
-    }
+    mutating func remove(_ id: Name) -> Entry? { running.remove(id) ?? ended.remove(id) }
 
+    /// Adds an execution that is not cached.
     mutating func insert(_ entry: Entry) {
-        func isFull() -> Bool {
-            entries.count >= Self.maximumCount || bytes + entry.execution.byteCount > Self.maximumBytes
+        let (id, bytes) = (entry.execution.id, entry.execution.byteCount)
+        if entry.execution.end == nil {
+            running.insert(entry, for: id, cost: bytes)
+        } else {
+            ended.insert(entry, for: id, cost: bytes)
         }
-        if entry.execution.end != nil { endedCount += 1 }
-        if endedCount > Self.maximumEnded || isFull() {
-            keep { $0.end == nil }
-            endedCount = 0
-            if isFull() || entries.count > Self.maximumCount / 4 * 3 { keep { $0.byteCount > Self.smallBytes } }
-            if isFull() { self = ExecutionCache() }
-        }
-        entries[entry.execution.id] = entry
-        bytes += entry.execution.byteCount
     }
 
-    private mutating func keep(where isKept: (Execution) -> Bool) {
-        entries = entries.filter { isKept($0.value.execution) }
-        bytes = entries.values.reduce(0) { $0 + $1.execution.byteCount }
-    }
-
+    /// The changes of a cached execution since the last call.
     mutating func takeChanges(of id: Name) -> Execution.Changes {
-        entries[id]?.execution.takeChanges() ?? Execution.Changes()
+        func take(_ entry: inout Entry) -> (UInt64, Execution.Changes) {
+            (entry.version, entry.execution.takeChanges())
+        }
+        guard case (let version, var changes)? = running.update(id, take) ?? ended.update(id, take) else {
+            return Execution.Changes()
+        }
+        let reported = reportedVersions.updateValue(version, forKey: id)
+        if reported == nil { changes.isWide = true }
+        return reported == version ? Execution.Changes(isWide: false) : changes
     }
 
-    /// Makes the next `takeChanges` report all open parts, of one execution or of all.
-    mutating func widenChanges(of id: Name? = nil) {
-        for key in id.map({ [$0] }) ?? Array(entries.keys) { entries[key]?.execution.changes.isWide = true }
+    /// Makes the next `takeChanges` of each execution report all open parts.
+    mutating func widenChanges() { reportedVersions = [:] }
+
+    /// Forgets an execution that was deleted or cannot be read.
+    mutating func forget(_ id: Name) {
+        remove(id)
+        reportedVersions[id] = nil
     }
 }
 

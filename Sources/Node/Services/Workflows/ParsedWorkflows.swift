@@ -3,10 +3,8 @@ import JSON
 
 /// A cache of parsed definitions, limited by their size.
 struct ParsedWorkflows: Sendable {
-    private static let maximumSteps = 4 * Meter.stepsPerUnit
-
-    private var known: [String: (source: JSONValue, workflow: Workflow)] = [:]
-    private var steps = 0
+    private var known = Cache<String, (source: JSONValue, workflow: Workflow)>(
+        maximumCount: 1_024, maximumCost: 4 * Meter.stepsPerUnit)
 
     subscript(key: String) -> Workflow? { known[key]?.workflow }
 
@@ -17,9 +15,7 @@ struct ParsedWorkflows: Sendable {
         let workflow = try Workflow(source)
         let cost = Meter.steps(toParse: source.encoded().span.bytes) + 100 * workflow.steps.count
         meter.charge(steps: cost)
-        if steps + cost > Self.maximumSteps { self = ParsedWorkflows() }
-        known[key] = (source, workflow)
-        steps += cost
+        known.insert((source, workflow), for: key, cost: cost)
         return workflow
     }
 }

@@ -32,6 +32,7 @@ extension Workflows {
         do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
             if let parent = index.all[key]?.parent { wake(parent, tx) }
             index.note(key, nil)
+            cache.forget(key)
             unreported.remove(key)
             dueReports[key] = nil
             expiredWaits.note(key, [])

@@ -87,7 +87,8 @@ extension Subjects {
         }
         // A reply subject is normally used once, so it is not cached.
         if !isInbox, found.count == foundCount {
-            if routes.count >= Self.maximumRoutes { routes = ByteMap() }
+            // Evict a pseudo-random route, as `Cache` does. That type would need a copy of the subject for each lookup.
+            if routes.count >= Self.maximumRoutes { routes.remove(at: Int(XXH64.hash(subject) % UInt64(routes.count))) }
             _ = routes.index(of: subject, default: route)
         }
         return route

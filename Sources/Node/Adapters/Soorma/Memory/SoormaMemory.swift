@@ -23,6 +23,7 @@ package struct SoormaMemory: Service {
 
     /// Task contexts are omitted, because concurrent writes to them are merged and are not conflicts.
     package static let declarations = Declarations(
+        containerKinds: [.working],
         reportedFields: [
             .plan: .all, .session: .all, .working: .except(["user/"]), .knowledge: .all, .procedure: .all,
             // The status is a copy of a part of the state, whose conflicts are already reported.

@@ -3,9 +3,6 @@ import JSON
 
 /// Keeps the unfinished events of queue groups (`BacklogHold`), and reads them by sequence number.
 extension Archive {
-    /// The number of segments for which `blockEnds` is remembered.
-    private static let rememberedSegments = 32
-
     /// Whether a hold exempts an event from a policy's limits, and from the size limit.
     func isHeld(_ event: ArchivedEvent, by hold: BacklogHold, _ whenFull: RetentionPolicy.WhenFull) -> Bool {
         guard hold.isUnfinished(event), hold.whenFull == .refuse || hold.isSpilled(event.name) else { return false }
@@ -140,10 +137,9 @@ extension Archive {
             return []
         }
         let events = try events(inBlock: block, of: at, &files)
-        if blockEnds[number] == nil, blockEnds.count >= Self.rememberedSegments { blockEnds = [:] }
-        blockEnds[number, default: [:]][block] = events.reduce(into: VersionVector()) {
-            $0.advance($1.name.log, to: $1.name.sequence)
-        }
+        var ends = blockEnds.remove(number) ?? [:]
+        ends[block] = events.reduce(into: VersionVector()) { $0.advance($1.name.log, to: $1.name.sequence) }
+        blockEnds[number] = ends
         return events.filter { entries.contains($0.name.log, $0.name.sequence) }
     }
 }

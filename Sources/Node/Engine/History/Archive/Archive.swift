@@ -35,7 +35,7 @@ package struct Archive: Sendable {
     /// The holds under which the segments were tallied.
     var talliedHolds: [String: BacklogHold] = [:]
     /// By the numbers of a segment and of a block: the last entry of each log in that block.
-    var blockEnds: [UInt64: [Int: VersionVector]] = [:]
+    var blockEnds = Cache<UInt64, [Int: VersionVector]>(maximumCount: 32)
     var drops: [BacklogDrop] = []
     /// Replaced policies, until the events that they had deleted have left the files.
     var replacedPolicies: [ReplacedPolicies] = []

@@ -6,12 +6,10 @@ import JSON
 ///     guard let version = tx.documents.version(of: name) else { throw … }
 ///     if let known = decoded[name, version] { return known }
 package struct DecodedDocuments<Value: Sendable>: Sendable {
-    /// The capacity. A full cache is cleared, and the documents in use are soon cached again.
-    private static var maximum: Int { 4_096 }
     /// Only the most recent document above this size is cached, which limits memory use.
     private static var maximumBytes: Int { 32 << 10 }
 
-    private var known: [String: (version: UInt64, value: Value)] = [:]
+    private var known = Cache<String, (version: UInt64, value: Value)>(maximumCount: 4_096)
     private var large: (name: String, version: UInt64, value: Value)?
 
     package init() {}
@@ -23,11 +21,14 @@ package struct DecodedDocuments<Value: Sendable>: Sendable {
 
     package mutating func note(_ name: String, _ version: UInt64, _ value: Value, bytes: Int) {
         guard bytes <= Self.maximumBytes else { return large = (name, version, value) }
-        if known.count >= Self.maximum { known.removeAll(keepingCapacity: true) }
         known[name] = (version, value)
     }
 
-    package mutating func removeAll() { (known, large) = ([:], nil) }
+    /// Frees the entry of a deleted document.
+    package mutating func remove(_ name: String) {
+        known.remove(name)
+        if large?.name == name { large = nil }
+    }
 }
 
 extension [DocumentMap.Field] {

@@ -1,0 +1,48 @@
+import CRDT
+import Engine
+import JSON
+
+/// Deletes a document about an agent, such as its reputation or its account, a week after the agent has retired.
+///
+/// The delay lets an agent that registers again continue, so it cannot shed a bad reputation by retiring. The document's
+/// coordinator first writes a mark. It deletes the fields up to that mark once every member has applied it, and only
+/// if the mark is still the last write. The document must be a container (`Declarations.containerKinds`), so that a
+/// write which is concurrent with the deletion survives.
+package enum RetiredMark {
+    private static let field = "retired"
+    private static let keptMs: UInt64 = 7 * 86_400_000
+
+    /// The stamp of the mark's last change. Fields that are older may be deleted by another node at any time.
+    static func stamp(in document: String, _ tx: borrowing Transaction) -> HybridTimestamp? {
+        tx.documents.field(field, of: document)?.stamp
+    }
+
+    /// Queues an agent's document, because the agent may have registered or retired.
+    package static func noteChange(of agent: Name, in queue: inout ReconcileQueue, _ tx: borrowing Transaction) {
+        if tx.documents.exists(queue.kind.name(agent)) { queue.recheck(agent) }
+    }
+
+    /// Marks, unmarks or deletes an agent's document. `isDisposable` says whether its content may be lost.
+    package static func reconcile(
+        _ agent: Name, in queue: inout ReconcileQueue, _ tx: inout Transaction,
+        isDisposable: (borrowing Transaction) throws -> Bool
+    ) throws -> NextCheck {
+        let (document, mark) = (queue.kind.name(agent), Stored(queue.kind, field, .bool))
+        let isMarked = try mark.value(of: agent, tx) == true
+        let isUnused = try tx.documents.exists(document) && !tx.agents.exists(agent) && isDisposable(tx)
+        guard isUnused || isMarked else { return .onChange }
+        let coordinates = tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me
+        let last = tx.documents.fields(of: document).max { $0.stamp < $1.stamp }
+        guard isUnused, isMarked, let last, last.name == field else {
+            if coordinates { try tx.put(document, [mark.set(isUnused)]) }
+            return NextCheck(atMs: nil, isLive: true)
+        }
+        let dueMs = last.wallMs + keptMs
+        let untilMs = queue.keptUntilMs(agent, dueMs: dueMs, keptMs: keptMs, tx)
+        guard untilMs == nil, coordinates, last.stamp.milliseconds < tx.cluster.stability.settledMs else {
+            return NextCheck(atMs: untilMs ?? dueMs, isLive: false)
+        }
+        try tx.put(document, [.expireDocument(written: last.stamp)])
+        return .onChange
+    }
+}
