@@ -94,6 +94,8 @@ package struct Engine: ~Copyable, Sendable {
     private var wasReadable = true
     /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.
     var tombstonesThrough: UInt64 = 0
+    /// The value of `tombstonesThrough`, in milliseconds, at the last search for orphaned fields.
+    var orphansThroughMs: UInt64 = 0
 
     /// The disk journal of a durable node; nil for an in-memory node.
     var journal: Journal?
@@ -187,6 +189,7 @@ package struct Engine: ~Copyable, Sendable {
         wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
+        removeOrphans(&reaction)
         ledger.signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
         tickSearches(&reaction)

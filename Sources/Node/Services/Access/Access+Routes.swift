@@ -49,10 +49,10 @@ extension Access {
                 200: "The token.", 404: unknown,
                 409: "The token is revoked, `expires_at` has passed, or another field differs.",
             ]
-        ) { (_, renewal: Renewal, tx) -> Response<Token> in
+        ) { (access, renewal: Renewal, tx) -> Response<Token> in
             let token = try knownToken(renewal.path.id, tx)
             try renewal.fixed.check(against: token.json, advice: "create another token")
-            return try renewal.untilMs.map { try renew(token.id, untilMs: $0, &tx) } ?? .ok(token)
+            return try renewal.untilMs.map { try access.renew(token.id, untilMs: $0, &tx) } ?? .ok(token)
         }.with { $0.body?.isRequired = true }.example(#"{"expires_at":"2099-01-01T00:00:00Z"}"#),
         Route(
             .delete, "/api/access/tokens/{id}", "Revoke a token",
@@ -228,7 +228,9 @@ extension Access {
         return Verdict(isAllowed: tokens.contains(where: \.isAllowed), tokens: tokens)
     }
 
-    private func createToken(_ body: TokenRequest, _ tx: inout Transaction) throws(NodeError) -> Response<IssuedToken> {
+    private mutating func createToken(_ body: TokenRequest, _ tx: inout Transaction) throws(NodeError) -> Response<
+        IssuedToken
+    > {
         if let until = body.untilMs, until <= tx.nowMs { throw .conflict("expires_at has passed") }
         guard try Self.validTokens(of: body.subject, tx).allSatisfy({ $0.principal == nil }) else {
             throw .conflict("a tenant has issued a token for \(body.subject.shown); revoke it, or choose another name")

@@ -6,13 +6,9 @@ import Kit
 
 /// Issues and revokes tokens.
 extension Access {
-    static let maximumTokens = 10_000
-    /// How long a token stays listed after it expires or is revoked, in milliseconds.
-    private static let memoryMs: UInt64 = 7 * 86_400_000
-
     /// Stores a token that the server generated, and returns the text for the client. If `principal` is given,
     /// `revoke(for:)` revokes the token together with that principal. Also deletes tokens that ended over a week ago.
-    package func issue(
+    package mutating func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
         for principal: Name? = nil, audience: String? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> String {
@@ -25,19 +21,8 @@ extension Access {
         }
         for grant in grants { _ = try Grant(grant, me: subject.text) }
         let now = tx.nowMs
-        var count = 0
-        for token in try Token.all(tx.documents) {
-            let end = min(token.revokedMs ?? .max, token.untilMs)
-            if end < now, now - end > Self.memoryMs, tx.cluster.clockDoubtMs == nil {
-                try tx.put(Token.document(token.id), [.remove])
-            } else {
-                count += 1
-            }
-        }
-        guard count < Self.maximumTokens else {
-            throw NodeError(
-                .limitReached, "the limit of \(count) tokens is reached; revoke unused ones")
-        }
+        try tokens.checkCapacity(for: tx.caller.owner, tx)
+        for id in tokens.obsolete(for: tx.caller.owner, tx) { try tx.put(Token.document(id), [.remove]) }
         typealias Field = Token.Field
         var changes: [DocumentMap.Change] = [
             .create, Field.subject.set(subject), .set(field: Field.digest, value: new.digest), Field.roles.set(roles),
@@ -62,14 +47,18 @@ extension Access {
     }
 
     /// Moves a token's expiry. A revocation has its own field, so it outranks a concurrent renewal.
-    static func renew(_ id: Name, untilMs: UInt64, _ tx: inout Transaction) throws(NodeError) -> Response<Token> {
-        guard try knownToken(id, tx).revokedMs == nil else {
+    mutating func renew(_ id: Name, untilMs: UInt64, _ tx: inout Transaction) throws(NodeError) -> Response<Token> {
+        let token = try Self.knownToken(id, tx)
+        guard token.revokedMs == nil else {
             throw .conflict("token \(id.shown) was revoked; create a new one")
         }
         guard untilMs > tx.nowMs else { throw .conflict("expires_at has passed") }
+        if token.isOver(atMs: tx.nowMs) {
+            try tokens.checkCapacity(for: Owner(tx.documents.owner(of: Token.document(id))), tx)
+        }
         let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)])
-        audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue, &tx)
-        return .ok(try knownToken(id, tx), stamp: stamp)
+        Self.audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue, &tx)
+        return .ok(try Self.knownToken(id, tx), stamp: stamp)
     }
 
     @discardableResult

@@ -10,7 +10,7 @@ import Kit
 /// each node as soon as the node applies it. Open streams and waiting requests are then checked again.
 package struct Access: Service {
     package static let declarations = Declarations(
-        reportedFields: [.access: .all], revocations: revocations,
+        reportedFields: [.access: .all], revocations: revocations, limits: [TokenIndex.limit],
         managementKinds: [.access])
 
     private static let maximumKnown = 4_096
@@ -21,6 +21,7 @@ package struct Access: Service {
     private var anonymous: [AnonymousRole: Cache<Name, Rights>] = [:]
     /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
     private var tokenHolders: Set<Name>?
+    var tokens = TokenIndex()
     package var rates = RateLimiter()
     package var refusals = RefusalAudit()
     /// The tenants last reported to the server.
@@ -184,6 +185,7 @@ package struct Access: Service {
     // MARK: - Ending access
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        tokens.note(change)
         switch change {
         case .document(.access, _), .everything: forgetRights()
         case .document, .event: return
@@ -216,6 +218,7 @@ package struct Access: Service {
 
     package static let background: [BackgroundWork<Self>] = [
         .record(wake: { $0.refusals.wake }) { $0.auditRefusals(&$1) },
+        .index(wake: { $0.tokens.wake }) { $0.tokens.refresh($1) },
         .record { $0.signers.write(&$1) },
     ]
 
@@ -287,6 +290,8 @@ package struct Access: Service {
 
     /// When `checkConnections` is due.
     package var connectionsDue: Instant? { due }
+
+    package func levels(_ settings: NodeSettings) -> [Level] { [TokenIndex.limit.level(used: tokens.count, settings)] }
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("tenants", "Tenants that this node serves.", tenants.count)

@@ -12,6 +12,7 @@ import ModelAPI
 /// when the call ends. A reservation that is never settled, for example after a crash, stays spent.
 package struct Spending: Service {
     package static let declarations = Declarations(
+        containerKinds: [.spend, .earlierSpend],
         limits: [
             CountLimit("budgets", 10_000, of: [.budget], remedy: "delete some"),
             CountLimit("prices", 10_000, of: [.price], remedy: "delete some with DELETE /api/prices/{model}"),
@@ -20,7 +21,6 @@ package struct Spending: Service {
     /// The topic on which nodes publish each model call.
     package static let topic = "hypha.model_calls"
 
-    package static let declarations = Declarations(containerKinds: [.spend, .earlierSpend])
     package static let reconcilers = [
         Reconciler<Self>(\.slotChecks, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
         Reconciler<Self>(\.ledgers, decide: { (service, key, _, tx) in try service.checkLedger(key, &tx) }),

@@ -1,0 +1,83 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// Counts the valid tokens by the owner that has issued them, and finds the ended ones that can be deleted.
+///
+/// A token stops counting as soon as it is revoked or expires. Its document stays for a week, so that lists and errors
+/// can say what has happened to it.
+struct TokenIndex: Sendable {
+    static let limit = CountLimit("tokens", 10_000, remedy: "revoke unused ones")
+    private static let keptMs: UInt64 = 7 * 86_400_000
+    /// Beyond this number of ended tokens, an owner that issues a token loses its own oldest ended one.
+    private static let maximumEnded = 10_000
+    private static let deletionsPerRequest = 256
+
+    private typealias Entry = (owner: Owner, endMs: UInt64)
+
+    private var valid: [Name: Entry] = [:], ended: [Name: Entry] = [:]
+    private var counts: [Owner: Int] = [:]
+    private var stale = StaleDocuments()
+    /// No valid token expires before this time.
+    private var nextExpiryMs = UInt64.max
+    /// When `refresh` is due, even if no token changes.
+    private(set) var wake: Instant?
+
+    var count: Int { valid.count }
+
+    mutating func note(_ change: Change) {
+        switch change {
+        case .document(.access, let key): if let id = key.text.dropping(prefix: Token.prefix) { stale.note(Name(id)) }
+        case .everything: stale.noteEverything()
+        case .document, .event: break
+        }
+    }
+
+    mutating func refresh(_ tx: borrowing Transaction) {
+        guard !stale.isEmpty || wake.map({ $0 <= tx.now }) == true else { return }
+        var (ids, isEverything) = stale.take()
+        if isEverything { (self, ids) = (TokenIndex(), Access.names(Token.prefix, tx.documents)) }
+        let nowMs = tx.nowMs
+        if nextExpiryMs <= nowMs {
+            ids += valid.filter { $0.value.endMs <= nowMs }.keys
+            nextExpiryMs = valid.values.lazy.map(\.endMs).filter { $0 > nowMs }.min() ?? .max
+        }
+        for id in ids { read(id, nowMs: nowMs, tx.documents) }
+        // At most a minute ahead, because the wall clock may be set forward.
+        wake = nextExpiryMs == .max ? nil : tx.now.advanced(milliseconds: min(nextExpiryMs - nowMs, 60_000))
+    }
+
+    private mutating func read(_ id: Name, nowMs: UInt64, _ documents: DocumentMap) {
+        if let old = valid.removeValue(forKey: id) {
+            counts[old.owner] = counts[old.owner].flatMap { $0 > 1 ? $0 - 1 : nil }
+        }
+        ended[id] = nil
+        guard let token = try? Token(id, documents) else { return }
+        let entry: Entry = (Owner(documents.owner(of: Token.document(id))), min(token.revokedMs ?? .max, token.untilMs))
+        guard !token.isOver(atMs: nowMs) else { return ended[id] = entry }
+        valid[id] = entry
+        counts[entry.owner, default: 0] += 1
+        nextExpiryMs = min(nextExpiryMs, entry.endMs)
+    }
+
+    /// Throws 507 if an owner may not have one more valid token.
+    mutating func checkCapacity(for owner: Owner, _ tx: borrowing Transaction) throws(NodeError) {
+        refresh(tx)
+        try tx.checkCapacity(Self.limit, for: owner, held: counts[owner] ?? 0, total: count)
+    }
+
+    /// The ended tokens to delete when `issuer` gets a new one.
+    func obsolete(for issuer: Owner, _ tx: borrowing Transaction) -> [Name] {
+        guard tx.cluster.clockDoubtMs == nil else { return [] }
+        tx.meter.charge(steps: ended.count)
+        let nowMs = tx.nowMs
+        let old = ended.filter { $0.value.endMs + Self.keptMs < nowMs }.keys.sorted()
+        guard old.isEmpty, ended.count >= Self.maximumEnded else { return Array(old.prefix(Self.deletionsPerRequest)) }
+        let oldest = ended.lazy.filter { $0.value.owner == issuer }.min {
+            ($0.value.endMs, $0.key) < ($1.value.endMs, $1.key)
+        }
+        return oldest.map { [$0.key] } ?? []
+    }
+}
