@@ -60,6 +60,8 @@ package struct Retention: Service {
     /// The result of the last sweep, and the bytes that were tracked since it began.
     private var last = Sweep.Totals()
     private var newBytes = 0
+    /// `Sweep.fullestLimit` of the last sweep.
+    private var fullest: (used: Int, limit: Int)?
     private var sweepDue: Instant?
     private var mayResweep = Instant(microseconds: 0)
     /// Whether the last sweep could not delete by age, and is repeated as soon as the node may.
@@ -176,7 +178,7 @@ package struct Retention: Service {
                 followedEvents.insert(EventKinds(kind))
             }
         }
-        if !kept.isEmpty { scheduleSweep(at: tx.now) }
+        if !kept.isEmpty || fullest?.used ?? 0 > 0 { scheduleSweep(at: tx.now) }
     }
 
     private static func rule(at position: Int, _ tx: borrowing Transaction) -> Int {
@@ -286,6 +288,12 @@ package struct Retention: Service {
         stuck.formIntersection(toSpill.keys)
         // The archive reports the size of backlogs with a delay, and a failed spill is retried.
         if done.isProvisional || !stuck.isEmpty { scheduleSweep(at: tx.now.advanced(milliseconds: 1_000)) }
+        let level = done.fullestLimit
+        fullest = level
+        // No event in memory causes a sweep when a backlog on disk shrinks, but its warning has to end.
+        if done.hasArchivedBacklogs, level.used > level.limit / 2 {
+            scheduleSweep(at: tx.now.advanced(milliseconds: 5_000))
+        }
         deleted += done.deleted.count
         unreported.merge(done.dropped, uniquingKeysWith: +)
         if let dueMs = done.nextExpiryMs { scheduleSweep(at: time(atMs: dueMs, tx)) }
@@ -346,6 +354,14 @@ package struct Retention: Service {
                 inLog[at].place == .log && start <= inLog[at].position && inLog[at].position < next,
                 "the event at \(inLog[at].position) is \(inLog[at].place), and should be in \(start)..<\(next)")
         }
+    }
+
+    package func levels(_ settings: NodeSettings) -> [Level] {
+        let (used, limit) = fullest ?? (0, settings.replication.retention.bytes)
+        let remedy =
+            "let the consumers catch up, delete unused queue groups (`hypha groups` shows their backlogs), or raise "
+            + "the retention policy's max_bytes, --log-bytes or --history-bytes"
+        return [Level(name: "backlog_bytes", used: used, limit: limit, remedy: remedy)]
     }
 
     package func measure(into out: inout MetricsWriter) {

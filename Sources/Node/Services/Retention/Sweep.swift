@@ -103,6 +103,22 @@ struct Sweep: Sendable {
         !filters.isEmpty || isWaitingToDrop || hasPresumed || untalliedBytes > 0 && !spillable.isEmpty
     }
 
+    /// The fullest of the limits on pending events: the memory, the archive, and `max_bytes` of the policies that refuse.
+    var fullestLimit: (used: Int, limit: Int) {
+        var archivedByRule: [Int: Int] = [:]
+        for (backlog, bytes) in archivedBytes { archivedByRule[backlog.rule, default: 0] += bytes }
+        var all = [(used: totals.pinned.total, limit: pinnedLimit)]
+        if let archiveLimit { all.append((archived.total, archiveLimit)) }
+        for (rule, policy) in policies.enumerated() where policy.whenFull == .refuse {
+            guard let limit = policy.maxBytes else { continue }
+            let withArchive = (unarchived[rule]?.total ?? 0) + archivedByRule[rule, default: 0]
+            all.append((max(totals.pending[rule]?.total ?? 0, withArchive), limit))
+        }
+        return all.max { Double($0.used) * Double($1.limit) < Double($1.used) * Double($0.limit) } ?? all[0]
+    }
+
+    var hasArchivedBacklogs: Bool { archived.total > 0 }
+
     /// The events to spill, by group. A group starts early, so that it is done before its share of the memory is full.
     var toSpill: [Consumer: [Int]] {
         spillable.filter { group, positions in
