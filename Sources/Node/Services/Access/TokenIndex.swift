@@ -13,6 +13,8 @@ struct TokenIndex: Sendable {
     private static let keptMs: UInt64 = 7 * 86_400_000
     /// Beyond this number of ended tokens, an owner that issues a token loses its own oldest ended one.
     private static let maximumEnded = 10_000
+    /// Even then it stays for an hour, because `Authors` takes a token that vanishes before its original expiry as revoked.
+    private static let shortestKeptMs: UInt64 = 3_600_000
     private static let deletionsPerRequest = 256
 
     private typealias Entry = (owner: Owner, endMs: UInt64)
@@ -75,7 +77,8 @@ struct TokenIndex: Sendable {
         let nowMs = tx.nowMs
         let old = ended.filter { $0.value.endMs + Self.keptMs < nowMs }.keys.sorted()
         guard old.isEmpty, ended.count >= Self.maximumEnded else { return Array(old.prefix(Self.deletionsPerRequest)) }
-        let oldest = ended.lazy.filter { $0.value.owner == issuer }.min {
+        let oldest = ended.lazy.filter { $0.value.owner == issuer && $0.value.endMs + Self.shortestKeptMs < nowMs }.min
+        {
             ($0.value.endMs, $0.key) < ($1.value.endMs, $1.key)
         }
         return oldest.map { [$0.key] } ?? []

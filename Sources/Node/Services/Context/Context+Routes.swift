@@ -17,7 +17,7 @@ extension Contexts {
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/context", "List namespaces",
-            about: "Ordered by name. A namespace is created with its first key, and remains when its keys are deleted.",
+            about: "Ordered by name. A namespace is created with its first key, and ends with its last.",
             tag: tag, needs: [.read(.context)]
         ) { try $0.namespaces($1, $2) },
         Route(

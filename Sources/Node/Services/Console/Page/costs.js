@@ -100,7 +100,7 @@ function spending(costs) {
 
 export function costsView() {
   const [costs, budgets, mayWrite] = [useCosts(), useBudgets(), useGrant("write cluster budgets")];
-  const hasCalls = Object.keys(costs.data?.by_day ?? {}).length > 0;
+  const hasCalls = Object.keys(costs.data?.by_model ?? {}).length > 0;
   const noCalls = empty("No model has been called.", "Start a gateway, and use any node's address with /v1 as the base URL of your SDK:", "hypha llm");
   const noBudgets = empty("No budget is set.", "A budget limits the dollars or tokens of an agent, a workflow, an execution or the cluster.");
   return [
