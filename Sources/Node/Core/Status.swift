@@ -40,9 +40,9 @@ package struct ServerStatus: Sendable {
 /// The routes for the node's health, metrics, members, keys and presence. They need the engine itself, to which
 /// services have no access.
 extension NodeCore {
-    private typealias Entry = (Operation, Endpoint.Target)
+    typealias Entry = (Operation, Endpoint.Target)
 
-    private static func route<Input: JSONRecord, Output>(
+    static func route<Input: JSONRecord, Output>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", label: String, needs: [Need],
         statuses: KeyValuePairs<Int, String> = [:], with change: (inout Operation) -> Void = { _ in },
         _ handler: @escaping @Sendable (inout NodeCore, Input, Request, inout Reaction) throws -> Response<Output>
@@ -61,7 +61,7 @@ extension NodeCore {
     }
 
     static var statusRoutes: [(Operation, Endpoint.Target)] {
-        [health("/health"), health("/api/health")] + memberRoutes + keyRoutes + [metrics] + presenceRoutes
+        [health("/health"), health("/api/health")] + memberRoutes + keyRoutes + [metrics, usageRoute] + presenceRoutes
     }
 
     private mutating func audit(_ type: String, _ subject: String, _ reaction: inout Reaction) throws {

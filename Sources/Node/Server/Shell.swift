@@ -518,6 +518,7 @@ final class Shell {
     private func attachment(for request: Request, _ instance: Instance) -> (any Sendable)? {
         let type = request.endpoint?.operation.attachment
         if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) }
+        if type == HostUsage.self { return usage(around: instance) }
         if type == NewToken.self { return try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
         if loop.now >= warnings.allowed { checkWarnings() }
         let metrics = ServerMetrics(

@@ -75,7 +75,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     soorma_memory(walk)
     recall(walk, ada)
     soorma_tracker(walk)
-    for path in ("/health", "/api/health", "/metrics", "/api/cluster", "/api/cluster/views", "/", "/docs", "/openapi.json"):
+    for path in ("/health", "/api/health", "/metrics", "/api/cluster", "/api/cluster/views", "/api/usage", "/", "/docs", "/openapi.json"):
         walk("GET", path)
     for agent, path in ((ada, "/api/agents/{agent_id}"), (bob, "/compat/registry/agents/{agent_id}")):
         walk("DELETE", path, agent)

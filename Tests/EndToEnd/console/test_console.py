@@ -199,7 +199,8 @@ def test_a_read_only_token_sees_everything_and_is_offered_no_action(page, guarde
     click(page, "Sign in")
     expect_status(page, "running")
     for path, text in [(f"executions/{run}", "but not answer it"), ("approvals", "Publish the report?"), ("context/plans/today", "rest"),
-                       ("costs", "agent ada"), ("cluster", "n3"), ("agents", "No agent"), ("events", "asks for approval"), ("", "Publish the report?")]:
+                       ("costs", "agent ada"), ("usage", "execution"), ("cluster", "n3"),
+                       ("agents", "No agent"), ("events", "asks for approval"), ("", "Publish the report?")]:
         visit(page, f"{guarded.url(0)}/#/{path}")
         expect(page.get_by_role("main")).to_contain_text(text)
         expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Sign out"])

@@ -13,7 +13,7 @@ from support.commands import hypha, succeeded
 from support.console import DESKTOP, PHONE, demo, tab, violations, visit
 from support.world import call
 
-SECTIONS = ["", "executions", "approvals", "tasks", "agents", "chats", "events", "signals", "groups", "context", "costs", "cluster"]
+SECTIONS = ["", "executions", "approvals", "tasks", "agents", "chats", "events", "signals", "groups", "context", "costs", "usage", "cluster"]
 
 
 @pytest.fixture(scope="module")

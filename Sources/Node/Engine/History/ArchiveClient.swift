@@ -165,7 +165,8 @@ extension Engine {
                 ArchivedEvent.encode(
                     name, time: stamp.time, wallMs: wallMs(of: stamp),
                     isCanonical: index.isCanonicalOrStandIn(position),
-                    copies: copies.map { entryName(at: $0) }, json: json, into: &events)
+                    copies: copies.map { entryName(at: $0) }, writer: log.writer(at: position), json: json,
+                    into: &events)
             }
         }
         guard !entries.isEmpty else { return history.archive!.storedThrough = max(stored, position) }

@@ -28,6 +28,7 @@ package enum ConsolePage {
         "groups.js": PackageResources.groups_js,
         "context.js": PackageResources.context_js,
         "costs.js": PackageResources.costs_js,
+        "usage.js": PackageResources.usage_js,
         "cluster.js": PackageResources.cluster_js,
     ]
 

@@ -114,6 +114,7 @@ package struct Archive: Sendable {
             if segment.eventCount > 0 { found.newestTime = max(found.newestTime ?? 0, segment.times.upperBound) }
             found.bytes += segment.size
             found.events += segment.eventCount
+            found.shares.append(segment.shares)
             if segment.isDamaged { found.needsRepair = true }
             if segment.tallies == nil, segment.held.isEmpty { found.untalliedBytes += segment.size }
             for (name, held) in segment.held {

@@ -146,6 +146,8 @@ package struct ArchiveContents: Sendable {
     /// The highest hybrid time of an event; nil if there is none.
     var newestTime: UInt64?
     package var bytes = 0, segments = 0, events = 0
+    /// For each segment: the owners of its events.
+    var shares: [[SegmentShare]] = []
     /// Since the node started: the damaged segments found, and the events dropped at the size limit.
     package var damagedSegments = 0, droppedEvents = 0
     /// The size of the events that queue groups hold, by group and by rule.

@@ -58,6 +58,7 @@ struct ArchiveSegment: Sendable {
     /// The segments that this one was rewritten from. They are removed if they still exist after a crash.
     var replaces: [UInt64] = []
     private(set) var eventCount = 0
+    private(set) var shares: [SegmentShare] = []
     private(set) var blocks: [Block] = []
     private var buckets: [Range<Int>] = []
     private(set) var topics = 0..<0
@@ -178,6 +179,7 @@ struct ArchiveSegment: Sendable {
         eventCount = events.count
         appendIndex(keys, to: &body)
         self.topics = append(Self.encode(topics), isPrivate: topics.contains { $0.kind.isPrivate }, &seal, to: &body)
+        shares = SegmentShare.shares(of: events, size: body.count)
         var (summary, file, none) = ([UInt8](), [UInt8](), RecordSeal?.none)
         _ = append(encodedSummary, isPrivate: false, &none, to: &summary)
         file.reserveCapacity(body.count + 2 * summary.count + 8)
@@ -250,6 +252,8 @@ struct ArchiveSegment: Sendable {
             out.append(span: block.times)
         }
         for chunk in indexChunks { out.append(varint: UInt64(chunk.count)) }
+        out.append(varint: UInt64(shares.count))
+        for share in shares { share.encode(into: &out) }
         return out + filter
     }
 
@@ -314,6 +318,9 @@ struct ArchiveSegment: Sendable {
         for _ in 0..<blockCount { blocks.append(Block(chunk: try chunk(&cursor), times: try cursor.span(bytes))) }
         for _ in 0..<bucketCount { buckets.append(try chunk(&cursor)) }
         topics = try chunk(&cursor)
+        for _ in 0..<(try cursor.count(bytes, limit: SegmentShare.maximumPerSegment)) {
+            shares.append(try SegmentShare(&cursor, bytes))
+        }
         filter = bytes.extracting(try cursor.take(filterBytes)).array
     }
 

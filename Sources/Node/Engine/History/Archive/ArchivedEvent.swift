@@ -9,7 +9,8 @@ import JSON
 /// | log, sequence number | 8, varint | |
 /// | time | 8 | of the stamp |
 /// | wall time | varint | milliseconds since the Unix epoch |
-/// | canonical | 1 | 0 for a duplicate of an event with a lower stamp |
+/// | flags | 1 | bit 0: no duplicate of an event with a lower stamp; bit 1: the writer follows |
+/// | writer | varint length, text | as in `LogEntry.by` |
 /// | copies | varint count, then 8 + varint each | the other entries of the same event |
 /// | JSON | varint length, text | |
 /// | view | 18 + varints | only in segments, so that readers need not parse the JSON |
@@ -19,6 +20,8 @@ package struct ArchivedEvent: Equatable, Sendable {
     let wallMs: UInt64
     private(set) var isCanonical: Bool
     private(set) var copies: [EntryName]
+    /// The name of the client that has published it; empty if that had no credential.
+    let writer: [UInt8]
     package let json: [UInt8]
     package let view: EventView
 
@@ -35,14 +38,19 @@ package struct ArchivedEvent: Equatable, Sendable {
 
     /// Appends an event without its view, as the core and its peers pass it to the archive.
     package static func encode(
-        _ name: EntryName, time: UInt64, wallMs: UInt64, isCanonical: Bool, copies: [EntryName], json: RawSpan,
+        _ name: EntryName, time: UInt64, wallMs: UInt64, isCanonical: Bool, copies: [EntryName], writer: [UInt8] = [],
+        json: RawSpan,
         into out: inout [UInt8]
     ) {
         out.append(replica: name.log)
         out.append(varint: name.sequence)
         out.append(littleEndian: time)
         out.append(varint: wallMs)
-        out.append(isCanonical ? 1 : 0)
+        out.append((isCanonical ? 1 : 0) | (writer.isEmpty ? 0 : 2))
+        if !writer.isEmpty {
+            out.append(varint: UInt64(writer.count))
+            out += writer
+        }
         out.append(varint: UInt64(min(copies.count, maximumCopies)))
         for copy in copies.prefix(maximumCopies) {
             out.append(replica: copy.log)
@@ -55,7 +63,8 @@ package struct ArchivedEvent: Equatable, Sendable {
     package func encode(withView: Bool = false, into out: inout [UInt8]) {
         let json = json
         Self.encode(
-            name, time: time, wallMs: wallMs, isCanonical: isCanonical, copies: copies, json: json.span.bytes,
+            name, time: time, wallMs: wallMs, isCanonical: isCanonical, copies: copies, writer: writer,
+            json: json.span.bytes,
             into: &out)
         guard withView else { return }
         out.append(littleEndian: view.id.high)
@@ -82,13 +91,16 @@ package struct ArchivedEvent: Equatable, Sendable {
         (isCanonical, copies) = (
             engine.index.isCanonical(position), engine.copies(of: position).map { engine.entryName(at: $0) }
         )
-        (self.json, self.view) = (json, view)
+        (self.json, self.view, writer) = (json, view, engine.cluster.log.writer(at: position))
     }
 
     /// Decodes one event. Without `hasView`, it parses the JSON, and throws if that is not an event.
     package init(_ cursor: inout ByteCursor, _ bytes: RawSpan, hasView: Bool = false) throws(DecodeError) {
         name = EntryName(log: try cursor.replica(bytes), sequence: try cursor.varint(bytes))
-        (time, wallMs, isCanonical) = (try cursor.u64(bytes), try cursor.varint(bytes), try cursor.u8(bytes) != 0)
+        (time, wallMs) = (try cursor.u64(bytes), try cursor.varint(bytes))
+        let flags = try cursor.u8(bytes)
+        isCanonical = flags & 1 != 0
+        writer = flags & 2 == 0 ? [] : bytes.extracting(try cursor.block(bytes, limit: LogEntry.maximumByBytes)).array
         guard VersionVector.sequences.contains(name.sequence), time < HybridTimestamp.endOfTime, wallMs < 1 << 48 else {
             throw .badValue(field: "archived event")
         }

@@ -19,6 +19,7 @@ import { signalsView } from "./signals.js";
 import { invalidate, signIn, start, useViewer } from "./store.js";
 import { tasksView } from "./tasks.js";
 import { button, code, confirm, empty, field, guarded, heading, link, openDialog, overlays, problem } from "./ui.js";
+import { usageView } from "./usage.js";
 
 /** Each section has a view, a title in the menu unless it is `under` another, and an icon as an SVG path. */
 const SECTIONS = [
@@ -34,6 +35,7 @@ const SECTIONS = [
   { name: "groups", title: "Queue groups", view: groupsView, icon: "M12 3 3 8l9 5 9-5zM3 12l9 5 9-5M3 16l9 5 9-5" },
   { name: "context", title: "Context", view: contextView, icon: "M9 4H6v6l-3 2 3 2v6h3M15 4h3v6l3 2-3 2v6h-3" },
   { name: "costs", title: "Costs", view: costsView, icon: "M12 2v20M17 6H9.5a3 3 0 0 0 0 6h5a3 3 0 0 1 0 6H6" },
+  { name: "usage", title: "Usage", view: usageView, icon: "M4 20V10M10 20V4M16 20v-7M2 20h20" },
   { name: "cluster", title: "Cluster", view: clusterView, icon: "M12 5 4 19h16zM12 5v0M4 19v0M20 19v0" },
 ];
 

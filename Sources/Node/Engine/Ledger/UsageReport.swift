@@ -1,0 +1,108 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The memory and the disk space of one core, by owner and by kind.
+///
+/// Documents and archived events are counted as they are written. Events in memory are attributed only on request,
+/// from a sample, so that publishing pays nothing for it. The journal and the snapshots store the same data as the
+/// memory, so their size is divided in the same proportions.
+package struct UsageReport: Sendable {
+    package struct Amount: Equatable, Sendable {
+        package var count = 0, memoryBytes = 0, diskBytes = 0
+
+        package init(count: Int = 0, memoryBytes: Int = 0, diskBytes: Int = 0) {
+            (self.count, self.memoryBytes, self.diskBytes) = (count, memoryBytes, diskBytes)
+        }
+
+        package static func + (a: Amount, b: Amount) -> Amount {
+            Amount(
+                count: a.count + b.count, memoryBytes: a.memoryBytes + b.memoryBytes,
+                diskBytes: a.diskBytes + b.diskBytes)
+        }
+    }
+
+    /// Up to this number of log entries, all are read.
+    private static let sampleSize = 16_384
+
+    /// By `Owner.name`, and then by kind.
+    package private(set) var amounts: [Name: [String: Amount]] = [:]
+
+    /// - Parameter journalBytes: The size of the journal and the snapshots, which only the server can measure.
+    package init(_ engine: borrowing Engine, journalBytes: Int) {
+        engine.documents.forEachUsage { owner, kind, used in
+            add(Amount(count: used.count, memoryBytes: used.bytes), kind, Owner(owner).name)
+        }
+        var signalBytes = engine.signals.byteCount
+        for (owner, growth) in engine.ledger.signalGrowth.byOwner.sorted(by: { $0.key < $1.key }) {
+            add(Amount(memoryBytes: min(growth, signalBytes)), "signal", owner.name)
+            signalBytes -= min(growth, signalBytes)
+        }
+        add(Amount(count: engine.signals.count, memoryBytes: signalBytes), "signal", Owner.operator.name)
+        let log = engine.cluster.log
+        add(entries: log.start..<log.end, of: log, as: "log-entry")
+        add(entries: log.keptOrder.prefix { $0 < log.start }, of: log, as: "kept-event")
+        divide(diskBytes: journalBytes)
+        for share in (engine.history.archive?.contents?.shares ?? []).joined() {
+            add(Amount(count: share.count, diskBytes: share.bytes), "archived-event", share.owner)
+        }
+    }
+
+    /// The sum of a core's documents, signals, log and files, which takes constant time.
+    package static func total(of engine: borrowing Engine, journalBytes: Int) -> Amount {
+        let archive = engine.history.archive?.contents
+        return Amount(
+            count: engine.documents.count + engine.signals.count + engine.cluster.log.heldEntries
+                + (archive?.events ?? 0),
+            memoryBytes: engine.documentsBytes + engine.cluster.log.heldBytes,
+            diskBytes: journalBytes + (archive?.bytes ?? 0))
+    }
+
+    private mutating func add(_ amount: Amount, _ kind: String, _ owner: Name) {
+        guard amount != Amount() else { return }
+        amounts[owner, default: [:]][kind] = (amounts[owner]?[kind] ?? Amount()) + amount
+    }
+
+    /// Reads one entry from each stretch of positions. Its place varies, because writers often take turns.
+    private mutating func add<Positions: RandomAccessCollection<Int>>(
+        entries positions: Positions, of log: borrowing ReplicatedLog, as kind: String
+    ) where Positions.Index == Int {
+        let step = positions.count / Self.sampleSize + 1
+        var byWriter: [[UInt8]: Amount] = [:]
+        for first in stride(from: positions.startIndex, to: positions.endIndex, by: step) {
+            let weight = min(step, positions.endIndex - first)
+            let position = positions[first + Int(XXH64.avalanche(UInt64(first)) % UInt64(weight))]
+            guard log.holds(position) else { continue }
+            let writer = log.writer(at: position)
+            let amount = Amount(count: weight, memoryBytes: weight * log.read(position) { $0.byteCount })
+            byWriter[writer] = (byWriter[writer] ?? Amount()) + amount
+        }
+        for (writer, amount) in byWriter { add(amount, kind, Owner(writer: writer).name) }
+    }
+
+    private mutating func divide(diskBytes: Int) {
+        let memory = amounts.values.flatMap(\.values).reduce(Amount(), +).memoryBytes
+        let ratio = Double(diskBytes) / Double(max(1, memory))
+        amounts = amounts.mapValues { kinds in
+            kinds.mapValues { $0 + Amount(diskBytes: Int(Double($0.memoryBytes) * ratio)) }
+        }
+    }
+}
+
+extension ReplicatedLog {
+    /// The name of the client that wrote a held entry (`LogEntry.by`); empty if it had no credential.
+    func writer(at position: Int) -> [UInt8] {
+        read(position) { entry in
+            guard let by = try? LogEntry(entry).by, !by.isEmpty else { return [] }
+            return entry.extracting(by).array
+        }
+    }
+}
+
+extension Owner {
+    /// The owner of a log entry. Entries do not record roles, so an operator with a token appears under its own name.
+    init(writer: [UInt8]) {
+        self =
+            writer.isEmpty ? .operator : Owner(subject: String(decoding: writer, as: UTF8.self), isAuthenticated: true)
+    }
+}
