@@ -118,6 +118,7 @@ nav:
       - General:
           - reference/guarantees.md
           - reference/limits.md
+          - reference/usage.md
           - reference/api.md
           - reference/websocket.md
           - reference/topics.md

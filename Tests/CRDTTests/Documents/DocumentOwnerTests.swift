@@ -1,5 +1,6 @@
-import CRDT
 import Testing
+
+@testable import CRDT
 
 @Suite("Owners of documents")
 struct DocumentOwnerTests {
@@ -58,11 +59,36 @@ struct DocumentOwnerTests {
         }
     }
 
+    @Test("A document counts for its last creator, in every order of delivery")
+    func counts() throws {
+        let puts: [Put] = [
+            ([.create, Self.set("a", bytes: 9)], Self.ada), ([.remove], nil), ([.create], Self.bob),
+            ([Self.set("b", bytes: 1)], Self.ada),
+        ]
+        for order in orders([0, 1, 2, 3]) {
+            let map = try map(puts, in: order)
+            #expect(map.usage(ofKind: "k", by: Self.bob) == .init(count: 1, bytes: 99))
+            #expect(map.usage(ofKind: "k", by: Self.ada) == .init(count: 0, bytes: 98))
+            #expect(map.usage(ofKind: "k") == .init(count: 1, bytes: 197) && map.usedBytes == 197)
+            #expect(map.owner(of: "k/d") == Self.bob)
+            #expect(map.fieldCounts(of: "k/d", by: Self.ada) == (1, 1) && map.fieldCounts(of: "k/d", by: nil) == (0, 1))
+        }
+    }
+
+    @Test("An owner whose writes were all replaced is forgotten")
+    func formerOwners() throws {
+        let puts: [Put] = (0..<100).map { ([.create, Self.set("a", bytes: 1)], DocumentMap.Owner(name: "job-\($0)")) }
+        let map = try map(puts, in: Array(0..<100))
+        var owners: [String?] = []
+        map.forEachUsage { owner, _, _ in owners.append(owner?.name) }
+        #expect(owners == ["job-99"] && map.usage.accounts.count == 3)
+    }
+
     @Test("A removal frees the bytes of all owners, and its tombstone is charged until it is collected")
     func removal() throws {
         var map = try map(puts + [([.remove], Self.bob)], in: [0, 1, 2, 3, 4])
         #expect(map.byteCount(of: Self.ada) == 0 && map.byteCount(of: Self.bob) == 99)
         map.collect(through: .max, atMost: 100)
-        #expect(map.byteCount(of: Self.bob) == 0)
+        #expect(map.byteCount(of: Self.bob) == 0 && map.usedBytes == 0)
     }
 }

@@ -62,6 +62,7 @@ struct ServeCommandTests {
         ("host", "Node-1.lan,b", { $0.host = ["node-1.lan", "b"] }),
         ("origin", "http://a:1, https://b", { $0.origin = ["http://a:1", "https://b"] }),
         ("documents-bytes", "2GiB", { $0.documentsBytes = 2 << 30 }),
+        ("limit", "chats=20", { $0.limits = [try? LimitSetting("chats=20")].compactMap(\.self) }),
         ("log-file", "node.log", { $0.logFile = "node.log" }),
         ("advertise", "node-1.lan:7946", { $0.advertise = HostPort(host: "node-1.lan", port: 7946) }),
         (
@@ -196,7 +197,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --limit --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -263,7 +264,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, limit, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

@@ -1,0 +1,132 @@
+"""The ledger charges memory, disk and counts to owners, and `GET /api/usage` reports them."""
+
+import pytest
+
+from support.callers import Client, event
+from support.cluster import poll
+from support.commands import hypha, succeeded
+
+MIB = 1 << 20
+VALUE = {"value": "x" * 50_000}
+
+
+def by_name(rows: list[dict]) -> dict:
+    return {row["name"]: row for row in rows}
+
+
+def kinds(client: Client, owner: str) -> dict:
+    owners = client.ok("GET", f"/api/usage?owner={owner}")["owners"]
+    return by_name(owners[0]["kinds"]) if owners else {}
+
+
+def fill(client: Client, path: str = "/api/context/big/k", **options) -> tuple[int, str]:
+    """Writes until the node refuses. Returns the number of values and the error."""
+    for count in range(200):
+        if not (response := client.request("PUT", f"{path}{count}", VALUE, **options)).ok:
+            assert response.status_code == 507, response.text
+            return count, response.text
+    raise AssertionError("no limit was reached")
+
+
+def test_all_nodes_charge_the_same_owners_also_after_a_restart(secured):
+    cluster = secured(3, durable=True)
+    ada, bob = cluster.client("ada"), cluster.client("bob")
+    for key in "abc":
+        ada.ok("PUT", f"/api/context/notes/{key}", VALUE)
+    bob.ok("PUT", "/api/context/notes/c", VALUE)
+    expected = {name: kinds(cluster.operator, name)["context"]["memory_bytes"] for name in ("ada", "bob")}
+    assert expected == pytest.approx({"ada": 100_000, "bob": 50_000}, rel=0.02)
+    cluster.restart()
+    for node in cluster:
+        operator = cluster.operator.at(node)
+        poll(lambda: {name: kinds(operator, name).get("context", {}).get("memory_bytes") for name in expected} == expected,
+             10, f"{node.name} charges the same")
+    cluster[0].kill()
+    bob = bob.at(cluster[1])
+    bob.ok("DELETE", "/api/context/notes/c")
+    assert kinds(bob, "bob")["context"]["memory_bytes"] < 500
+
+
+def test_events_are_charged_in_memory_and_in_the_archive(secured):
+    cluster = secured(flags=["--log-bytes", "1MiB"], durable=True)
+    ada, bob = cluster.client("ada"), cluster.client("bob")
+    for _ in range(100):
+        ada.ok("POST", "/api/events", event("news", "x" * 30_000, "ada"))
+        bob.ok("POST", "/api/events", event("news", "x" * 10_000, "bob"))
+    poll(lambda: kinds(ada, "ada").get("archived-event", {}).get("count", 0) > 60, 20, "the events are archived")
+    cluster.restart()
+    poll(lambda: "archived-event" in kinds(ada, "ada"), 10, "the archive is open")
+    hers, his = kinds(ada, "ada"), kinds(bob, "bob")
+    assert hers["log-entry"]["memory_bytes"] == pytest.approx(3 * his["log-entry"]["memory_bytes"], rel=0.2)
+    assert hers["archived-event"]["disk_bytes"] == pytest.approx(30_000 * hers["archived-event"]["count"], rel=0.05)
+    assert his["archived-event"]["disk_bytes"] == pytest.approx(10_000 * his["archived-event"]["count"], rel=0.05)
+    poll(lambda: ada.ok("GET", "/api/usage")["disk_bytes"] == pytest.approx(
+        sum(file.stat().st_blocks * 512 for file in cluster[0].data.rglob("*")), rel=0.1), 20, "the sum is that of the files")
+
+
+def test_a_child_execution_is_charged_to_the_starter(shared):
+    shared.operator.ok("PUT", "/api/workflows/nap", {"steps": [{"id": "a", "wait": {"for_ms": 600_000}}]})
+    shared.operator.ok("PUT", "/api/workflows/outer", {"steps": [{"id": "a", "workflow": "nap"}]})
+    starter = shared.client("starter")
+    starter.ok("POST", "/api/workflows/outer/execute?wait_ms=0", {})
+    poll(lambda: kinds(starter, "starter")["execution"]["count"] == 2, 10, "both executions are charged")
+
+
+def test_other_owners_need_a_grant(shared):
+    ada, auditor = shared.client("ada"), shared.client("auditor", "read cluster status", "read cluster usage")
+    for client in ada, shared.client("bob"):
+        client.ok("PUT", f"/api/context/notes/{client.name}", VALUE)
+    assert list(by_name(ada.ok("GET", "/api/usage")["owners"])) == ["ada"]
+    ada.denied("GET", "/api/usage?owner=bob")
+    shared.nobody.denied("GET", "/api/usage")
+    assert len(auditor.ok("GET", "/api/usage?largest=1")["owners"]) == 1
+    shown = succeeded(hypha("usage", "--node", shared.url(0), HYPHA_TOKEN=auditor.token))
+    assert all(word in shown for word in ("ada", "bob", "context", "documents_bytes", "KiB")), shown
+    assert "context" in succeeded(hypha("usage", "--owner", "bob", "--node", shared.url(0), HYPHA_TOKEN=auditor.token))
+
+
+def test_tenants_share_the_memory_of_the_node(secured):
+    cluster = secured(flags=["--documents-bytes", "4MiB"])
+    tenants = [cluster.tenant(name) for name in ("acme", "globex", "initech")]
+    counts, errors = zip(*map(fill, tenants), strict=True)
+    assert 0 < counts[2] < counts[1] < counts[0] and sum(counts) * 50_000 < 4 * MIB and "tenant acme" in errors[0]
+    cluster.client("ada").ok("PUT", "/api/context/notes/a", VALUE)
+    assert [row["name"] for row in cluster.operator.ok("GET", "/api/usage")["tenants"]] == ["acme", "globex", "initech"]
+    assert tenants[0].ok("GET", "/api/usage")["tenants"] == []
+    tenants[0].ok("POST", "/api/access/tokens", {"subject": "cleaner"})
+    cluster.operator.ok("DELETE", "/api/access/tenants/acme")
+    poll(lambda: tenants[2].request("PUT", "/api/context/big/more", VALUE).ok, 20, "the memory of acme is free")
+
+
+def test_a_soorma_tenant_gains_no_share_with_more_principals(secured):
+    cluster = secured(flags=["--documents-bytes", "4MiB"])
+    made = cluster.operator.ok("POST", "/v1/identity/onboarding", {})
+    admin, tenant = Client(cluster[0], made["tenant_admin_api_key"]), made["tenant_domain_id"]
+    headers = {"X-Tenant-ID": tenant}
+
+    def service(name: str) -> Client:
+        draft = {"tenantDomainId": tenant, "principalType": "service", "externalRef": name}
+        principal = admin.ok("POST", "/v1/identity/principals", draft, headers)["principal_id"]
+        return Client(cluster[0], admin.ok("POST", "/v1/identity/tokens/issue", {"principalId": principal}, headers)["token"])
+
+    first, second = service("first"), service("second")
+    assert fill(first, "/v1/memory/working/one/k", headers=headers)[0] > 10
+    count, error = fill(second, "/v1/memory/working/two/k", headers=headers)
+    assert count == 0 and f"{tenant} has filled its share" in error
+
+
+def test_operators_manage_a_full_node(secured):
+    cluster = secured(flags=["--documents-bytes", "1MiB"])
+    fill(cluster.operator)
+    cluster.role("narrow", "read topic news")
+    cluster.revoke(cluster.client("ada", role="narrow"))
+    cluster.operator.ok("PUT", "/api/budgets/cluster", {"usd": 0})
+    cluster.operator.ok("PUT", "/api/retention/news", {"max_age_ms": 600_000})
+    cluster.operator.ok("DELETE", "/api/context/big/k0")
+    cluster.operator.ok("PUT", "/api/context/big/k0", VALUE)
+
+
+@pytest.mark.parametrize("value, advice", [("chat=100", "chats"), ("chats", "NAME=COUNT"), ("groups=5000", "1024")])
+def test_a_wrong_limit_is_refused(value, advice):
+    result = hypha("serve", "--limit", value)
+    assert result.returncode == 2 and advice in result.stderr, result.stderr
