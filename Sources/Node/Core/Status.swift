@@ -65,7 +65,7 @@ extension NodeCore {
     }
 
     private mutating func audit(_ type: String, _ subject: String, _ reaction: inout Reaction) throws {
-        try withTransaction(&reaction) { Access.audit(type, ["name": .string(subject)] as JSONValue, &$0) }
+        try withTransaction(&reaction) { $0.audit(type, ["name": .string(subject)] as JSONValue) }
     }
 
     // MARK: - Health and metrics

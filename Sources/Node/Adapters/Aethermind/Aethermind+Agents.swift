@@ -42,7 +42,7 @@ extension Aethermind {
         },
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent, by its name or id", tag: tag,
-            needs: [.write(.task, Workflows.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started
+            needs: [.start(Workflows.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started
         ) { (workflows: inout Workflows, request: AgentRun, tx) -> Response<ExecutionView> in
             try workflows.run(request.run, metadata: request.context, &tx)
         },

@@ -11,7 +11,7 @@ extension Aethermind {
             try workflows.definitions(page.page, tx, as: Listed.init)
         },
         Route(
-            .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.write(.task)], statuses: Workflows.defined
+            .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.define()], statuses: Workflows.defined
         ) {
             (workflows: inout Workflows, given: LinkedWorkflow, tx) in
             var new = given

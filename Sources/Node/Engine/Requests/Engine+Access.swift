@@ -80,10 +80,7 @@ extension Engine {
                 "this request needs the grant `\(grant)`, and has no credential; send a token as Authorization: Bearer "
                     + "(`hypha token create` creates one)")
         }
-        return NodeError(
-            .forbidden,
-            "\(name.shown) lacks the grant `\(grant)`; an operator can issue a token that has it with `hypha token "
-                + "create --can`")
+        return .lacking(grant, by: name.shown)
     }
 
     /// Changes the rights of a session. Returns false if the session has to end instead: a queue group selects the
@@ -211,6 +208,12 @@ extension Engine {
 }
 
 extension NodeError {
+    package static func lacking(_ grant: String, by caller: String) -> NodeError {
+        .forbidden(
+            "\(caller) lacks the grant `\(grant)`; an operator can issue a token that has it with `hypha token create "
+                + "--can`, and an agent of `hypha run` declares it with `# hypha: can=GRANT` in its file")
+    }
+
     fileprivate static var needsKey: NodeError {
         NodeError(
             .unauthenticated,

@@ -7,12 +7,15 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case read, write
         /// Act as an agent: send under its name, and take or change its resources.
         case act
-        /// Make changes that affect the whole cluster.
+        /// Make changes that affect the whole cluster, or change the workflows and schedules of other callers.
         case manage
         /// Publish on a topic or in a scope with any agent's name as the source, as a bridge does.
         case relay
         /// Call a model.
         case use
+        /// The parts of `write task`: define one's own workflows and schedules, start executions and post tasks, and do
+        /// tasks as their agent.
+        case define, start, work
     }
 
     /// The kind of resource that a pattern names.
@@ -25,7 +28,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case context
         /// Chats, by id. The agent's role in the chat also applies.
         case chat
-        /// Tasks, by id.
+        /// Posted tasks by id, and workflows with their executions and steps by name.
         case task
         /// Queue groups, by name.
         case group
@@ -165,7 +168,9 @@ package struct Grants: Sendable {
 
     package init(_ all: [Grant]) {
         var rules = Array(repeating: Rule(), count: Grant.Verb.allCases.count * Grant.Kind.allCases.count)
-        for grant in all { rules[Self.place(grant.verb, grant.kind)].add(grant.pattern, isDenial: grant.isDenial) }
+        for grant in all + Self.implied(by: all) {
+            rules[Self.place(grant.verb, grant.kind)].add(grant.pattern, isDenial: grant.isDenial)
+        }
         for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
 
         for at in rules.indices {
@@ -174,6 +179,30 @@ package struct Grants: Sendable {
         }
         self.all = all
         self.rules = rules
+    }
+
+    /// The narrower grants that `write task` and `read task` stand for. A worker sees the tasks that it is given, so
+    /// `work` follows only from both, and a denial of either denies it.
+    private static func implied(by all: [Grant]) -> [Grant] {
+        let tasks = all.filter { $0.kind == .task }
+        let (reads, writes) = (tasks.filter { $0.verb == .read }, tasks.filter { $0.verb == .write })
+        var implied = (reads + writes).filter(\.isDenial).map { Grant(.work, .task, $0.pattern, isDenial: true) }
+        for write in writes {
+            implied += [Grant.Verb.define, .start].map { Grant($0, .task, write.pattern, isDenial: write.isDenial) }
+            for read in reads where !read.isDenial && !write.isDenial {
+                if let both = read.pattern.intersection(write.pattern) { implied.append(Grant(.work, .task, both)) }
+            }
+        }
+        return implied
+    }
+
+    /// The tasks that the caller may be given; nil for all.
+    package var workScope: WorkScope? {
+        let rule = rules[Self.place(.work, .task)]
+        guard !rule.isOpen else { return nil }
+        return WorkScope(
+            grants: rule.granted.map { Grant(.work, .task, $0) }
+                + rule.denied.map { Grant(.work, .task, $0, isDenial: true) })
     }
 
     /// The grants that decide which events the caller sees; nil if it sees all. Subscribers with equal results can
@@ -275,6 +304,18 @@ extension AddressPattern {
             }
         }
         return segments.count == other.segments.count
+    }
+
+    /// The pattern of the addresses that match both; nil if there are none.
+    fileprivate func intersection(_ other: AddressPattern) -> AddressPattern? {
+        guard overlaps(other) else { return nil }
+        var common: [Segment] = []
+        for (mine, theirs) in zip(segments, other.segments) {
+            if mine == .tail { return AddressPattern(common + other.segments[common.count...]) }
+            if theirs == .tail { return AddressPattern(common + segments[common.count...]) }
+            common.append(mine == .any ? theirs : mine)
+        }
+        return AddressPattern(common)
     }
 
     /// Whether some address matches both patterns.

@@ -30,6 +30,9 @@ package struct Need: Sendable {
     package static func read(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.read, kind, name) }
     package static func write(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.write, kind, name) }
     package static func use(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.use, kind, name) }
+    package static func define(_ task: Name? = nil) -> Need { Need(.define, .task, task) }
+    package static func start(_ task: Name? = nil) -> Need { Need(.start, .task, task) }
+    package static func work(_ task: Name? = nil) -> Need { Need(.work, .task, task) }
     package static func act(as agent: Name) -> Need { Need(.act, .agent, agent) }
     package static func manage(_ part: Name) -> Need { Need(.manage, .cluster, part) }
 }

@@ -38,6 +38,8 @@ package struct Presence: Sendable {
         package var sinceMs: UInt64 = 0
         /// The queue groups that the session consumes, each with its limit on in-flight events.
         package var groups: [String: Int] = [:]
+        /// For a worker that may not do every task.
+        package var workScope: WorkScope?
 
         /// Whether the session has an agent or a queue group. Only such sessions are reported to peers.
         package var isNamed: Bool { agent != nil || !groups.isEmpty }
@@ -140,6 +142,12 @@ package struct Presence: Sendable {
         mine[id]?.groups[group] = limit
         changed.insert(id)
         changes.append(.joined(ConsumerID(node: me, session: id), group: group, limit: limit))
+    }
+
+    package mutating func restrictWork(of id: SessionID, to scope: WorkScope) {
+        guard mine[id] != nil, mine[id]?.workScope != scope else { return }
+        mine[id]?.workScope = scope
+        changed.insert(id)
     }
 
     package mutating func leave(_ id: SessionID, _ group: String) {

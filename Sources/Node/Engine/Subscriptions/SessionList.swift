@@ -7,10 +7,11 @@ import JSON
 /// |---|---|---|
 /// | flags | 1 | 1: part of a complete list, 2: its first part, 4: its last part; without 1: a delta |
 /// | session | varint | this row and the following ones repeat to the end of the frame |
-/// | state | 1 | 0: closed, and the other fields are omitted; 1: on `/ws`; 2: an event stream |
+/// | state | 1 | 0: closed, and the other fields are omitted; 1: on `/ws`; 2: an event stream; plus 2 with a scope |
 /// | agent | varint length and UTF-8 | empty for none |
 /// | since | varint | milliseconds since the Unix epoch |
 /// | groups | varint count, then each: | its name as varint length and UTF-8, and its limit as a varint |
+/// | scope | varint length and a `WorkScope` | only in the states 3 and 4 |
 enum SessionList {
     struct Flags: OptionSet {
         let rawValue: UInt8
@@ -37,13 +38,17 @@ enum SessionList {
                 frame.append(0)
                 continue
             }
-            frame.append(session.isStream ? 2 : 1)
+            frame.append((session.isStream ? 2 : 1) + (session.workScope == nil ? 0 : 2))
             frame.append(text: session.agent?.text ?? "")
             frame.append(varint: session.sinceMs)
             frame.append(varint: UInt64(session.groups.count))
             for (group, limit) in session.groups.sorted(by: { $0.key < $1.key }) {
                 frame.append(text: group)
                 frame.append(varint: UInt64(limit))
+            }
+            if let scope = session.workScope?.encoded {
+                frame.append(varint: UInt64(scope.count))
+                frame += scope
             }
         }
         frames.append(frame)
@@ -68,8 +73,8 @@ enum SessionList {
                 sessions.append((id, nil))
                 continue
             }
-            guard state <= 2 else { throw .badValue(field: "state of a session") }
-            var session = Presence.Session(isStream: state == 2)
+            guard state <= 4 else { throw .badValue(field: "state of a session") }
+            var session = Presence.Session(isStream: state.isMultiple(of: 2))
             let agent = try cursor.text(bytes, limit: Presence.maximumAgentBytes)
             session.agent = agent.isEmpty ? nil : Name(agent)
             session.sinceMs = try cursor.varint(bytes)
@@ -77,6 +82,10 @@ enum SessionList {
             for _ in 0..<(try cursor.count(bytes, limit: Presence.maximumGroups)) {
                 let group = try cursor.text(bytes, limit: Presence.maximumGroupBytes)
                 session.groups[group] = try cursor.count(bytes, limit: Presence.maximumLimit)
+            }
+            if state > 2 {
+                let scope = try cursor.block(bytes, limit: WorkScope.maximumBytes)
+                session.workScope = try WorkScope(encoded: bytes.extracting(scope))
             }
             sessions.append((id, session))
         }

@@ -160,6 +160,14 @@ package struct Transaction: ~Copyable {
             subject: subject?.text, fields, &reaction)
     }
 
+    /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.
+    package mutating func audit(_ type: String, by source: String? = nil, _ data: some JSONRepresentable) {
+        let source = Name(source ?? caller.subject ?? "operator")
+        do throws(NodeError) { try publish(topic: SystemTopic.audit, type, source: source, data) } catch {
+            log(.warning, "cannot publish \(type) by \(source.shown) on the topic hypha.audit: \(error.message)")
+        }
+    }
+
     // MARK: - Other services, and waiting requests
 
     /// Calls `work` with another service. A service can name only those that its module imports, so calls cannot form a

@@ -28,6 +28,9 @@ package struct Stored<Value: Sendable>: Sendable {
 
     package func set(_ value: Value) -> DocumentMap.Change { .set(field: name, value: type.encoded(value)) }
 
+    /// A field of the same shape with a longer name.
+    package func suffixed(_ suffix: String) -> Self { Self(kind, name + suffix, type) }
+
     package var unset: DocumentMap.Change { .unset(field: name) }
 
     private func read(_ bytes: [UInt8]) throws(NodeError) -> Value {

@@ -15,9 +15,10 @@ package struct Route<Owner: Service>: Sendable {
     package private(set) var operation: Operation
     package let handler: Handler
 
+    /// With `audit`, each successful request publishes an audit event of that type, whose data is the input.
     package init<Input: JSONRecord, Output>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
-        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:],
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: String? = nil,
         coordinated: Coordination<Owner, Input, Output>? = nil,
         handler: @escaping @Sendable (inout Owner, Input, inout Transaction) throws -> Response<Output>
     ) {
@@ -27,7 +28,12 @@ package struct Route<Owner: Service>: Sendable {
             input: layout, output: Output.self)
         self.handler = .parsed { (parameters, body) throws(NodeError) in
             let input = try layout.read(parameters, body: body, tag.dialect.strictness)
-            return BoundHandler(input: input, coordination: coordinated) { try handler(&$0, $1, &$3) }
+            return BoundHandler<Owner, Input, Output>(input: input, coordination: coordinated) {
+                service, input, _, tx in
+                let response = try handler(&service, input, &tx)
+                if let audit, case .reply = response.outcome { tx.audit(audit, input) }
+                return response
+            }
         }
     }
 

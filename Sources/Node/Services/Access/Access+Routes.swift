@@ -84,7 +84,7 @@ extension Access {
                 throw NodeError.notFound("there is no role \(role.name.shown); `hypha role list` shows the roles")
             }
             let stamp = try tx.put(Role.document(role.name), [.remove])
-            audit("role.removed", role, &tx)
+            tx.audit("role.removed", role)
             return .noContent(stamp: stamp)
         },
         Route(.get, "/api/access/tenants", "List the tenants", tag: tag, needs: manage) {
@@ -116,7 +116,8 @@ extension Access {
     /// syntax.
     private static let grantText = JSONType.text(
         bytes: 1...Name.maximumBytes,
-        pattern: "^(not )?(read|write|act|manage|relay) (scope|topic|context|chat|task|group|memory|agent|cluster) "
+        pattern: "^(not )?(\(Grant.Verb.allCases.map(\.rawValue).joined(separator: "|"))) "
+            + "(\(Grant.Kind.allCases.map(\.rawValue).joined(separator: "|"))) "
             + "(\\*|[!-)+-\\-/-=?-~]+)(\\.(\\*|[!-)+-\\-/-=?-~]+)){0,8}(\\.>)?$")
     private static let grantTexts = JSONType.distinct(grantText, count: 0...256)
     private static let roleName = JSONType.name(bytes: 1...128)
@@ -257,7 +258,7 @@ extension Access {
         let stamp = try tx.putOrCreate(
             Role.document(name),
             [Role.storedGrants.set(body.grants), body.limits.map(Role.storedLimits.set) ?? Role.storedLimits.unset])
-        Self.audit("role.set", ["name": .string(name.text), "grants": .texts(body.grants)] as JSONValue, &tx)
+        tx.audit("role.set", ["name": .string(name.text), "grants": .texts(body.grants)] as JSONValue)
         guard let role = try Role(name, tx.documents) else {
             throw .conflict("the role \(name.shown) has been removed")
         }

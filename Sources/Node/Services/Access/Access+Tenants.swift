@@ -85,7 +85,7 @@ extension Access {
         }
         let field = "created.\(Self.generation(tenant.name, tx.documents)).\(tx.cluster.myLog)"
         let stamp = try tx.putOrCreate(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])
-        Self.audit("tenant.created", tenant, &tx)
+        tx.audit("tenant.created", tenant)
         return .created(tenant, stamp: stamp)
     }
 
@@ -95,7 +95,7 @@ extension Access {
         }
         let field = "removed.\(Self.generation(tenant.name, tx.documents))"
         let stamp = try tx.put(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])
-        Self.audit("tenant.removed", tenant, &tx)
+        tx.audit("tenant.removed", tenant)
         return .noContent(stamp: stamp)
     }
 }

@@ -35,7 +35,7 @@ extension Access {
         let data: JSONValue = [
             "id": .string(new.id), "subject": .string(subject.text), "roles": roles.json, "grants": .texts(grants),
         ]
-        Self.audit("token.created", data, &tx)
+        tx.audit("token.created", data)
         return new.text
     }
 
@@ -57,7 +57,7 @@ extension Access {
             try tokens.checkCapacity(for: Owner(tx.documents.owner(of: Token.document(id))), tx)
         }
         let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)])
-        Self.audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue, &tx)
+        tx.audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue)
         return .ok(try Self.knownToken(id, tx), stamp: stamp)
     }
 
@@ -65,7 +65,7 @@ extension Access {
     package func revoke(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         let subject = try Token(id, tx.documents)?.subject ?? ""
         let stamp = try tx.put(Token.document(id), [Token.Field.revoked.set(tx.nowMs)])
-        Self.audit("token.revoked", ["id": .string(id.text), "subject": .string(subject.text)] as JSONValue, &tx)
+        tx.audit("token.revoked", ["id": .string(id.text), "subject": .string(subject.text)] as JSONValue)
         return stamp
     }
 

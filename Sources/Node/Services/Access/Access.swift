@@ -224,7 +224,7 @@ package struct Access: Service {
 
     private mutating func auditRefusals(_ tx: inout Transaction) {
         for (type, fields) in refusals.takeDue(tx.now) {
-            Self.audit(type, by: tx.settings.name, fields, &tx)
+            tx.audit(type, by: tx.settings.name, fields)
         }
     }
 
@@ -306,15 +306,5 @@ package struct Access: Service {
     /// Returns the sorted names of the access documents with a prefix: all tokens, all roles or all tenants.
     static func names(_ prefix: String, _ documents: DocumentMap) -> [Name] {
         documents.names(prefix: DocumentKind.access.name(Name(prefix))).map { Name(bytes: $0) }.sorted()
-    }
-
-    /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.
-    package static func audit(
-        _ type: String, by source: String? = nil, _ data: some JSONRepresentable, _ tx: inout Transaction
-    ) {
-        let source = Name(source ?? tx.caller.subject ?? "operator")
-        do throws(NodeError) { try tx.publish(topic: SystemTopic.audit, type, source: source, data) } catch {
-            tx.log(.warning, "cannot publish \(type) by \(source.shown) on the topic hypha.audit: \(error.message)")
-        }
     }
 }

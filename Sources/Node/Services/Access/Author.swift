@@ -57,6 +57,11 @@ package struct Author: Hashable, JSONRecord {
 
     package var name: Name { subject.isEmpty ? "operator" : subject }
 
+    /// Whether a caller is the same subject, with any credential. No caller is the same as an operator.
+    package func isSame(as caller: Caller) -> Bool {
+        account == Name(caller.rights.account) && subject == Name(caller.rights.subject)
+    }
+
     /// Whether the author is an operator whose access cannot be revoked.
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 

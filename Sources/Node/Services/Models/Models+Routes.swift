@@ -219,7 +219,7 @@ extension Models {
                 tag: Spending.tag, needs: writing,
                 statuses: [
                     200: "It was changed.", 201: "It was created.", 507: "The maximum number of limits is reached.",
-                ]
+                ], audit: "model_limit.set"
             ) { (_, request: Setting<Path, Limit, LimitView>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
                 let isNew = !tx.documents.exists(DocumentKind.modelLimit.name(scope.key))
@@ -231,7 +231,7 @@ extension Models {
             },
             Route(
                 .delete, path, "Delete \(subject)", tag: Spending.tag, needs: writing, traits: .end,
-                statuses: [404: missing]
+                statuses: [404: missing], audit: "model_limit.deleted"
             ) {
                 (_, path: Path, tx) -> Response<NoContent> in
                 let known = try LimitView(scope(path), tx)

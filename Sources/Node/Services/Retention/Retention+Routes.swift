@@ -25,7 +25,7 @@ extension Retention {
             about:
                 "Replaces the policy for this pattern. An event follows the most specific pattern that matches its topic.",
             tag: tag,
-            needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."]
+            needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."], audit: "retention.set"
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
             let stamp = try set(
                 new.target.topic.text, to: new.policy.encoded(), in: RetentionRules.policies, limit: maximumPolicies,
@@ -36,7 +36,8 @@ extension Retention {
             .delete, "/api/retention/{topic...}", "Remove a retention policy",
             about: "A built-in policy returns to its default.", tag: tag,
             needs: [.manage("retention")], traits: .end,
-            statuses: [204: "The policy is removed.", 404: "No policy is stored for this pattern."]
+            statuses: [204: "The policy is removed.", 404: "No policy is stored for this pattern."],
+            audit: "retention.deleted"
         ) { (_, target: Target, tx) -> Response<NoContent> in
             guard tx.documents.value(of: target.topic.text, in: RetentionRules.policies) != nil else {
                 throw unknown(target.topic)
@@ -47,14 +48,14 @@ extension Retention {
             .post, "/api/purges", "Purge topics",
             about:
                 "Deletes the events that were accepted until now on all matching topics, at every node. This includes pending events.",
-            tag: tag, needs: [.manage("retention")], traits: .end, statuses: [200: "The purge."]
+            tag: tag, needs: [.manage("retention")], traits: .end, statuses: [200: "The purge."], audit: "topic.purged"
         ) { (retention, target: Target, tx) in try retention.purge(target.topic, &tx) },
         Route(
             .delete, "/api/events/{id}", "Erase an event",
             about:
                 "Deletes an event, a chat message or a direct message at every node, even if this node does not have it.",
             tag: tag,
-            needs: [.manage("retention")], traits: .end, statuses: [204: "The event is erased."]
+            needs: [.manage("retention")], traits: .end, statuses: [204: "The event is erased."], audit: "event.erased"
         ) { (retention, erasure: Erasure, tx) in try retention.erase(erasure.id, &tx) },
     ]
 

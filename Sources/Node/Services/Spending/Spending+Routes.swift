@@ -60,7 +60,8 @@ extension Spending {
                 .put, path, "Set \(subject)",
                 about: "A change keeps the spending so far. An amount of 0 also stops the calls that are running.",
                 tag: tag, needs: writing,
-                statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of budgets is reached."]
+                statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of budgets is reached."],
+                audit: "budget.set"
             ) { (spending, request: Setting<Path, Budget, BudgetView>, tx) in
                 try spending.set(request.value, for: scope(request.path), &tx)
             }.example(#"{"usd": 5, "per": "day"}"#),
@@ -72,7 +73,7 @@ extension Spending {
             Route(
                 .delete, path, "Delete \(subject)",
                 about: "This removes the limit and resets the spending counted against it.",
-                tag: tag, needs: writing, traits: .end, statuses: [404: missing]
+                tag: tag, needs: writing, traits: .end, statuses: [404: missing], audit: "budget.deleted"
             ) { (_, path: Path, tx) in try delete(scope(path), &tx) },
         ]
     }
@@ -164,7 +165,8 @@ extension Spending {
         Route(
             .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
             tag: tag, needs: [.write(.cluster, "prices")],
-            statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."]
+            statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."],
+            audit: "price.set"
         ) { (_, request: Setting<PricePath, Price, PriceView>, tx) -> Response<PriceView> in
             let isNew = !tx.documents.exists(DocumentKind.price.name(request.path.model))
             let stamp = try tx.set(Price.stored, in: request.path.model, to: request.value)
@@ -176,7 +178,8 @@ extension Spending {
         ) { (_, path: PricePath, tx) in .ok(try price(path.model, tx)) },
         Route(
             .delete, "/api/prices/{model...}", "Delete the price of a model", tag: tag,
-            needs: [.write(.cluster, "prices")], traits: .end, statuses: [404: "The model has no price."]
+            needs: [.write(.cluster, "prices")], traits: .end, statuses: [404: "The model has no price."],
+            audit: "price.deleted"
         ) { (_, path: PricePath, tx) -> Response<NoContent> in
             _ = try price(path.model, tx)
             return .noContent(stamp: try tx.put(DocumentKind.price.name(path.model), [.remove]))

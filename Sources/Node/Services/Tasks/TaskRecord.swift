@@ -175,3 +175,10 @@ package struct TaskRecord: Equatable, Sendable {
 
     mutating func set(_ attempt: TaskAttempt, key: String) { endedAttempts[key] = attempt }
 }
+
+extension TaskRecord {
+    /// Whether an agent has had the task, and may therefore see it without the grant `read task`.
+    package func wasGiven(to agent: Name?) -> Bool {
+        attempts.contains { $0.agent == agent } || claims.contains { $0.agent == agent }
+    }
+}

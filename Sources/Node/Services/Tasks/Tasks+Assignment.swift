@@ -90,7 +90,8 @@ extension Tasks {
                 if unaffirmed.remove(state.id) != nil { try apply(.reaffirm, to: &decider, &tx) }
                 return nil
             }
-            let (same, other) = (workers.reconnection(of: worker), workers.connection(of: worker.agent))
+            let same = workers.reconnection(of: worker, for: state.subject)
+            let other = workers.connection(of: worker.agent, for: state.subject)
             // A process that seems gone may still work on a strict task, which therefore stays with it until the lease
             // ends. Unless the instance shows that another connection belongs to the same process, the task moves there
             // only if the first connection has closed.
@@ -152,7 +153,7 @@ extension Tasks {
         }
         let ticket = Workers.Ticket(
             priority: state.terms.settings.priority, createdMs: state.createdMs, index: state.offer?.index ?? 0,
-            task: state.id)
+            task: state.id, subject: state.subject)
         // An error must not wait for an agent that may never come. The later elements of a list are checked in their
         // turn.
         if workers.enqueue(ticket, for: state.need(tx), nowMs: tx.nowMs) || ticket.index == 0 {
@@ -165,7 +166,7 @@ extension Tasks {
         for state: TaskState, _ tx: borrowing Transaction
     ) -> (connection: Workers.Worker?, agent: Name)? {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
-        let all = workers.free(need, tx)
+        let all = workers.free(workers.narrow(need, to: state.subject), tx)
         let others = all.filter { $0.worker.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {

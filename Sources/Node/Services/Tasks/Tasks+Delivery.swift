@@ -73,9 +73,6 @@ extension SessionID {
 
 /// The connections of agents to this node: WebSockets and long polls that take work.
 extension Tasks {
-    /// An agent that waits for work may be given any task.
-    static let working: [Need] = [.all(.read, .task, ">"), .all(.write, .task, ">")]
-
     /// A request that waits for work.
     struct Poll: Sendable {
         let request: RequestID, agent: Name
@@ -109,7 +106,7 @@ extension Tasks {
 
     package static let commands = [workCommand] + reportCommands
 
-    private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: working) {
+    private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: [.work()]) {
         (service: inout Self, capacity: Capacity, tx) in try service.work(capacity, &tx)
     }
 
@@ -122,9 +119,21 @@ extension Tasks {
         return (session, agent)
     }
 
+    /// Checks that the caller may wait for work as this agent. Returns the tasks that it may be given; nil for all.
+    private static func admit(_ agent: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkScope? {
+        if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
+        guard let scope = tx.caller.grants?.workScope else { return nil }
+        guard scope.encoded.count <= WorkScope.maximumBytes else {
+            throw NodeError(
+                .tooLarge,
+                "a worker's grants for tasks may have \(WorkScope.maximumBytes) bytes; use a token with fewer")
+        }
+        return scope
+    }
+
     private mutating func work(_ capacity: Capacity, _ tx: inout Transaction) throws -> Response<NoContent> {
         let (session, agent) = try Self.worker(tx)
-        if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
+        let scope = try Self.admit(agent, tx)
         var instance = capacity.instance
         if let earlier = tx.clients.presence.mine[session]?.work {
             guard instance == nil || instance == earlier.instance else {
@@ -133,6 +142,7 @@ extension Tasks {
             }
             instance = earlier.instance
         }
+        if let scope { tx.clients.presence.restrictWork(of: session, to: scope) }
         // With 0, the session stays in the group, so that it keeps the tasks that it has.
         tx.clients.presence.join(session, instance?.group ?? Workers.group, limit: capacity.most)
         workers.notePresenceChanged()
@@ -144,7 +154,7 @@ extension Tasks {
     /// Makes a request a worker, until it has tasks or its time is up.
     mutating func poll(_ claim: WorkRequest, _ tx: inout Transaction) throws -> Response<[Assignment]> {
         let (agent, nowMs) = (try tx.agent(or: claim.agent), tx.nowMs)
-        if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
+        let scope = try Self.admit(agent, tx)
         guard let request = tx.call.request, tx.call.canWait else {
             throw NodeError.unavailable("too many requests are waiting at this node; retry later or at another node")
         }
@@ -153,6 +163,7 @@ extension Tasks {
         polls[session] = Poll(
             request: request, agent: agent, due: tx.now.advanced(milliseconds: UInt64(max(claim.waitMs, 20))))
         tx.clients.presence.open(session, agent: agent, isStream: true, nowMs: nowMs)
+        if let scope { tx.clients.presence.restrictWork(of: session, to: scope) }
         tx.clients.presence.join(session, Workers.group, limit: claim.most)
         workers.notePresenceChanged()
         return respond(toPoll: session, &tx)
@@ -216,6 +227,9 @@ extension Tasks {
             guard tx.clients.sessions[session]?.agent == claim.agent else { return }
             // After a restart, the session's id may belong to another process of the agent.
             guard tx.clients.presence.mine[session]?.work?.instance == claim.instance else { return }
+            guard tx.clients.sessions[session]?.caller.may(.work, .task, state.subject) == true else {
+                return giveBack(claim, of: state, &tx)
+            }
             guard state.demand != .blocked else {
                 if claim.mayBeUndelivered { giveBack(claim, of: state, &tx) }
                 return

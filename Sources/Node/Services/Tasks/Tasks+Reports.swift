@@ -60,7 +60,7 @@ extension Tasks {
 
     private static func route<Body: ReportBody>(ending: Body.Type, _ summary: String, _ about: String) -> Route<Self> {
         Route(
-            .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: changing, traits: .end,
+            .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: [.work()], traits: .end,
             statuses: reportStatuses, coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) })
         ) { (service: inout Self, report: TaskReport<Body>, tx) -> Response<TaskView> in
             let stamp = try service.accept(report, &tx)
@@ -70,7 +70,7 @@ extension Tasks {
 
     private static func route<Body: ReportBody>(_ body: Body.Type, _ summary: String, _ about: String) -> Route<Self> {
         Route(
-            .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: changing, traits: .end,
+            .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: [.work()], traits: .end,
             statuses: reportStatuses,
             coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) }, confirm: { try $0.receipt(for: $1, $3) })
         ) { (service: inout Self, report: TaskReport<Body>, tx) in try service.respond(to: report, &tx) }
@@ -96,7 +96,7 @@ extension Tasks {
         if case .remark(.log) = statement { return nil }
 
         _ = try Self.reporter(report.agent, tx)
-        var coordinator = try coordinator(of: task, tx)
+        var coordinator = try coordinator(of: task, needing: [.work], tx)
         let found = try find(task, tx)
         let (terms, nowMs) = (found?.terms, tx.nowMs)
         if case .remark = statement {
@@ -152,7 +152,7 @@ extension Tasks {
     /// Returns the stamp of the write to the task, if there is one.
     private mutating func accept<Body>(_ report: TaskReport<Body>, _ tx: inout Transaction) throws -> HybridTimestamp? {
         let (task, agent) = (report.task, try Self.reporter(report.agent, tx))
-        try check([.write, .read], task, tx)
+        try check([.work], task, tx)
         if let given = report.body.token {
             try checkIsNotVoid(report.body.statement, about: task, by: agent, given, &tx)
         }
@@ -161,6 +161,7 @@ extension Tasks {
                 "\(agent.shown) was not given \(task.shown); if it was claimed at another node, send "
                     + "the Hypha-Clock of that response")
         }
+        if !state.record.wasGiven(to: agent) { try check([.read], task, tx) }
         var token: FencingToken {
             get throws(NodeError) {
                 guard let token = report.body.token else {

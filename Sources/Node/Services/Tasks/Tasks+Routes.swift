@@ -8,7 +8,7 @@ extension Tasks {
 
     /// The response shows the task, so changing it also needs the right to read it.
     /// The handlers check the grants for the task's id, or for the workflow of a step (`check`).
-    static let changing: [Need] = [.write(.task), .read(.task)]
+    private static let asPoster: [Need] = [.start(), .read(.task)], asWorker: [Need] = [.work(), .read(.task)]
     private static let statuses: KeyValuePairs = [
         200: "The updated task.", 403: "The agent lacks the named skills, or may not do this.",
         404: "Unknown task or agent.", 409: "The task is claimed by another agent or has ended, or the token is stale.",
@@ -20,7 +20,7 @@ extension Tasks {
     private static let taskRoutes: [Route<Self>] = [
         Route(
             .post, "/api/tasks", "Post a task", about: "With your own `id`, the request is safe to repeat.",
-            tag: tag, needs: [.write(.task)],
+            tag: tag, needs: [.start()],
             statuses: [
                 201: "The task.", 200: "A task with this id and content already exists.", 404: "Unknown agent.",
                 409: "Another task has this id.", 507: "The limit of 1,000,000 tasks is reached.",
@@ -48,9 +48,9 @@ extension Tasks {
         Route(
             .delete, "/api/tasks/{id}", "Cancel a task",
             about: "Only the agent that posted the task may cancel it. It stays readable for a week.",
-            tag: tag, needs: changing, traits: .end, statuses: statuses,
+            tag: tag, needs: asPoster, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
-                try tasks.coordinator(of: target.task, tx)
+                try tasks.coordinator(of: target.task, needing: [.start, .read], tx)
             }
         ) { try $0.cancel($1.task, &$2) },
         Route(
@@ -58,10 +58,10 @@ extension Tasks {
             about:
                 "A further claim by the same agent renews the lease. The agent's capabilities and available resources "
                 + "must include all skills that the task requires.",
-            tag: tag, needs: changing, statuses: statuses,
+            tag: tag, needs: asWorker, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
                 _ = try tx.agent(or: claim.action.agent)
-                var coordinator = try tasks.coordinator(of: claim.action.task, tx)
+                var coordinator = try tasks.coordinator(of: claim.action.task, needing: [.work, .read], tx)
                 coordinator.isStrict = try tasks.find(claim.action.task, tx)?.terms.strict ?? false
                 return coordinator
             } confirm: {
@@ -71,28 +71,29 @@ extension Tasks {
         Route(
             .post, "/api/tasks/claim", "Wait for work",
             about: "Posted tasks and steps that the agent can do, by priority. On `/ws` they are pushed.", tag: tag,
-            needs: working, traits: RequestTraits(.write, needsWritable: false),
+            needs: [.work()], traits: RequestTraits(.write, needsWritable: false),
             statuses: [200: "The tasks; none if the time is up."]
         ) { try $0.poll($1, &$2) },
         Route(
             .post, "/api/tasks/{id}/input", "Send input to a task's agent",
             about: "For example the answer to its question.",
-            tag: tag, needs: changing, statuses: statuses
+            tag: tag, needs: asPoster, statuses: statuses
         ) { try $0.tell($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .post, "/api/tasks/{id}/rate", "Rate a task's worker or poster",
             about:
                 "The poster of a completed task rates the worker, and the worker rates the poster. Each can rate once.",
-            tag: tag, needs: changing, statuses: statuses,
+            tag: tag, needs: [.read(.task)], statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, rating: Rate, tx) in
                 _ = try rating.action.sender(tx)
-                return try tasks.coordinator(of: rating.action.task, tx)
+                let verb: Grant.Verb = tx.may(.work, .task, rating.action.task) ? .work : .start
+                return try tasks.coordinator(of: rating.action.task, needing: [verb, .read], tx)
             }
         ) { try $0.rate($1, &$2) },
         Route(
             .post, "/api/tasks/{id}/bids", "Offer to do a task",
             about: "Only while the task accepts bids (`choose: bids`). A later bid replaces an earlier one.", tag: tag,
-            needs: changing, statuses: statuses
+            needs: asWorker, statuses: statuses
         ) { try $0.bid($1, &$2) },
         Route(
             .get, "/api/agents/{agent_id}/reputation", "Read an agent's reputation", tag: tag,

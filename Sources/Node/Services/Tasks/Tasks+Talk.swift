@@ -32,7 +32,7 @@ extension Tasks {
 
     mutating func tell(_ input: Input, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let task = input.action.task
-        try check([.write, .read], task, tx)
+        try check([.start, .read], task, tx)
         let state = try state(of: task, tx)
         let status = state.status
         guard !status.isFinal else {

@@ -90,7 +90,7 @@ package struct Tasks: Service {
         var terms = request.terms
         terms.createdBy = try tx.agent(or: terms.createdBy.isEmpty ? nil : terms.createdBy, "created_by")
         if terms.id.isEmpty { terms.id = Name(tx.newID().text) }
-        try tx.check(.write, .task, terms.id)
+        try tx.check(.start, .task, terms.id)
         guard request.status == .open || tx.documents.exists(DocumentKind.task.name(terms.id)) else {
             throw NodeError.invalid(field: "status", "a new task is open; leave it out")
         }
@@ -210,8 +210,10 @@ package struct Tasks: Service {
     // MARK: - Deciding
 
     /// The coordinator for a request that changes a task. Throws like `check`.
-    func coordinator(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
-        Coordinator(Self.decidingNode(of: try check([.write, .read], task, tx), tx), of: "task \(task.shown)")
+    func coordinator(of task: Name, needing verbs: [Grant.Verb], _ tx: borrowing Transaction) throws(NodeError)
+        -> Coordinator
+    {
+        Coordinator(Self.decidingNode(of: try check(verbs, task, tx), tx), of: "task \(task.shown)")
     }
 
     static func decidingNode(of address: TaskAddress, _ tx: borrowing Transaction) -> ReplicaID {

@@ -32,6 +32,9 @@ package struct Workers: Sendable {
         var restrictions: [Grants] = []
         /// Whether the only agent is a `Prompt`. A gateway does its work unless a process takes work under its name.
         var isPrompt = false
+        /// Those of `Workers.knownScopes` that include the task. With these instead of the task's name, all tasks that
+        /// the same workers may do share one queue.
+        var scopes: Set<WorkScope> = []
 
         static let gateway = Need(skills: [AgentDirectory.gatewaySkill])
 
@@ -58,6 +61,8 @@ package struct Workers: Sendable {
     /// A task's place in its queue: by priority, and then the oldest first.
     struct Ticket: Comparable, Sendable {
         let priority: Int, createdMs: UInt64, index: Int, task: Name
+        /// See `TaskState.subject`.
+        let subject: Name
 
         static func < (a: Self, b: Self) -> Bool {
             (b.priority, a.createdMs, a.index, a.task) < (a.priority, b.createdMs, b.index, b.task)
@@ -66,6 +71,11 @@ package struct Workers: Sendable {
 
     /// The number of tasks that each connection of each agent takes at a time.
     private var limits: [Name: [Worker: Int]] = [:]
+    /// For the connections that may not do every task.
+    private var scopes: [Worker: WorkScope] = [:]
+    /// The scopes for which the queues are divided. Some are kept without a connection, because long polls come and go.
+    private var knownScopes: Set<WorkScope> = []
+    private static let maximumUnusedScopes = 256
     package private(set) var count = 0
     private var holders: [Name: Worker] = [:]
     private var load: [Worker: Int] = [:]
@@ -104,15 +114,16 @@ package struct Workers: Sendable {
     }
 
     /// A connection of an agent, preferably one that takes new work.
-    func connection(of agent: Name) -> Worker? { Self.preferred(among: limits[agent] ?? [:]) }
+    func connection(of agent: Name, for subject: Name) -> Worker? { preferred(among: limits[agent] ?? [:], subject) }
 
     /// A connection of the same process. An agent's connections without an instance count as one process.
-    func reconnection(of worker: Worker) -> Worker? {
-        Self.preferred(among: (limits[worker.agent] ?? [:]).filter { $0.key.instance == worker.instance })
+    func reconnection(of worker: Worker, for subject: Name) -> Worker? {
+        preferred(among: (limits[worker.agent] ?? [:]).filter { $0.key.instance == worker.instance }, subject)
     }
 
-    private static func preferred(among limits: [Worker: Int]) -> Worker? {
-        limits.min { ($1.value, $0.key.connection) < ($0.value, $1.key.connection) }?.key
+    private func preferred(among limits: [Worker: Int], _ subject: Name) -> Worker? {
+        limits.filter { scopes[$0.key]?.includes(subject) ?? true }
+            .min { ($1.value, $0.key.connection) < ($0.value, $1.key.connection) }?.key
     }
 
     // MARK: - Connections
@@ -130,12 +141,15 @@ package struct Workers: Sendable {
         let pause = count >= 64 ? count * 10 : sessions.count >= 64 ? 1 : 0
         nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
         let before = exchange(&limits, with: [:])
-        count = 0
+        (count, scopes) = (0, [:])
         for (connection, session, isGone) in sessions where !isGone {
             guard let (limit, instance) = session.work, let agent = session.agent else { continue }
-            limits[agent, default: [:]][Worker(connection: connection, agent: agent, instance: instance)] = limit
+            let worker = Worker(connection: connection, agent: agent, instance: instance)
+            limits[agent, default: [:]][worker] = limit
+            if let scope = session.workScope { scopes[worker] = scope }
             if limit > 0 { count += 1 }
         }
+        divideQueues(tx.meter)
         var concerned: [Name] = []
         for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
             noteCapacity(of: agent)
@@ -147,6 +161,30 @@ package struct Workers: Sendable {
             }
         }
         return concerned
+    }
+
+    /// Moves the waiting tasks that a worker with a new scope may do into queues of their own.
+    private mutating func divideQueues(_ meter: Meter) {
+        let current = Set(scopes.values)
+        let new = current.subtracting(knownScopes)
+        guard !new.isEmpty else { return }
+        knownScopes = knownScopes.count < current.count + Self.maximumUnusedScopes ? knownScopes.union(new) : current
+        meter.charge(steps: 4 * new.count * waiting.count)
+        let moved = waiting.values.filter { task in new.contains { $0.includes(task.ticket.subject) } }
+        for (need, ticket, sinceMs) in moved { _ = enqueue(ticket, for: need, nowMs: sinceMs) }
+    }
+
+    /// The need, narrowed to the workers whose grants include a task's subject.
+    func narrow(_ need: Need, to subject: Name) -> Need {
+        var need = need
+        need.scopes = knownScopes.filter { $0.includes(subject) }
+        return need
+    }
+
+    /// The connections of an agent whose grants allow a task, with their limits.
+    private func connections(of agent: Name, for need: Need) -> [Worker: Int] {
+        let all = limits[agent] ?? [:]
+        return scopes.isEmpty ? all : all.filter { scopes[$0.key].map(need.scopes.contains) ?? true }
     }
 
     /// Records the worker that holds a task; nil for none.
@@ -182,7 +220,7 @@ package struct Workers: Sendable {
     func free(_ need: Need, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
-            let ranked = (limits[agent] ?? [:]).map { worker, limit in
+            let ranked = connections(of: agent, for: need).map { worker, limit in
                 let connection = worker.connection
                 return (
                     worker: worker, rank: (load[worker, default: 0] - limit, connection.node == me ? 0 : 1, connection)
@@ -194,9 +232,13 @@ package struct Workers: Sendable {
     }
 
     /// A human-readable reason why an open task has no agent.
-    package func shortage(of need: Need, _ tx: borrowing Transaction) -> String {
+    package func shortage(of need: Need, in workflow: Name, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count
-        if !connectedAgents(for: need, tx).isEmpty { return "no \(need.text) has free capacity" }
+        let (need, agents) = (narrow(need, to: workflow), connectedAgents(for: need, tx))
+        if agents.contains(where: { !connections(of: $0, for: need).isEmpty }) {
+            return "no \(need.text) has free capacity"
+        }
+        if !agents.isEmpty { return "no connected \(need.text) has the grant `work task \(workflow)`" }
         if need.isPrompt {
             return "its agent is a prompt agent and needs a gateway: start one with hypha llm"
         }
@@ -207,6 +249,7 @@ package struct Workers: Sendable {
 
     /// Queues a task. Returns whether no other task waits for the same agents.
     mutating func enqueue(_ ticket: Ticket, for need: Need, nowMs: UInt64) -> Bool {
+        let need = narrow(need, to: ticket.subject)
         defer { promising.insert(need) }
         if let known = waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
         dequeue(ticket.task)

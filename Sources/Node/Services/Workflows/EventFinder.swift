@@ -15,7 +15,6 @@ struct EventFinder {
 
     private let id: Name
     private let since: HybridTimestamp
-    private let mandate: Mandate
     /// No response precedes its execution.
     private var isForResponses = false
     /// The candidates for each correlation id, and for each topic without one. Many parts may wait for the same.
@@ -30,23 +29,24 @@ struct EventFinder {
     private(set) var isPending = false
 
     /// The waits in the calls of `caller` count as waits of that execution.
-    init(for execution: Execution, calledBy caller: Execution?, _ mandate: Mandate) {
-        (id, since, self.mandate) = (execution.id, (caller ?? execution).created, mandate)
+    init(for execution: Execution, calledBy caller: Execution?) {
+        (id, since) = (execution.id, (caller ?? execution).created)
         consumed = caller?.calls.consumedEvents ?? []
         if execution.waitCount > 1 { consumed.formUnion(execution.consumedEvents) }
     }
 
     /// A finder for the responses to an execution's requests, which consume nothing.
-    init(forResponsesTo execution: Execution, _ mandate: Mandate) {
-        (id, since, self.mandate) = (execution.id, execution.created, mandate)
+    init(forResponsesTo execution: Execution) {
+        (id, since) = (execution.id, execution.created)
         isForResponses = true
     }
 
     /// The event that ends a wait. No other wait of the execution gets it.
     mutating func take(
-        for part: Execution.Part, untilMs: UInt64 = .max, _ archive: inout ArchivedWaits, _ tx: borrowing Transaction
+        for part: Execution.Part, untilMs: UInt64 = .max, _ mandate: Mandate, _ archive: inout ArchivedWaits,
+        _ tx: borrowing Transaction
     ) -> JSONValue? {
-        let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, &archive, tx)
+        let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, mandate, &archive, tx)
         if let id = event?["id"]?.string.flatMap({ UUID($0) }) {
             consumed.insert(id)
             hasTaken = true
@@ -58,7 +58,7 @@ struct EventFinder {
     /// execution began. Events after `untilMs` do not count. With `agent`, only those from that source do.
     mutating func first(
         on topic: Name, correlation: Name?, from agent: Name? = nil, untilMs: UInt64 = .max,
-        _ archive: inout ArchivedWaits, _ tx: borrowing Transaction
+        _ mandate: Mandate, _ archive: inout ArchivedWaits, _ tx: borrowing Transaction
     ) -> JSONValue? {
         isPending = false
         guard let pattern = AddressPattern(topic.canonical) else { return nil }
@@ -74,7 +74,7 @@ struct EventFinder {
             guard event.view.kind == .bus, pattern.matches(json.span.bytes.extracting(event.view.address)),
                 !consumed.contains(event.view.id), correlation != nil || isRecent(event.stamp)
             else { return false }
-            return isUsable(FoundEvent(event), from: agent, tx)
+            return isUsable(FoundEvent(event), from: agent, mandate, tx)
         }
         isPending = isSearching
         guard !isSearching else { return nil }
@@ -87,17 +87,19 @@ struct EventFinder {
             else { continue }
             let event = FoundEvent(at: position, tx.events)
             if let oldest, oldest.stamp < event.stamp { break }
-            guard tx.wallMs(of: event.stamp) <= untilMs, isUsable(event, from: agent, tx) else { continue }
+            guard tx.wallMs(of: event.stamp) <= untilMs, isUsable(event, from: agent, mandate, tx) else { continue }
             oldest = event
             break
         }
-        guard let oldest, tx.wallMs(of: oldest.stamp) <= untilMs else { return nil }
-        return tx.events.read(oldest, for: mandate.starter, tx.meter.parse)
+        guard let oldest, tx.wallMs(of: oldest.stamp) <= untilMs, mandate.mayRead(oldest, tx) else { return nil }
+        return tx.events.read(oldest, for: mandate.actor, tx.meter.parse)
     }
 
     /// Whether the authors may read an event, and it has the right source.
-    private func isUsable(_ event: FoundEvent, from agent: Name?, _ tx: borrowing Transaction) -> Bool {
-        let hasSource = tx.events.read(event, for: mandate.starter) { json in
+    private func isUsable(_ event: FoundEvent, from agent: Name?, _ mandate: Mandate, _ tx: borrowing Transaction)
+        -> Bool
+    {
+        let hasSource = tx.events.read(event, for: mandate.actor) { json in
             agent.map { agent in
                 EventView(json).map { Self.isSource(Name(canonical: json.extracting($0.agent)) ?? "", agent) } ?? false
             } ?? true
@@ -152,7 +154,7 @@ struct EventFinder {
         let wanted = correlation.canonical
         let all = tx.events.index.candidates(trace: wanted.span.bytes, most: Self.maximumCandidates)
         let found = Self.oldestFirst(all, tx).filter { position in
-            tx.events.read(at: position, for: mandate.starter) { json in
+            tx.events.read(at: position, for: .node) { json in
                 EventView(json).map { json.extracting($0.correlation).isEqual(to: wanted) }
             } == true
         }

@@ -38,7 +38,8 @@ struct Schedule: JSONRecord {
     var version = ScheduleVersion()
     /// For each node and version, the last run that the node has started.
     var lastRuns: [ScheduledRun] = []
-    var author = Author()
+    var owner = Ownership()
+    var author: Author { owner.author }
     /// Why it starts no more executions; nil while it does.
     var stopped: String?
     var isPaused = false

@@ -104,7 +104,8 @@ struct StepSource: WorkSource {
             return offer
         }
         offer.modelDenials = mandate.modelDenials
-        (offer.restrictions, offer.refusal) = (mandate.restrictions, mandate.refusal(of: part, execution, tx))
+        offer.restrictions = mandate.narrowed(to: part, execution).restrictions
+        offer.refusal = mandate.refusal(of: part, execution, tx)
         return offer
     }
 
@@ -160,7 +161,7 @@ struct StepSource: WorkSource {
         switch event.kind {
         case .claimed:
             guard case .request(let type, _) = execution.work(part) else { return }
-            let author = try workflows.service.mandate(of: execution.terms, tx).starter
+            let author = try workflows.service.mandate(of: execution.terms, tx).narrowed(to: part, execution).actor
             try request(part, type, event.attempt ?? 1, execution, as: author, &tx)
         case .completed, .failed:
             Workflows.announce(part.name, by: event.agent ?? "", error: event.reason, execution, &tx)
@@ -172,10 +173,11 @@ struct StepSource: WorkSource {
         guard let (execution, part) = try? find(task, tx),
             let mandate = try? workflows.service.mandate(of: execution.terms, tx)
         else { return nil }
-        var events = EventFinder(forResponsesTo: execution, mandate)
+        var events = EventFinder(forResponsesTo: execution)
         let asked = execution.correlation(part, attempt: attempt.number, namesBasis: attempt.namesBasis)
         let event = events.first(
-            on: Workflows.answerTopic, correlation: asked, from: part.target, &workflows.service.archivedWaits, tx)
+            on: Workflows.answerTopic, correlation: asked, from: part.target, mandate.narrowed(to: part, execution),
+            &workflows.service.archivedWaits, tx)
         guard let data = event?["data"] else { return nil }
         let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
         return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)

@@ -15,7 +15,7 @@ extension Workflows {
         Route(
             .post, "/api/tasks/{id}/calls", "Start child executions for a step, and wait for the first to end",
             about: "Only the agent that holds the step can make calls. A call with a known name is not started again.",
-            tag: Tasks.tag, needs: [.write(.task), .read(.task)], traits: writesThenWaits,
+            tag: Tasks.tag, needs: [.work()], traits: writesThenWaits,
             statuses: [
                 200: "The calls in `until` that have ended; none if `wait_ms` has passed.", 404: "The step is unknown.",
                 409: "The agent does not hold the step, its execution is paused, or a name is unknown or in use.",
@@ -26,7 +26,7 @@ extension Workflows {
         Route(
             .get, "/api/tasks/{id}/calls", "List the calls of a step",
             about: "A call's outcome is listed only after the agent has received it.", tag: Tasks.tag,
-            needs: [.read(.task)],
+            needs: [],
             statuses: [404: "The step is unknown."]
         ) { (service: inout Self, query: CallQuery, tx) in try service.calls(query, tx) },
     ]
@@ -50,10 +50,9 @@ extension Workflows {
             || index.all[child]?.status.isFinal ?? !tx.documents.exists(DocumentKind.execution.name(child))
     }
 
-    mutating func eventFinder(for execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction) -> EventFinder
-    {
+    mutating func eventFinder(for execution: Execution, _ tx: borrowing Transaction) -> EventFinder {
         let caller = execution.terms.call == nil ? nil : try? self.execution(execution.shownID, for: .node, tx)
-        return EventFinder(for: execution, calledBy: caller, mandate)
+        return EventFinder(for: execution, calledBy: caller)
     }
 
     /// The execution and the part of a step that an agent does.
@@ -63,7 +62,8 @@ extension Workflows {
         guard let (id, name) = task.executionAndPart else {
             throw .notFound("task \(task.shown) is not a step of a workflow, and only steps have calls")
         }
-        let execution = try execution(id, for: tx.caller, tx)
+        let execution = try execution(id, for: .node, tx)
+        if !tx.may(.work, .task, execution.terms.workflow) { try tx.check(.read, .task, execution.terms.workflow) }
         guard let part = execution.part(name), execution.work(part).isTask else {
             throw .notFound("execution \(id.shown) has no agent step \(name.shown)")
         }
@@ -75,7 +75,7 @@ extension Workflows {
         Execution, Execution.Part
     ) {
         let (execution, part) = try step(request.task, tx)
-        try tx.check(.write, .task, execution.terms.workflow)
+        try tx.check(.work, .task, execution.terms.workflow)
         let agent = try tx.agent(or: request.agent)
         guard execution.openParts[part.name] != nil,
             execution.task(part.name)?.isHeld(by: agent, request.token) == true,
@@ -265,6 +265,9 @@ extension Workflows {
         [CallView]
     > {
         let (execution, part) = try step(query.task, tx)
+        if execution.task(part.name)?.wasGiven(to: tx.caller.agent) != true {
+            try tx.check(.read, .task, execution.terms.workflow)
+        }
         let prefix = execution.callKey("", of: part.name)
         tx.meter.charge(steps: 10 * execution.calls.started.count)
         let names = execution.calls.started.keys.compactMap { $0.dropping(prefix: prefix).map { Name($0) } }

@@ -219,11 +219,13 @@ extension Workflows {
             if outcome == nil, execution.decision(part.name) != nil {
                 if case .workflow = execution.work(part) { outcome = self.outcome(ofChildFor: part, execution, tx) }
                 if case .event = execution.work(part) {
-                    if events == nil { events = eventFinder(for: execution, mandate, tx) }
+                    if events == nil { events = eventFinder(for: execution, tx) }
                     // An event that is here before the deadline is in time, even if its node's clock is ahead.
                     let deadlineMs = execution.waitDeadlineMs(part.name) ?? .max
                     let untilMs = deadlineMs <= tx.nowMs ? deadlineMs : UInt64.max
-                    outcome = events?.take(for: part, untilMs: untilMs, &archivedWaits, tx).map { .value($0) }
+                    outcome = events?.take(
+                        for: part, untilMs: untilMs, mandate.narrowed(to: part, execution), &archivedWaits, tx
+                    ).map { .value($0) }
                     // The wait must not time out while the archive may have its event.
                     if events?.isPending == true { continue }
                 }

@@ -125,7 +125,7 @@ extension Workflows {
                     + "\(parent.descendants) left; use fewer levels or shorter lists")
         }
         let (version, _) = try workflow(name, tx)
-        let definer = try Self.definer(of: name, tx)
+        let definer = try Self.definer(ofChild: name, of: execution, tx)
         let terms = ExecutionTerms(
             workflow: name, version: version, input: try execution.input(part, tx.meter), by: parent.by,
             author: parent.author,

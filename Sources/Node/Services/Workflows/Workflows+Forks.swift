@@ -38,11 +38,19 @@ extension Workflows {
             guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkDigest == request.digest,
                 known.terms.input.means(request.input ?? original?.terms.input ?? known.terms.input)
             else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
-            try tx.check(.write, .task, known.terms.workflow)
+            try tx.check(.start, .task, known.terms.workflow)
             return .ok(view(of: known, tx))
         }
         let old = try execution(id, for: tx.caller, tx)
-        try tx.check(.write, .task, old.terms.workflow)
+        try tx.check(.start, .task, old.terms.workflow)
+        // Replaced data could bypass a check, or the condition of an approval.
+        if try runsAsStored(old.workflow, named: old.terms.workflow, tx),
+            !request.outputs.isEmpty || request.input?.means(old.terms.input) == false
+        {
+            throw .forbidden(
+                "only a caller who may change workflow \(old.terms.workflow.shown) can replace the input or outputs in "
+                    + "a fork; leave them out, or start a new execution")
+        }
         let steps = old.workflow.steps
         guard let first = steps.firstIndex(where: { $0.id == from }) else {
             throw .invalid(field: "from", "execution \(id.shown) has no step \(from.shown)")

@@ -13,9 +13,11 @@ extension Workflows {
     static let runningLimit = CountLimit("running_executions", 100_000, remedy: remedy)
     static let limits = [
         CountLimit("workflows", 10_000, of: [.workflow], remedy: "delete some with DELETE /api/workflows/{name}") {
-            $1.value(of: current.name, in: $0) != nil
+            Ownership.isTaken($0, $1)
         },
-        CountLimit("schedules", 10_000, of: [.schedule], remedy: "delete some with DELETE /api/schedules/{name}"),
+        CountLimit("schedules", 10_000, of: [.schedule], remedy: "delete some with DELETE /api/schedules/{name}") {
+            Ownership.isTaken($0, $1)
+        },
         runningLimit,
     ]
 

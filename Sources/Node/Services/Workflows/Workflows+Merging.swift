@@ -77,9 +77,10 @@ extension Workflows {
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
             let mandate = try? mandate(of: execution.terms, tx)
         else { return false }
-        var events = eventFinder(for: execution, mandate, tx)
+        var events = eventFinder(for: execution, tx)
         for (part, untilMs) in execution.expiredWaits {
-            let event = events.take(for: part, untilMs: untilMs, &archivedWaits, tx)
+            let event = events.take(
+                for: part, untilMs: untilMs, mandate.narrowed(to: part, execution), &archivedWaits, tx)
             if let event { effects += decider.revise(part, to: .value(event)) }
         }
         return try carryOut(effects, of: decider, &tx)

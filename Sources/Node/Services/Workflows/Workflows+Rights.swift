@@ -6,14 +6,28 @@ import Kit
 
 /// The rights with which the steps of an execution run.
 ///
-/// A step needs the permission of every author of the execution: the caller who started it, and the callers who defined
-/// its workflow and the workflows above it. Without the definers, a caller who may change a definition could use the
-/// rights of every caller who runs it.
+/// A target that the definition names literally is used with the definer's rights alone, so a starter needs no access to
+/// the agent that pays. A computed target may come from any author: the starter, or the definer of this workflow or of
+/// one above it. It needs the permission of all of them. The definer of a call is the worker who made it.
 struct Mandate: Sendable {
-    /// The starter comes first. Events are published in its name.
+    /// The starter comes first, and the definer last.
     let callers: [Caller]
+    /// False for a fork, whose starter chooses which steps run and with which data.
+    var lendsDefinersRights = true
 
-    var starter: Caller { callers.first ?? .nobody }
+    /// The caller in whose name events are published and read.
+    var actor: Caller { callers.first ?? .nobody }
+
+    private func narrowed(to work: Step.Work) -> Mandate {
+        let isLiteral = work.target.map { $0.constant != nil } ?? true
+        return isLiteral && lendsDefinersRights ? Mandate(callers: callers.suffix(1)) : self
+    }
+
+    /// The callers whose permission a part needs. A step of a lost start (`ExecutionStart`) is not the definer's.
+    func narrowed(to part: Execution.Part, _ execution: Execution) -> Mandate {
+        part.step < execution.workflow.ownStepCount ? narrowed(to: execution.work(part)) : self
+    }
+
     /// The grants of the callers that may not give work to every agent.
     var restrictions: [Grants] { callers.compactMap(\.grants).filter { !$0.allows(.write, .agent, all: .everything) } }
 
@@ -25,7 +39,9 @@ struct Mandate: Sendable {
         guard !callers.allSatisfy(\.isOperator) else { return }
         for step in workflow.steps {
             for work in [step.work] + (step.undo.map { [$0.work] } ?? []) {
-                do throws(NodeError) { try check(work, target: work.target?.constant.map { Name($0) }, tx) } catch {
+                do throws(NodeError) {
+                    try narrowed(to: work).check(work, target: work.target?.constant.map { Name($0) }, tx)
+                } catch {
                     throw error.located(at: "step \(step.id)")
                 }
             }
@@ -33,7 +49,7 @@ struct Mandate: Sendable {
     }
 
     /// Refuses work that an author may not do. `target` is its agent or topic; nil if that is not known yet.
-    func check(_ work: Step.Work, target: Name?, _ tx: borrowing Transaction) throws(NodeError) {
+    private func check(_ work: Step.Work, target: Name?, _ tx: borrowing Transaction) throws(NodeError) {
         for caller in callers where !caller.isOperator {
             switch work {
             case .agent, .capability: try caller.require(.write, .agent, target)
@@ -42,7 +58,7 @@ struct Mandate: Sendable {
                 try caller.require(.read, .topic, Workflows.answerTopic)
                 if agent != nil { try caller.require(.write, .agent, target) }
             case .workflow(let name):
-                try caller.require(.write, .task, name)
+                try caller.require(.start, .task, name)
                 try caller.require(.read, .task, name)
             case .event where target?.wildcardPattern != nil:
                 // Events that an author may not read do not end the wait.
@@ -60,7 +76,9 @@ struct Mandate: Sendable {
     /// Why an open part must fail; nil if it may be done.
     func refusal(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> String? {
         if let problem = part.problem { return problem }
-        do throws(NodeError) { try check(execution.work(part), target: part.target, tx) } catch { return error.message }
+        do throws(NodeError) {
+            try narrowed(to: part, execution).check(execution.work(part), target: part.target, tx)
+        } catch { return error.message }
         return nil
     }
 
@@ -82,7 +100,7 @@ extension Caller {
     }
 
     fileprivate func lacking(_ grant: String) -> NodeError {
-        .forbidden("its author \(rights.subject.shown) lacks the grant `\(grant)`; ask an operator for it")
+        .lacking(grant, by: "its author \(rights.subject.shown)")
     }
 }
 
@@ -93,11 +111,43 @@ extension Workflows {
     mutating func mandate(
         of terms: ExecutionTerms, _ tx: borrowing Transaction
     ) throws(NodeError) -> Mandate {
-        var callers = [try check(terms.author, mayRun: terms.workflow, tx)]
-        for definer in terms.definers where definer != terms.author {
-            callers.append(try authors.caller(definer, tx))
-        }
-        return Mandate(callers: callers)
+        // A child is started by a step of its parent, which has its own check.
+        var callers = [
+            try terms.parent == nil ? check(terms.author, mayRun: terms.workflow, tx) : authors.caller(terms.author, tx)
+        ]
+        for definer in terms.definers { callers.append(try authors.caller(definer, tx)) }
+        return Mandate(callers: callers, lendsDefinersRights: terms.forkOf == nil)
+    }
+
+    /// Whether a definition is the current version of a workflow. Equal version numbers would not prove that.
+    mutating func isStored(_ given: Workflow, as name: Name, _ tx: borrowing Transaction) -> Bool {
+        (try? workflow(name, tx).1.definition.json.means(given.definition.json)) ?? false
+    }
+
+    /// Checks a definition that the caller wants to run under a name, in a request or a fork.
+    ///
+    /// Workers' grants and budgets go by that name, so this needs the right to define it. Any other caller may only
+    /// bring the current version, and the result is then true.
+    mutating func runsAsStored(_ given: Workflow, named name: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Bool
+    {
+        guard name != Self.unnamed, !tx.caller.isOperator else { return false }
+        let owner = try Ownership(of: .workflow, name, tx)
+        if owner?.allows(tx.caller, for: name) == false, isStored(given, as: name, tx) { return true }
+        try tx.check(.define, .task, name)
+        try owner?.checkMayChange("the definition differs from workflow \(name.shown), which", for: name, tx)
+        return false
+    }
+
+    /// The definer of the workflow that a step of `parent` names.
+    static func definer(ofChild name: Name, of parent: Execution, _ tx: borrowing Transaction) throws(NodeError)
+        -> Author
+    {
+        guard let owner = try Ownership(of: .workflow, name, tx) else { return Author() }
+        let stored = parent.terms.call == nil ? try Ownership(of: .workflow, parent.terms.workflow, tx) : nil
+        try owner.checkIsExpected(
+            name, by: parent.terms.definer, at: min(parent.created, stored?.definedAt ?? parent.created))
+        return owner.author
     }
 
     /// An author's current rights. Throws 403 if it may no longer run a workflow.
@@ -106,7 +156,7 @@ extension Workflows {
         _ author: Author, mayRun workflow: Name, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
         let caller = try authors.caller(author, tx)
-        try caller.require(.write, .task, workflow)
+        try caller.require(.start, .task, workflow)
         return caller
     }
 
@@ -121,8 +171,7 @@ extension Workflows {
                 "only \(approvers.map(\.shown).joined(separator: ", ")) may answer this step; \(agent.shown) may not")
         }
         let definer = terms.definer
-        let isDefiner = definer.account == Name(caller.rights.account) && definer.subject == Name(caller.rights.subject)
-        guard !caller.isOperator, !isDefiner else { return }
+        guard !caller.isOperator, !definer.isSame(as: caller) else { return }
         throw .forbidden(
             "the step names no approver in `by`, so only \(definer.name.shown), who defined the workflow, or an "
                 + "operator may answer")

@@ -8,9 +8,10 @@ import Kit
 /// Scheduled runs of workflows.
 extension Workflows {
     private static let plan = Stored(.schedule, "plan", Schedule.jsonType)
-    private static let scheduler = Stored(.schedule, "author", Author.jsonType)
     private static let stopped = Stored(.schedule, "stopped", .text)
     private static let paused = Stored(.schedule, "paused", .bool)
+    /// Each owner has a copy of these fields (`Ownership`).
+    private static let ownedFields = [plan.name, stopped.name, paused.name]
     private static let ran = Table<UInt64>(.schedule, "ran", .count)
 
     private struct NamedSchedule: JSONRecord {
@@ -83,7 +84,7 @@ extension Workflows {
             about:
                 "Each run has an id derived from the schedule's name, its version and the time, so it starts only once "
                 + "even after a partition.",
-            tag: tag, needs: [.write(.task)],
+            tag: tag, needs: [.define()],
             statuses: [
                 201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
                 409: "`paused` differs from the current value.",
@@ -100,12 +101,17 @@ extension Workflows {
             return .ok(NamedSchedule(name: request.name, schedule: schedule))
         },
         Route(
-            .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.write(.task)], traits: .end,
+            .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.define()], traits: .end,
             statuses: [404: unknown]
         ) { (_, request: ByName, tx) -> Response<NoContent> in
             let old = try schedule(request.name, tx)
-            try tx.check(.write, .task, old.workflow)
-            return .noContent(stamp: try change(request.name, from: old, .deleted, [.remove], &tx))
+            try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
+            // Removing the document would also delete a schedule that another caller has created beyond a partition.
+            let mayHaveRival = tx.cluster.mayBePartitioned && !tx.may(.manage, .task, old.workflow)
+            let fields =
+                mayHaveRival
+                ? try Ownership.transfer(.schedule, request.name, to: nil, fields: ownedFields, tx) : [.remove]
+            return .noContent(stamp: try change(request.name, from: old, .deleted, fields, &tx))
         },
         Route(
             .get, "/api/schedules/{name}/times", "List the next run times of a schedule",
@@ -127,19 +133,22 @@ extension Workflows {
 
     private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
         Route(
-            .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.write(.task)], statuses: [404: unknown]
+            .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], statuses: [404: unknown]
         ) {
             (_, request: ByName, tx) -> Response<NamedSchedule> in
             let old = try schedule(request.name, tx)
-            try tx.check([.write(.task, old.workflow), .read(.task, old.workflow)])
+            try tx.check(.read, .task, old.workflow)
+            try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
             let stamp =
                 old.isPaused == isPaused
-                ? nil : try change(request.name, from: old, isPaused ? .paused : .resumed, [paused.set(isPaused)], &tx)
+                ? nil
+                : try change(
+                    request.name, from: old, isPaused ? .paused : .resumed, [old.owner[paused].set(isPaused)], &tx)
             return .ok(NamedSchedule(name: request.name, schedule: try schedule(request.name, tx)), stamp: stamp)
         }
     }
 
-    /// Writes a new version of a schedule, and adds the change to its history.
+    /// Writes a new version of a schedule, and adds the change to its history and to the audit log.
     private static func change(
         _ name: Name, from old: Schedule?, _ kind: ScheduleChange.Kind, _ fields: [DocumentMap.Change],
         _ tx: inout Transaction
@@ -148,6 +157,8 @@ extension Workflows {
         // A run that this node knows was due before the change, even if this node's clock is behind.
         let afterMs = max(tx.wallMs(of: stamp), old?.lastRuns.map(\.atMs).max() ?? 0)
         try ScheduleHistory.record(ScheduleChange(kind: kind, stamp: stamp, afterMs: afterMs), of: name, &tx)
+        let workflow = (try findSchedule(name, tx) ?? old)?.workflow ?? ""
+        tx.audit("schedule.\(kind)", ["name": .name(name), "workflow": .name(workflow)] as JSONValue)
         return stamp
     }
 
@@ -170,26 +181,28 @@ extension Workflows {
         let (schedule, name) = (request.schedule, request.name)
         try Self.check(name: name)
         guard Self.zone(schedule.zoneName, tx) != nil else { throw Self.unknownZone(schedule.zoneName) }
-        try tx.check(.write, .task, schedule.workflow)
-        let author = Author(tx.caller, tx)
-        let (terms, workflow) = try terms(of: schedule, name, by: author, tx)
+        try tx.check(.define, .task, schedule.workflow)
+        let old = try Self.findSchedule(name, tx)
+        if let old { try old.owner.checkMayChange("schedule \(name.shown)", for: old.workflow, tx) }
+        let owner = Ownership(replacing: old?.owner, for: schedule.workflow, tx)
+        let (terms, workflow) = try terms(of: schedule, name, by: owner.author, tx)
         try mandate(of: terms, tx).check(workflow, tx)
-        if let old = try Self.plan.value(of: name, tx) { try tx.check(.write, .task, old.workflow) }
         try request.fixed.check(
-            against: ["paused": .bool(try Self.paused.value(of: name, tx) ?? false)],
+            against: ["paused": .bool(old?.isPaused ?? false)],
             advice: "use POST /api/schedules/{name}/pause or /resume")
         let document = DocumentKind.schedule.name(name)
-        let isNew = !tx.documents.exists(document)
+        let isNew = old == nil
         try tx.checkCapacity(toCreate: name, of: .schedule)
         // Writing restarts the schedule's clock, which would skip a run that is due.
-        let old = try Self.findSchedule(name, tx)
-        if let old, old.stopped == nil, old.author == author, old.json == schedule.json {
-            let stamp = tx.documents.fields(of: document, prefix: Self.plan.name).first?.stamp
-            return .with(Reply(status: 200, stamp: stamp), NamedSchedule(name: name, schedule: old))
+        if let old, old.stopped == nil, old.author == owner.author, old.json == schedule.json {
+            return .with(Reply(status: 200, stamp: old.version.plan), NamedSchedule(name: name, schedule: old))
         }
-        var fields = [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset]
-        // This write supersedes the pauses of earlier schedules of this name.
-        if isNew { fields.append(Self.paused.set(false)) }
+        var fields = try Ownership.transfer(.schedule, name, to: owner, fields: Self.ownedFields, tx)
+        fields += [owner[Self.plan].set(schedule), owner[Self.stopped].unset]
+        if isNew, tx.documents.exists(document) { fields.append(.create) }
+        // This write supersedes the pauses of earlier schedules of this name. A new owner takes over a pause.
+        let paused = owner[Self.paused]
+        if old?.owner[Self.paused].name != paused.name { fields.append(paused.set(old?.isPaused ?? false)) }
         let stamp = try Self.change(name, from: old, isNew ? .created : .changed, fields, &tx)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
@@ -206,11 +219,13 @@ extension Workflows {
     private static func findSchedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule? {
         let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
         tx.meter.charge(steps: fields.parseSteps)
+        guard let owner = try Ownership(of: .schedule, name, tx) else { return nil }
+        let (plan, paused, stopped) = (owner[plan], owner[paused], owner[stopped])
         guard var schedule = try plan.value(in: fields), let version = version(ofSchedule: name, tx),
             let setMs = fields.filter({ $0.name == plan.name || $0.name == paused.name }).map(\.wallMs).max()
         else { return nil }
         (schedule.version, schedule.setMs) = (version, setMs)
-        schedule.author = try scheduler.value(in: fields) ?? Author()
+        schedule.owner = owner
         schedule.stopped = try stopped.value(in: fields)
         (schedule.isPaused, schedule.zone) = (try paused.value(in: fields) ?? false, zone(schedule.zoneName, tx))
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
@@ -224,11 +239,12 @@ extension Workflows {
     /// Nil if there is no such schedule.
     static func version(ofSchedule name: Name, _ tx: borrowing Transaction) -> ScheduleVersion? {
         let document = DocumentKind.schedule.name(name)
-        guard let created = tx.documents.created(document), let plan = tx.documents.field(plan.name, of: document)
+        guard let created = tx.documents.created(document), let owner = try? Ownership(of: .schedule, name, tx),
+            let plan = tx.documents.field(owner[plan].name, of: document)
         else {
             return nil
         }
-        let pause = tx.documents.field(paused.name, of: document)
+        let pause = tx.documents.field(owner[paused].name, of: document)
         return ScheduleVersion(created: created, plan: plan.stamp, pause: pause?.stamp ?? created)
     }
 
@@ -248,17 +264,20 @@ extension Workflows {
     mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
     {
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try Self.findSchedule(name, tx), schedule.stopped == nil, !schedule.isPaused else {
+        guard let schedule = try Self.findSchedule(name, tx) else { return collectSchedule(name, &tx) }
+        guard schedule.stopped == nil, !schedule.isPaused else {
             return .onChange
         }
         guard Self.coordinates(document, tx) else { return NextCheck(atMs: nil, isLive: true) }
         do throws(NodeError) {
             try check(schedule.author, mayRun: schedule.workflow, tx)
             if schedule.zone == nil { throw Self.unknownZone(schedule.zoneName) }
+            try Ownership(of: .workflow, schedule.workflow, tx)?
+                .checkIsExpected(schedule.workflow, by: schedule.author, at: schedule.owner.definedAt)
             if dueMs != nil { _ = try workflow(schedule.workflow, tx) }
         } catch {
             tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
-            _ = try? tx.put(document, [Self.stopped.set(error.message)])
+            _ = try? tx.put(document, [schedule.owner[Self.stopped].set(error.message)])
             return .onChange
         }
         var lastMs = schedule.lastMs
@@ -267,6 +286,17 @@ extension Workflows {
             lastMs = try tx.atomically { run(schedule, name, due, &$0) }
         }
         return NextCheck(atMs: schedule.next(after: lastMs), isLive: true)
+    }
+
+    /// Removes the empty document of a schedule that was deleted during a partition, once no member is away.
+    private mutating func collectSchedule(_ name: Name, _ tx: inout Transaction) -> NextCheck {
+        let (document, pauseMs) = (DocumentKind.schedule.name(name), UInt64(3_600_000))
+        guard let created = tx.documents.created(document) else { return .onChange }
+        let deletedMs = tx.documents.fields(of: DocumentKind.scheduleHistory.name(name)).map(\.wallMs).max()
+        let dueMs = (deletedMs ?? tx.wallMs(of: created)) + pauseMs
+        let untilMs = schedules.keptUntilMs(name, dueMs: dueMs, keptMs: pauseMs, tx)
+        if untilMs == nil, Self.coordinates(document, tx) { _ = try? tx.cluster.forgetFinished(document) }
+        return NextCheck(atMs: untilMs ?? tx.nowMs + pauseMs, isLive: false)
     }
 
     /// Begins the executions that are due, and returns the last time that was handled.

@@ -208,7 +208,8 @@ extension Workflows {
         if case .request = work { return "the coordinating node is about to start it" }
         let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }
         return tx.reading(Tasks.self) {
-            $0.workers.shortage(of: Workers.Need(step: part.target, skills: skills, tx), tx)
+            $0.workers.shortage(
+                of: Workers.Need(step: part.target, skills: skills, tx), in: execution.terms.workflow, tx)
         }
     }
 

@@ -22,7 +22,7 @@ package struct Workflows: Service {
     ]
 
     package static let declarations = Declarations(
-        reportedFields: [.execution: .only([ExecutionField.termsPrefix]), .workflow: .only(["current"])],
+        reportedFields: [.execution: .only([ExecutionField.termsPrefix]), .workflow: .only(["current", "current/"])],
         reports: [
             Report(executionTopic, on: .task, .nextSegment), Report(logTopic, on: .task, .nextSegment),
             Report(Spending.topic, on: .task),
@@ -44,8 +44,8 @@ package struct Workflows: Service {
     /// How long an execution is kept after its end, in milliseconds.
     static let keptMs: UInt64 = 7 * 86_400_000
 
-    static let current = Stored(.workflow, "current", .text)
-    private static let definer = Stored(.workflow, "author", Author.jsonType)
+    /// Each owner has a copy of this field (`Ownership`).
+    private static let current = Stored(.workflow, "current", .text)
     /// When it was last deleted, in milliseconds since the Unix epoch.
     private static let deleted = Stored(.workflow, "deleted", JSONType<UInt64>.integer(0...1 << 48))
     /// The definitions, by `VERSION/ID`. Every write that sets `current` stores its definition under a new id, so a
@@ -97,7 +97,7 @@ package struct Workflows: Service {
     mutating func workflow(
         _ name: Name, version: String? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> (version: String, Workflow) {
-        guard let version = version == nil ? try Self.current.value(of: name, tx) : version else {
+        guard let version = version == nil ? try Self.currentVersion(of: name, tx) : version else {
             throw .notFound(
                 "there is no workflow \(name.shown); create it with POST /api/workflows; if it was created at another "
                     + "node, send the Hypha-Clock of that response")
@@ -111,9 +111,13 @@ package struct Workflows: Service {
         return (version, try parsed.parse(value, as: "\(name)/\(version)", tx.meter))
     }
 
+    private static func currentVersion(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
+        try Ownership(of: .workflow, name, tx)?[current].value(of: name, tx)
+    }
+
     /// The caller who defined the current version of a workflow.
     static func definer(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Author {
-        try definer.value(of: name, tx) ?? Author()
+        try Ownership(of: .workflow, name, tx)?.author ?? Author()
     }
 
     /// The definition with which an execution began.
@@ -136,7 +140,7 @@ package struct Workflows: Service {
         _ page: Page<Name>, _ tx: borrowing Transaction, as item: (NamedDefinition) -> Item
     ) throws(NodeError) -> Response<[Item]> {
         try page.response(sorting: tx.keys(of: .workflow), tx.meter) { name in
-            guard tx.may(.read, .task, name), try Self.current.value(of: name, tx) != nil else { return nil }
+            guard tx.may(.read, .task, name), try Self.currentVersion(of: name, tx) != nil else { return nil }
             do throws(NodeError) { return item(try definition(of: name, tx)) } catch {
                 tx.report(error, while: "listing workflow \(name.shown)")
                 return nil
@@ -148,12 +152,22 @@ package struct Workflows: Service {
         _ name: Name, _ definition: WorkflowDefinition, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Defined> {
         try Self.check(name: name)
-        try tx.check(.write, .task, name)
+        try tx.check(.define, .task, name)
         let workflow = try Workflow(definition)
+        let previous = try Ownership(of: .workflow, name, tx)
+        // Workers repeat their definition whenever they connect. That must not make them its owner, who answers approvals.
+        if let previous, !previous.allows(tx.caller, for: name), isStored(workflow, as: name, tx),
+            (try? authors.caller(previous.author, tx)) != nil
+        {
+            return .ok(
+                Defined(name: name, version: workflow.version, message: "Workflow unchanged"), stamp: previous.definedAt
+            )
+        }
+        try previous?.checkMayChange("workflow \(name.shown)", for: name, tx)
         try Mandate(callers: [tx.caller]).check(workflow, tx)
         let (document, version) = (DocumentKind.workflow.name(name), workflow.version)
         let known = tx.documents.fields(of: document, prefix: Self.versions.prefix)
-        let current = try? Self.current.value(of: name, tx)
+        let current = try? Self.currentVersion(of: name, tx)
         let copies = known.filter { Self.version(storedIn: $0) == version }.sorted { $0.stamp < $1.stamp }
         let isNew = current == nil || copies.isEmpty
         let settledMs = tx.cluster.stability.settledMs
@@ -165,25 +179,29 @@ package struct Workflows: Service {
                     + "or remove members that will not return")
         }
         let isCurrent = current == version
-        var changes = [Self.current.set(version)]
+        // Versions are not cryptographic hashes, so a request must not replace the definition of a known one.
+        let definition = workflow.definition.json
+        if let stored = try? self.workflow(name, version: version, tx).1, !stored.definition.json.means(definition) {
+            throw .conflict("another definition of \(name.shown) has the version \(version); change the description")
+        }
+        let owner = Ownership(replacing: previous, for: name, tx)
+        var changes = try Ownership.transfer(.workflow, name, to: owner, fields: [Self.current.name], tx)
+        changes.append(owner[Self.current].set(version))
         // Create a deleted workflow again even if its document still exists, because another node may be collecting it.
         if current == nil { changes.append(.create) }
-        if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
-            changes.append(Self.definer.set(Author(tx.caller, tx)))
-        }
-        let copy = Self.versions[Name("\(version)/\(tx.newID().text)")]
-        if !isNew, let stored = copies.last {
-            // Versions are not cryptographic hashes, so a request must not replace the definition of a known one.
-            changes.append(.set(field: copy.name, value: stored.value))
-        } else {
-            changes.append(copy.set(workflow.definition.json))
-        }
+        changes.append(Self.versions[Name("\(version)/\(tx.newID().text)")].set(definition))
         let excess = max(0, known.count - copies.count + 1 - Self.maximumVersions)
         let unused = unusedVersions(among: known, settledMs: settledMs).filter { Self.version(storedIn: $0) != version }
         for field in copies + Array(unused.prefix(min(excess, Self.maximumUnsettledVersions))) {
             changes.append(.unset(field: field.name))
         }
         let stamp = try tx.put(document, changes)
+        if !isCurrent || previous?.author != owner.author {
+            let data: JSONValue = [
+                "name": .name(name), "version": .string(version), "previous_version": .optional(current),
+            ]
+            tx.audit("workflow.set", data)
+        }
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
             Defined(
@@ -213,13 +231,16 @@ package struct Workflows: Service {
     /// read yet.
     mutating func delete(_ name: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         _ = try workflow(name, tx)
-        let changes = [Self.current.unset, Self.deleted.set(tx.nowMs)]
-        return try tx.put(DocumentKind.workflow.name(name), changes)
+        try Ownership(of: .workflow, name, tx)?.checkMayChange("workflow \(name.shown)", for: name, tx)
+        let changes = try Ownership.transfer(.workflow, name, to: nil, fields: [Self.current.name], tx)
+        let stamp = try tx.put(DocumentKind.workflow.name(name), changes + [Self.deleted.set(tx.nowMs)])
+        tx.audit("workflow.deleted", ["name": .name(name)] as JSONValue)
+        return stamp
     }
 
     /// Removes the versions of a deleted workflow, once all members know of the deletion and no execution uses them.
     private mutating func collect(_ name: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
-        guard try Self.current.value(of: name, tx) == nil, let deletedMs = try Self.deleted.value(of: name, tx) else {
+        guard try Self.currentVersion(of: name, tx) == nil, let deletedMs = try Self.deleted.value(of: name, tx) else {
             return .onChange
         }
         let (document, pauseMs) = (DocumentKind.workflow.name(name), UInt64(3_600_000))
@@ -235,17 +256,6 @@ package struct Workflows: Service {
             _ = try? tx.cluster.forgetFinished(document)
         }
         return NextCheck(atMs: tx.nowMs + pauseMs, isLive: false)
-    }
-
-    /// Whether another agent only repeats the current version, while its definer still has access. The definer answers
-    /// approvals, so a request that changes nothing must not replace it.
-    private mutating func keepsDefiner(
-        _ name: Name, version: String, putBy caller: Caller, _ tx: borrowing Transaction
-    ) throws(NodeError) -> Bool {
-        let (definer, current) = (try Self.definer(of: name, tx), try Self.current.value(of: name, tx))
-        return current == version
-            && !caller.isOperator && definer.subject != Name(caller.rights.subject)
-            && (try? check(definer, mayRun: name, tx)) != nil
     }
 
     /// Names are segments of topics.
@@ -279,10 +289,11 @@ package struct Workflows: Service {
         }
         let author = Author(tx.caller, tx)
         let (version, workflow) = if let brought { (brought.version, brought) } else { try self.workflow(name, tx) }
+        let isOwn = brought == nil ? false : try !runsAsStored(workflow, named: name, tx)
         let id = request.id ?? Name(tx.newID().text)
         let terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
-            definers: [definition == nil ? try Self.definer(of: name, tx) : author], definition: definition?.json,
+            definers: [isOwn ? author : try Self.definer(of: name, tx)], definition: definition?.json,
             timeoutMs: request.timeoutMs, labels: request.labels, trace: request.trace)
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
@@ -406,7 +417,7 @@ package struct Workflows: Service {
         _ id: Name, _ state: Execution.Status, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ExecutionView> {
         let known = try execution(id, for: tx.caller, tx)
-        try tx.check(.write, .task, known.terms.workflow)
+        try tx.check(known.terms.author.isSame(as: tx.caller) ? .start : .write, .task, known.terms.workflow)
         guard known.end == nil else { throw .conflict("execution \(id.shown) is \(known.status.rawValue)") }
         // This node has one field for its requests, so a later one would replace the cancellation.
         guard known.cancellation == nil else {
@@ -423,7 +434,7 @@ package struct Workflows: Service {
     mutating func answer(_ answer: Answer, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
         let (id, step) = (answer.id, answer.step)
         let known = try execution(id, for: tx.caller, tx)
-        try tx.check(.write, .task, known.terms.workflow)
+        try tx.check(.work, .task, known.terms.workflow)
         guard let part = known.part(step), case .approval(_, let approvers, _, _) = known.work(part) else {
             throw .notFound("execution \(id.shown) has no approval step \(step.shown)")
         }

@@ -9,7 +9,7 @@ package struct SoormaPlans: Service {
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/v1/plans/execute", "Run a plan as a workflow",
-            tag: Tag("Soorma: plans", label: "workflows", dialect: dialect), needs: [.write(.task, Workflows.unnamed)],
+            tag: Tag("Soorma: plans", label: "workflows", dialect: dialect), needs: [.start(Workflows.unnamed)],
             traits: Workflows.writesThenWaits, statuses: Workflows.started
         ) { (_, plan: Plan, tx) -> Response<ExecutionView> in
             let definition = WorkflowDefinition(steps: plan.tasks.map(\.step))
