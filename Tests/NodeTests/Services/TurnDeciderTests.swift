@@ -167,16 +167,6 @@ struct TurnDeciderTests {
         #expect(table.speaker == "y")
     }
 
-    @Test("The queue has a limit")
-    func bound() {
-        var table = Table()
-        for i in 0...TurnState.maximumQueue { _ = table.ask("a\(i)") }
-        #expect(table.queue.count == TurnState.maximumQueue)
-        let refusal = table.ask("late")
-        #expect(refusal?.status == 409 && refusal?.message.contains("1000 agents wait") == true)
-        #expect(table.ask("a7", 9) == nil, "a waiting agent may repeat its request")
-    }
-
     @Test("Strict turns are granted only with a majority of the cluster, and the refusal gives the counts")
     func strict() {
         var rules = TurnRules()

@@ -195,6 +195,21 @@ extension Transaction {
         try engine.checkCapacity(toCreate: kind.name(key), kind, for: owner)
     }
 
+    /// Refuses another field with a prefix in a document that several owners write. See `Quota.check`.
+    package func checkCapacity(
+        of document: String, prefix: String, limit: Int, unit: @autoclosure () -> String, remedy: String,
+        code: ErrorCode = .limitReached
+    ) throws(NodeError) {
+        let (held, total) = documents.fieldCounts(of: document, prefix: prefix, by: caller.owner.stored)
+        try Quota(limit).check(caller.owner, held: held, total: total, unit: unit(), remedy: remedy, code: code)
+    }
+
+    /// Whether the caller's owner has made the last write to a field.
+    package func owns(_ field: String, in document: String) -> Bool {
+        meter.charge(steps: 2)
+        return Owner(documents.owner(of: field, in: document)) == caller.owner
+    }
+
     /// Whether the caller may create another document under a limit.
     package func hasCapacity(_ limit: CountLimit) -> Bool { engine.hasCapacity(limit, for: caller.owner) }
 

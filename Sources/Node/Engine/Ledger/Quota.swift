@@ -63,6 +63,21 @@ package struct Quota: Sendable {
         return held < allowance ? nil : .shareUsed(allowance)
     }
 
+    /// Refuses one more item in a container, such as a key of a namespace, of whose items an owner has `held`.
+    ///
+    /// - Parameters:
+    ///   - held: Evaluated only if the owner would be refused with all of the items.
+    ///   - unit: The items and their container, as in "keys in namespace global".
+    package func check(
+        _ owner: Owner, held: @autoclosure () -> Int, total: Int, unit: @autoclosure () -> String, remedy: String,
+        code: ErrorCode = .limitReached
+    ) throws(NodeError) {
+        guard refusal(to: owner, held: total, total: total) != nil,
+            let reason = refusal(to: owner, held: owner.isOperator ? 0 : held(), total: total)
+        else { return }
+        throw NodeError(code, "\(describe(reason, to: owner, unit: unit())); \(remedy)")
+    }
+
     /// The first half of an error message, to which the caller adds the remedy. `unit` is a plural, such as "chats".
     package func describe(_ refusal: Refusal, to owner: Owner, unit: String) -> String {
         switch refusal {

@@ -126,12 +126,18 @@ extension Agents {
         let field = CapabilityField.within(name)
         let graph = tx.agents.capabilityGraph
         let before = Set(graph[name] ?? [])
-        let others = graph.values.reduce(0) { $0 + $1.count } - before.count
-        guard others + wanted.count <= Self.maximumRelations || wanted.count <= before.count else {
-            throw NodeError(
-                .limitReached,
-                "the limit of \(Self.maximumRelations) relations between capabilities would be exceeded (\(others) "
-                    + "others exist); remove some")
+        if wanted.count > before.count {
+            func held() -> Int {
+                graph.reduce(0) { sum, entry in
+                    let field = CapabilityField.within(entry.key)
+                    return sum + entry.value.count { tx.owns(field, in: DocumentKind.capability.name($0)) }
+                }
+            }
+            // The check is for the last of the new relations.
+            let earlier = wanted.count - before.count - 1
+            try Quota(Self.maximumRelations).check(
+                tx.caller.owner, held: held() + earlier, total: graph.values.reduce(earlier) { $0 + $1.count },
+                unit: "relations between capabilities", remedy: "remove some with PUT /api/capabilities/{name}")
         }
         var stamp: HybridTimestamp?
         for other in before.subtracting(wanted).sorted() {

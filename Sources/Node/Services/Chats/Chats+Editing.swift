@@ -133,7 +133,7 @@ extension Chats {
         try tx.check(.write, .chat, id)
         for agent in agents where agent != creator { try tx.checkIsNotDenied(.write, .agent, agent) }
         if let chat = index.chat(id) { return try createAgain(chat, new, creator, &tx) }
-        for agent in agents { try checkCapacity(for: agent) }
+        for agent in agents { try checkCapacity(for: agent, tx) }
         let stamp = try put(id, try creation(new, creator, agents, tx), &tx)
         let chat = try chat(id)
         let event = ChatCreated(
@@ -199,13 +199,12 @@ extension Chats {
         return changes
     }
 
-    /// Throws if the agent is already in the maximum number of chats.
-    func checkCapacity(for agent: Name) throws(NodeError) {
-        guard index.chats(of: agent).count < ChatIndex.maximumPerAgent else {
-            throw .conflict(
-                "the limit of \(ChatIndex.maximumPerAgent) chats for \(agent.shown) is reached; it must leave one first"
-            )
-        }
+    /// Throws if the caller may not add an agent to another chat. A membership is charged to the caller who has added it.
+    func checkCapacity(for agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        let (chats, field) = (index.chats(of: agent), Chat.Field.members[agent].name)
+        try Quota(ChatIndex.maximumPerAgent).check(
+            tx.caller.owner, held: chats.count { tx.owns(field, in: DocumentKind.chat.name(index.id(of: $0))) },
+            total: chats.count, unit: "chats for \(agent.shown)", remedy: "it must leave one first", code: .conflict)
     }
 
     /// Handles a request to create an existing chat: a retry, or the private chat of the same two agents.

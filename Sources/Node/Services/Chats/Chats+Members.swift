@@ -47,17 +47,26 @@ extension Chats {
         let isSelf = caller == agent
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
         try checkMayJoin(agent, as: role ?? .member, chat, by: caller, tx)
-        guard index[chat].memberCount < Self.maximumMembers else {
-            throw .conflict("the limit of \(Self.maximumMembers) members in this chat is reached; remove one first")
-        }
-        guard index[chat].participants.count < Chat.maximumParticipants / 2 else {
-            throw .conflict(
-                "the limit of \(Chat.maximumParticipants / 2) current and former members of this chat is reached; "
-                    + "create a new chat")
-        }
-        try checkCapacity(for: agent)
+        try checkCapacity(of: chat, for: agent, tx)
+        try checkCapacity(for: agent, tx)
         let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
         return .created(view(of: agent, in: chat), stamp: stamp)
+    }
+
+    /// Throws if the caller may not add another member to a chat.
+    private func checkCapacity(of chat: Int, for agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        let (document, owner) = (DocumentKind.chat.name(index.id(of: chat)), tx.caller.owner)
+        func held(_ prefix: String) -> Int {
+            tx.documents.fieldCounts(of: document, prefix: prefix, by: owner.stored).held
+        }
+        // Only current members have a role.
+        try Quota(Self.maximumMembers).check(
+            owner, held: held(Chat.Field.roles.prefix), total: index[chat].memberCount, unit: "members in this chat",
+            remedy: "remove one first", code: .conflict)
+        guard index[chat].participant(agent) == nil else { return }
+        try Quota(Chat.maximumParticipants / 2).check(
+            owner, held: held(Chat.Field.members.prefix), total: index[chat].participants.count,
+            unit: "current and former members of this chat", remedy: "create a new chat", code: .conflict)
     }
 
     private func checkMayJoin(

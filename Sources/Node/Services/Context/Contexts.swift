@@ -218,13 +218,14 @@ package struct Contexts: Service {
 
     /// Throws 507 if a new key would exceed the limit on keys.
     private mutating func checkCapacity(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
-        let count = tx.documents.fieldCount(of: key.document)
-        guard count >= maximumKeys else { return }
-        refused += 1
-        throw NodeError(
-            .limitReached,
-            "the limit of \(count) keys in namespace \(key.namespace.shown) is reached; "
-                + "delete some, or use another namespace")
+        do throws(NodeError) {
+            try tx.checkCapacity(
+                of: key.document, prefix: "", limit: maximumKeys, unit: "keys in namespace \(key.namespace.shown)",
+                remedy: "delete some, or use another namespace")
+        } catch {
+            refused += 1
+            throw error
+        }
     }
 }
 

@@ -245,8 +245,10 @@ struct MailboxIndex: Sendable {
     private mutating func place(of agent: RawSpan) -> Int? {
         if let known = boxes.index(of: agent) { return known }
         if boxes.count >= Self.maximumAgents {
-            // Evict agents with no mailbox and no waiting messages. Only their statistics are lost.
-            boxes.removeAll { $0.opened == nil && $0.direct.isEmpty }
+            // Evict agents without a mailbox. Only their statistics are lost, because `read` indexes the messages of a
+            // mailbox again when it opens.
+            boxes.removeAll { $0.opened == nil }
+            directCount = boxes.values.reduce(0) { $0 + $1.direct.count }
             guard boxes.count < Self.maximumAgents else { return nil }
         }
         return boxes.index(of: agent, default: Mailbox())

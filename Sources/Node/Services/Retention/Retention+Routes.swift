@@ -5,7 +5,13 @@ import Kit
 
 extension Retention {
     private static let tag = Tag("Retention", label: "retention", readsAgent: false)
-    private static let maximumPolicies = 256, maximumPurges = 4_096, maximumErasures = 100_000
+    /// The limit on the fields of each document of `RetentionRules`.
+    static let limits: KeyValuePairs<String, CountLimit> = [
+        RetentionRules.policies: CountLimit(
+            "retention_policies", 256, ceiling: 256, remedy: "remove one with DELETE /api/retention/{topic}"),
+        RetentionRules.purges: CountLimit("purged_patterns", 4_096, remedy: "purge one of the earlier patterns again"),
+        RetentionRules.erasures: CountLimit("erased_ids", 100_000, remedy: "purge the event's topic instead"),
+    ]
 
     package static let routes: [Route<Self>] = [
         Route(
@@ -28,7 +34,7 @@ extension Retention {
             needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."], audit: "retention.set"
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
             let stamp = try set(
-                new.target.topic.text, to: new.policy.encoded(), in: RetentionRules.policies, limit: maximumPolicies,
+                new.target.topic.text, to: new.policy.encoded(), in: RetentionRules.policies,
                 &tx)
             return .ok(try PolicyView(of: new.target.topic, tx), stamp: stamp)
         },
@@ -117,33 +123,32 @@ extension Retention {
     }
 
     private static func set(
-        _ field: String, to value: [UInt8], in document: String, limit: Int, _ tx: inout Transaction
+        _ field: String, to value: [UInt8], in document: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        guard tx.documents.fieldCount(of: document) < limit || tx.documents.value(of: field, in: document) != nil else {
-            throw NodeError(
-                .limitReached,
-                "the limit of \(limit) entries in \(document) is reached; use a wider pattern, or an existing one")
+        if tx.documents.value(of: field, in: document) == nil, let limit = limits.first(where: { $0.key == document }) {
+            let (held, total) = tx.documents.fieldCounts(of: document, by: tx.caller.owner.stored)
+            try tx.checkCapacity(limit.value, for: tx.caller.owner, held: held, total: total)
         }
         return try tx.putOrCreate(document, [.set(field: field, value: value)])
     }
 
     private mutating func purge(_ topic: Name, _ tx: inout Transaction) throws(NodeError) -> Response<Purge> {
         let positions = TopicPattern(topic).map { tx.retention.positions(matching: $0) } ?? []
-        let stamp = try delete(positions, topic.text, in: RetentionRules.purges, limit: Self.maximumPurges, &tx)
+        let stamp = try delete(positions, topic.text, in: RetentionRules.purges, &tx)
         try announce("topic.purged", "topic", topic, &tx)
         return .ok(Purge(topic: topic, stamp: stamp), stamp: stamp)
     }
 
     private mutating func erase(_ id: UUID, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         let stamp = try delete(
-            tx.events.index.positions(of: id), id.text, in: RetentionRules.erasures, limit: Self.maximumErasures, &tx)
+            tx.events.index.positions(of: id), id.text, in: RetentionRules.erasures, &tx)
         try announce("event.erased", "id", Name(id.text), &tx)
         return .noContent(stamp: stamp)
     }
 
     /// Records a purge or an erasure, which the engine applies, and reports the pending events among its `positions`.
     private mutating func delete(
-        _ positions: [Int], _ field: String, in document: String, limit: Int, _ tx: inout Transaction
+        _ positions: [Int], _ field: String, in document: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         var dropped: [Consumer: Int] = [:]
         _ = Consumers.with(&tx) { consumers, tx in
@@ -153,7 +158,7 @@ extension Retention {
                 where !consumers.isSpilled(position, of: consumer, tx) { dropped[consumer, default: 0] += 1 }
             }
         }
-        let stamp = try Self.set(field, to: [], in: document, limit: limit, &tx)
+        let stamp = try Self.set(field, to: [], in: document, &tx)
         unreported.merge(dropped, uniquingKeysWith: +)
         reportDrops(&tx)
         return stamp

@@ -12,7 +12,7 @@ import Kit
 /// Each node decides for itself, from replicated policies and replicated progress. One node also records each
 /// deletion in the log, and counts and announces dropped events.
 package struct Retention: Service {
-    package static let declarations = Declarations(evictsBlocks: true)
+    package static let declarations = Declarations(limits: limits.map(\.value), evictsBlocks: true)
 
     /// The number of events that one event loop iteration tracks, evicts or sweeps.
     private static let eventsPerTurn = 4_096
@@ -73,6 +73,8 @@ package struct Retention: Service {
     /// When `manageMemory` is due.
     private var wake: Instant?
     private var recordsDue: Instant?
+    /// The number of records under each of `limits`; nil if they have to be counted.
+    private var recordCounts: [Int]?
 
     package init() {}
 
@@ -80,7 +82,8 @@ package struct Retention: Service {
         switch change {
         case .everything:
             scheduleSweep(at: mayResweep)
-            overflows.isStale = true
+            (overflows.isStale, recordCounts) = (true, nil)
+        case .document(.retention, _): recordCounts = nil
         case .document(.overflow, _): overflows.isStale = true
         case .document(let kind, _) where last.hasPending && Consumer.Kind(rawValue: kind.rawValue) != nil:
             scheduleSweep(at: mayResweep)
@@ -110,6 +113,7 @@ package struct Retention: Service {
     ]
 
     private mutating func trackNewEvents(_ tx: borrowing Transaction) {
+        if recordCounts == nil { recordCounts = Self.limits.map { tx.documents.fieldCount(of: $0.key) } }
         if policyVersion != tx.retention.rules.policyVersion { reclassify(tx) }
         track(through: min(tx.events.index.end, trackedThrough + Self.eventsPerTurn), tx)
     }
@@ -362,6 +366,7 @@ package struct Retention: Service {
             "let the consumers catch up, delete unused queue groups (`hypha groups` shows their backlogs), or raise "
             + "the retention policy's max_bytes, --log-bytes or --history-bytes"
         return [Level(name: "backlog_bytes", used: used, limit: limit, remedy: remedy)]
+            + zip(Self.limits, recordCounts ?? []).map { $0.value.level(used: $1, settings) }
     }
 
     package func measure(into out: inout MetricsWriter) {

@@ -89,10 +89,10 @@ extension Tasks {
             throw .conflict(
                 "the bid of \(price) exceeds the reward of task \(task.shown); bid at most \(state.terms.reward)")
         }
-        guard state.bids.count < TaskState.maximumBids || state.bids.contains(where: { $0.agent == agent })
-        else {
-            throw .conflict(
-                "the limit of \(state.bids.count) bids for task \(task.shown) is reached; bid for another task")
+        if !state.bids.contains(where: { $0.agent == agent }) {
+            try tx.checkCapacity(
+                of: DocumentKind.task.name(task), prefix: TaskField.bids.prefix, limit: TaskState.maximumBids,
+                unit: "bids for task \(task.shown)", remedy: "bid for another task", code: .conflict)
         }
         let stamp = try tx.set(TaskField.bids[agent], in: task, to: Bid(price: price, note: offer.note, atMs: nowMs))
         let data: JSONValue = ["task_id": .name(task), "agent_id": .name(agent), "price": .number(price)]

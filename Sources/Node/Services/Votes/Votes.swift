@@ -151,13 +151,26 @@ package struct Votes: Service {
         guard state.status == .open, tx.nowMs < state.terms.deadlineMs else {
             throw .conflict("vote \(id.shown) has ended; the ballot of \(agent.shown) is too late")
         }
-        let isNew = !state.ballots.contains { $0.key == agent }
-        guard !isNew || state.ballots.count < Motion.maximumVoters && state.ballotBytes < VoteState.maximumBallotBytes
-        else {
-            throw .conflict("the limit of \(state.ballots.count) ballots for vote \(id.shown) is reached")
-        }
+        if !state.ballots.contains(where: { $0.key == agent }) { try checkCapacity(of: state, tx) }
         let stamp = try tx.set(VoteState.ballotTable[agent], in: id, to: ballot.option)
         return .ok(try self.state(of: id, tx), stamp: stamp)
+    }
+
+    /// Refuses a new ballot at a limit. Owners have shares only if any agent may vote, because a closed electorate
+    /// must be able to use the whole limit.
+    private static func checkCapacity(of state: VoteState, _ tx: borrowing Transaction) throws(NodeError) {
+        let (id, motion) = (state.terms.id, state.terms.motion)
+        let owner = motion.voters.isEmpty && motion.chat == nil ? tx.caller.owner : .operator
+        func own() -> [Name] {
+            state.ballots.map(\.key).filter { tx.owns(VoteState.ballotTable[$0].name, in: DocumentKind.vote.name(id)) }
+        }
+        let remedy = "open another vote with fewer voters"
+        try Quota(Motion.maximumVoters).check(
+            owner, held: own().count, total: state.ballots.count, unit: "ballots for vote \(id.shown)", remedy: remedy,
+            code: .conflict)
+        try Quota(VoteState.maximumBallotBytes).check(
+            owner, held: own().reduce(0) { $0 + $1.canonical.count }, total: state.ballotBytes,
+            unit: "bytes for the names in the ballots for vote \(id.shown)", remedy: remedy, code: .conflict)
     }
 
     /// Publishes a change to a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat

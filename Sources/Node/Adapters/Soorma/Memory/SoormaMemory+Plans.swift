@@ -151,7 +151,18 @@ extension SoormaMemory {
         .memory(.get, "sessions", "List sessions, most recently used first", about: listed, of: .tenant) {
             $0.sessions($1, of: $2, $3)
         },
+        .memory(
+            .delete, "sessions/{session_id}", "Delete a session", about: "Its plans stay.", of: .tenant,
+            statuses: [404: "There is no such session."]
+        ) { (memory, session: SessionPath, tenancy, tx) in try memory.delete([.session], session.id, of: tenancy, &tx)
+        },
     ]
+
+    private struct SessionPath: JSONRecord {
+        var id: Name = ""
+
+        static let fields: [JSONField<Self>] = [.required("session_id", \.id, .anyName, "The session.")]
+    }
 
     private mutating func write(
         _ new: NewPlan, of tenancy: Tenancy, _ tx: inout Transaction

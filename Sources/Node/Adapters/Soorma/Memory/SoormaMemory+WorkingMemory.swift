@@ -106,20 +106,22 @@ extension SoormaMemory {
             stamp = try write(.working, Tenancy.key(tenancy.tenant, path.plan.id), changes, &tx)
         } else if old != value {
             // Bypass `MemoryChanges`: working memory is never returned whole, so its total size is not limited.
-            let count = old == nil ? tx.documents.keyCount(document) : 0
-            guard count < index.maximumKeys else {
-                throw .noRoom(
-                    &index.refused,
-                    "the limit of \(count) keys in the working memory of plan \(path.plan.id.shown) is reached; "
-                        + "delete or combine some"
-                )
-            }
+            if old == nil { try checkCapacity(of: document, plan: path.plan.id, tx) }
             // Both fields get one stamp, so they stay together in a merge.
             stamp = try tx.put(
                 document,
                 [.set(field: path.field, value: value), .set(field: path.writerField, value: tenancy.user.encoded())])
         }
         return .ok(try WorkingEntry(path, of: tenancy, tx), stamp: stamp)
+    }
+
+    private mutating func checkCapacity(of document: String, plan: Name, _ tx: borrowing Transaction) throws(NodeError)
+    {
+        do throws(NodeError) {
+            try tx.checkCapacity(
+                of: document, prefix: "key/", limit: index.maximumKeys,
+                unit: "keys in the working memory of plan \(plan.shown)", remedy: "delete or combine some")
+        } catch { throw .noRoom(&index.refused, error.message) }
     }
 }
 

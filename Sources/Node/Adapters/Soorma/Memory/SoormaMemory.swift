@@ -33,7 +33,9 @@ package struct SoormaMemory: Service {
             CountLimit("task_contexts", 100_000, of: [.taskContext], remedy: "delete unused ones"),
             CountLimit("plan_contexts", 100_000, of: [.planContext], remedy: "delete unused ones"),
             CountLimit("plans", 100_000, of: [.plan], remedy: "delete unused ones"),
-            CountLimit("sessions", 100_000, of: [.session], remedy: "delete unused ones"),
+            CountLimit(
+                "sessions", 100_000, of: [.session],
+                remedy: "delete unused ones with DELETE /v1/memory/sessions/{session_id}"),
             CountLimit("working_memories", 100_000, of: [.working], remedy: "delete unused ones"),
             CountLimit("knowledge_entries", 100_000, of: [.knowledge, .procedure], remedy: "delete unused ones"),
             CountLimit(

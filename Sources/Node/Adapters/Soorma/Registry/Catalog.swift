@@ -11,7 +11,7 @@ extension DocumentKind {
 }
 
 /// An index of the registered event types or schemas. Each name has one document, with a field for each variant: a
-/// topic of an event type, or a version of a schema. Nothing is ever removed, so a limit that is reached stays reached.
+/// topic of an event type, or a version of a schema. The document ends with its last variant.
 struct Catalog: Sendable {
     struct Variant: Sendable {
         /// The document and the field that hold the definition, as JSON.
@@ -27,7 +27,7 @@ struct Catalog: Sendable {
         func definition(_ tx: borrowing Transaction) -> [UInt8]? { tx.documents.value(of: field, in: document) }
     }
 
-    private let kind: DocumentKind
+    let kind: DocumentKind
     /// The prefix of the fields that hold variants.
     let prefix: String
     /// The limit for each name.
@@ -67,7 +67,7 @@ struct Catalog: Sendable {
             } else {
                 found.sort { $1.stamp < $0.stamp }
             }
-            if !found.isEmpty { entries[key] = found }
+            entries[key] = found.isEmpty ? nil : found
             let enforced = found.filter(\.isEnforced)
             enforcedEntries[key] = enforced.isEmpty ? nil : enforced
         }

@@ -90,7 +90,21 @@ extension SoormaRegistry {
             needs: [.read(.cluster, "registry")], statuses: [404: "There is no such version."]
         ) { (registry, path: VersionPath, tx) in .ok(try registry.schema(path.schema.name, version: path.version, tx))
         },
+        Route(
+            .delete, "/v1/events/{event_name}/topics/{topic}", "Delete the definition of an event type",
+            about: deleting, tag: tag, needs: [.write(.cluster, "registry")], traits: .end,
+            statuses: [404: "The event type has no definition for this topic."]
+        ) { (registry, path: DefinitionPath, tx) in try registry.removeEvent(path.name, on: path.topic, &tx) },
+        Route(
+            .delete, "/v1/schemas/{schema_name}/versions/{version}", "Delete a version of a schema",
+            about: deleting, tag: tag, needs: [.write(.cluster, "registry")], traits: .end,
+            statuses: [404: "There is no such version.", 409: "It is the last version of an enforced schema."]
+        ) { (registry, path: VersionPath, tx) in try registry.removeSchema(path.schema.name, version: path.version, &tx)
+        },
     ]
+
+    private static let deleting =
+        "If it is enforced, or another caller has registered it, this needs `write cluster schemas`."
 }
 
 // MARK: - Paths and queries
@@ -130,6 +144,14 @@ struct SchemaQuery: JSONRecord {
     var owner: Name?
     static let fields: [JSONField<Self>] = [
         .field("owner_agent_id", \.owner, .optional(.anyName), "Only versions that this agent owns.")
+    ]
+}
+
+private struct DefinitionPath: JSONRecord {
+    var name: Name = "", topic: Name = ""
+    static let fields: [JSONField<Self>] = [
+        .required("event_name", \.name, .anyName, "The event type's name."),
+        .required("topic", \.topic, .anyName, "The topic of the definition."),
     ]
 }
 

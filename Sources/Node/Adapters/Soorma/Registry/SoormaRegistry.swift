@@ -10,11 +10,13 @@ import Soorma
 /// and schemas are stored in the registry's own documents.
 package struct SoormaRegistry: Service {
     package static let declarations = Declarations(
-        reportedFields: [.eventType: .all, .schema: .all],
+        containerKinds: [.eventType, .schema], reportedFields: [.eventType: .all, .schema: .all],
         limits: [
-            CountLimit("event_types", 10_000, of: [.eventType], remedy: "reuse an existing one"),
-            CountLimit("schemas", 10_000, of: [.schema], remedy: "reuse an existing one"),
+            CountLimit("event_types", 10_000, of: [.eventType], remedy: eventRemedy),
+            CountLimit("schemas", 10_000, of: [.schema], remedy: schemaRemedy),
         ])
+    private static let eventRemedy = "delete unused ones with DELETE /v1/events/{event_name}/topics/{topic}"
+    private static let schemaRemedy = "delete unused ones with DELETE /v1/schemas/{schema_name}/versions/{version}"
 
     var eventTypes = Catalog(.eventType, prefix: "definition/")
     var schemas = Catalog(.schema, prefix: "version/")
@@ -207,7 +209,7 @@ package struct SoormaRegistry: Service {
         var stamp: HybridTimestamp?
         if tx.documents.value(of: field, in: document) != definition {
             if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
-            if known == nil { try checkCapacity(for: name, in: eventTypes, "topics") }
+            if known == nil { try checkCapacity(for: name, in: eventTypes, "topics", Self.eventRemedy, tx) }
             stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
         }
         return .ok(
@@ -253,7 +255,7 @@ package struct SoormaRegistry: Service {
             throw .conflict("the nodes define the schema \(draft.name.shown); use it as it is, or choose another name")
         }
         let old = try field.value(of: name, tx)
-        if old == nil { try checkCapacity(for: name, in: schemas, "versions") }
+        if old == nil { try checkCapacity(for: name, in: schemas, "versions", Self.schemaRemedy, tx) }
         let (new, now) = (sent.fields(except: SchemaVersion.times), JSONValue.time(tx.nowMs))
         var stamp: HybridTimestamp?
         if old.map({ JSONValue.object($0.fields(except: SchemaVersion.times)).encoded() })
@@ -296,14 +298,49 @@ package struct SoormaRegistry: Service {
         return key
     }
 
-    /// Refuses new names, and new variants of a name, at their limits.
+    /// Refuses a new variant of a name at its limit.
     private mutating func checkCapacity(
-        for name: Name, in catalog: Catalog, _ variants: String
+        for name: Name, in catalog: Catalog, _ variants: String, _ remedy: String, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        let count = catalog.variants(of: name).count
-        guard count < catalog.maximumVariants else {
-            throw .noRoom(
-                &refused, "the limit of \(count) \(variants) of \(name.shown) is reached; reuse an existing one")
+        do throws(NodeError) {
+            try tx.checkCapacity(
+                of: catalog.kind.name(name), prefix: catalog.prefix, limit: catalog.maximumVariants,
+                unit: "\(variants) of \(name.shown)", remedy: remedy)
+        } catch { throw .noRoom(&refused, error.message) }
+    }
+
+    // MARK: - Deleting definitions
+
+    mutating func removeEvent(_ name: Name, on topic: Name, _ tx: inout Transaction) throws(NodeError) -> Response<
+        NoContent
+    > {
+        refresh(tx)
+        let variants = eventTypes.variants(of: try Self.key(name, TenantScope(tx)))
+        guard let variant = variants.first(where: { $0.name == topic }) else {
+            throw .notFound("no event type \(name.shown) is registered on \(topic.shown); see GET /v1/events")
         }
+        if variant.isEnforced || !tx.owns(variant.field, in: variant.document) {
+            try tx.check(.write, .cluster, "schemas")
+        }
+        return .noContent(stamp: try tx.put(variant.document, [.unset(field: variant.field)]))
+    }
+
+    mutating func removeSchema(_ name: Name, version: Name, _ tx: inout Transaction) throws(NodeError) -> Response<
+        NoContent
+    > {
+        refresh(tx)
+        let key = try Self.key(name, TenantScope(tx))
+        let variants = schemas.variants(of: key)
+        guard let variant = variants.first(where: { $0.name == version }) else {
+            throw .notFound("no schema \(name.shown) in version \(version.shown) is registered; see GET /v1/schemas")
+        }
+        let isEnforced = eventTypes.enforced.contains { $0.schemaName == key }
+        if isEnforced || !tx.owns(variant.field, in: variant.document) { try tx.check(.write, .cluster, "schemas") }
+        guard !isEnforced || variants.count > 1 else {
+            throw .conflict(
+                "an event type enforces this last version of \(name.shown); delete or change that type first")
+        }
+        return .noContent(
+            stamp: try tx.put(variant.document, [.unset(field: variant.field), Self.owners[version].unset]))
     }
 }

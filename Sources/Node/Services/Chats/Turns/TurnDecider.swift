@@ -101,11 +101,6 @@ struct TurnDecider: Sendable {
         if let granted = state.granted, granted.agent == agent { return }
         let known = state.position(of: agent).map { state.queue[$0] }
         if known?.priority == priority { return advance(into: &effects) }
-        guard known != nil || state.queue.count < TurnState.maximumQueue else {
-            throw .conflict(
-                "the limit of \(state.queue.count) agents waiting for the turn in chat \(chat.shown) is reached; retry "
-                    + "later")
-        }
         // Keep the arrival order even if two agents request the turn in the same millisecond.
         let sinceMs = known?.sinceMs ?? max(cluster.nowMs, (state.queue.map(\.sinceMs).max() ?? 0) + 1)
         enqueue(TurnState.Waiting(agent: agent, sinceMs: sinceMs, priority: priority), into: &effects)

@@ -128,6 +128,12 @@ package struct Turns: Service {
         try Self.check(input, in: chat, before.rules, tx)
         let current = Self.speaker(before, in: chat, before.proposal == nil ? before.granted : nil, tx)
         try request.fixed.check(against: current.json, advice: "use POST /api/chats/{id}/speaker/request and /grant")
+        if case .ask(let agent, _) = input, before.granted?.agent != agent, before.position(of: agent) == nil {
+            try tx.checkCapacity(
+                of: DocumentKind.turn.name(chat), prefix: TurnState.queueTable.prefix, limit: TurnState.maximumQueue,
+                unit: "agents waiting for the turn in chat \(chat.shown)",
+                remedy: "retry after a turn has ended", code: .conflict)
+        }
         var decider = TurnDecider(chat: chat, before, ClusterView(&tx, decides: true, isStrict: before.rules.strict))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)

@@ -94,11 +94,11 @@ struct SearchableCollection: Sendable {
     /// A stack of the keys that still have to be indexed.
     private var waiting: [Name] = []
     private var partitions: [Name: Partition] = [:]
-    /// The partition of each document, and its number there.
-    private var positions = [Name: (partition: Name, number: UInt32)]()
+    /// The partition of each document, its number there, and the owner that is charged for its vector.
+    private var positions = [Name: (partition: Name, number: UInt32, owner: Owner)]()
     /// The approximate memory use of the indexes. `vectorBytes` is the share that vectors take.
     private(set) var indexBytes = 0
-    private(set) var vectorBytes = 0
+    private(set) var vectorBytes = SharedPool()
 
     init(_ kind: DocumentKind, _ read: @escaping Reader) { (self.kind, self.read) = (kind, read) }
 
@@ -118,7 +118,7 @@ struct SearchableCollection: Sendable {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
             if isEverything {
-                (partitions, positions, indexBytes, vectorBytes) = ([:], [:], 0, 0)
+                (partitions, positions, indexBytes, vectorBytes) = ([:], [:], 0, SharedPool())
                 waiting = tx.documents.names(prefix: kind.prefix).reversed().map { Name(bytes: $0) }
             } else {
                 waiting += keys.reversed()
@@ -134,31 +134,33 @@ struct SearchableCollection: Sendable {
             }
             left -= Self.documentCost + (entry?.parts.reduce(0) { $0 + $1.utf8.count } ?? 0)
             left -= entry?.vector?.count ?? 0
-            replace(key, entry)
+            replace(key, entry, of: Owner(tx.documents.owner(of: kind.name(key))))
         }
     }
 
-    private mutating func replace(_ key: Name, _ entry: Entry?) {
-        if let (partition, number) = positions[key] {
-            if let entry, entry.partition == partition { return change(partition) { $0.set(number, key, entry) } }
-            change(partition) { $0.remove(number) }
+    private mutating func replace(_ key: Name, _ entry: Entry?, of owner: Owner) {
+        if let (partition, number, charged) = positions[key] {
+            if let entry, entry.partition == partition, charged == owner {
+                return change(partition, for: charged) { $0.set(number, key, entry) }
+            }
+            change(partition, for: charged) { $0.remove(number) }
             positions[key] = nil
         }
         guard let entry else { return }
         var number: UInt32 = 0
-        change(entry.partition) { number = $0.add(key, entry) }
-        positions[key] = (entry.partition, number)
+        change(entry.partition, for: owner) { number = $0.add(key, entry) }
+        positions[key] = (entry.partition, number, owner)
     }
 
-    private mutating func change(_ key: Name, _ body: (inout Partition) -> Void) {
+    private mutating func change(_ key: Name, for owner: Owner, _ body: (inout Partition) -> Void) {
         // Remove the value from the dictionary to avoid copy-on-write.
         var partition = partitions.removeValue(forKey: key) ?? Partition()
         indexBytes -= partition.index.byteCount
-        vectorBytes -= partition.index.vectors.byteCount
+        let before = partition.index.vectors.byteCount
         body(&partition)
+        vectorBytes.add(partition.index.vectors.byteCount - before, to: owner)
         guard partition.entries.count > partition.free.count else { return }
         indexBytes += partition.index.byteCount
-        vectorBytes += partition.index.vectors.byteCount
         partitions[key] = partition
     }
 

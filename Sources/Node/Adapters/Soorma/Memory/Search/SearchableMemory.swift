@@ -45,7 +45,7 @@ struct SearchableMemory: Sendable {
 
     private var isRefreshDue: Bool { knowledge.isRefreshDue || procedures.isRefreshDue }
     private var documentCount: Int { knowledge.count + procedures.count }
-    private var vectorBytes: Int { knowledge.vectorBytes + procedures.vectorBytes }
+    private var vectorBytes: Int { knowledge.vectorBytes.total + procedures.vectorBytes.total }
     var wake: Instant? { isRefreshDue ? nextTurn : nil }
 
     /// Runs one round of background indexing, if it is due.
@@ -94,19 +94,7 @@ struct SearchableMemory: Sendable {
             throw .conflict(
                 "the id of this \(draft.kind.rawValue) belongs to another user; change its content or externalId")
         }
-        // The limits are read from the index. Near a limit, the index has to catch up first.
-        let (behind, added) = (knowledge.behind + procedures.behind, VectorIndex.bytes(draft.vector?.count ?? 0))
-        if vectorBytes + (behind + 1) * added > maximumVectorBytes {
-            knowledge.refresh(tx, bytes: queryBytes)
-            procedures.refresh(tx, bytes: queryBytes)
-        }
-        let bytes = vectorBytes
-        if draft.vector != nil, bytes + added > maximumVectorBytes {
-            throw .noRoom(
-                &counters.refused,
-                "the limit of \(maximumVectorBytes >> 20) MiB of vectors is reached (\(bytes >> 20) MiB in use); store "
-                    + "it without an embedding, for text search only, or with fewer dimensions")
-        }
+        if let vector = draft.vector { try checkCapacity(forVector: VectorIndex.bytes(vector.count), tx) }
         var fields = FieldChanges()
         for (field, value) in draft.fields where isNew || tx.documents.value(of: field, in: name) != value {
             fields.set(field, value)
@@ -114,6 +102,21 @@ struct SearchableMemory: Sendable {
         let changes = fields.changes(of: name, in: tx.documents)
         if isNew { return try tx.create(name, changes) }
         return changes.isEmpty ? nil : try tx.put(name, changes)
+    }
+
+    private mutating func checkCapacity(forVector bytes: Int, _ tx: borrowing Transaction) throws(NodeError) {
+        let (quota, owner) = (Quota(maximumVectorBytes), tx.caller.owner)
+        // The usage is read from the index. Near the limit, the index has to catch up first.
+        let most = vectorBytes + (knowledge.behind + procedures.behind) * bytes
+        guard quota.refusal(of: bytes, to: owner, held: most, total: most) != nil else { return }
+        knowledge.refresh(tx, bytes: queryBytes)
+        procedures.refresh(tx, bytes: queryBytes)
+        let held = knowledge.vectorBytes[owner] + procedures.vectorBytes[owner]
+        guard let reason = quota.refusal(of: bytes, to: owner, held: held, total: vectorBytes) else { return }
+        throw .noRoom(
+            &counters.refused,
+            "\(quota.describe(reason, to: owner, unit: "bytes of vectors")); delete some knowledge, or store it "
+                + "without an embedding, for text search only")
     }
 
     /// Removes a document that belongs to the user, or to all users.
