@@ -19,6 +19,11 @@ def agents(t):
            "/api/agents?status=none", f"/api/accounts?{ALL}")
 
 
+@probe("prompt agents", slow=True)
+def prompt_agents(t):
+    t.fill(10_000, lambda number: POST("/compat/aethermind/api/agents", {"name": name(number), "model": "m"}), 507)
+
+
 @probe("elements of one set (capabilities, resources, …)")
 def agent_sets(t):
     for field in ("capabilities", "available_resources", "current_activities", "room_participation"):

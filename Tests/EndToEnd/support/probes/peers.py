@@ -3,7 +3,7 @@
 from support.clocks import token
 from support.cluster import poll
 from support.history import create_group
-from support.probes.inputs import DAY, GET, KIB, MIB, MINUTE, POST, PUT, bus, name, publish, uid
+from support.probes.inputs import DAY, DELETE, GET, KIB, MIB, MINUTE, POST, PUT, bus, name, publish, uid
 from support.probes.table import Section
 from support.probes.target import PATIENCE_S, hypha
 from support.readers import EventStream
@@ -183,6 +183,61 @@ probe.unreachable("Each eviction needs a node of its own. `EvictionTests` covers
 def cluster_keys(t):
     credential = hypha("key", "show", "--token", "--key-file", t.directory / "key")
     t.fill(7, lambda _: POST("/api/cluster/keys", headers=(f"Authorization: Bearer {credential}",)), 409)
+
+
+probe = Section("Retention")
+
+
+@probe("pinned events", "pending events of one policy", flags=("--log-bytes", "1MiB"))
+def pending_events(t):
+    t.send(PUT("/api/retention/limited", {"max_bytes": 100_000}))
+    for topic, size, limit in (("limited", 100_000, "max_bytes"), ("jobs", MIB, "--log-bytes")):
+        create_group(t.node, topic, topic)
+        jobs, refusal = publish_until_refused(t.node, topic)
+        assert len(jobs) * 9_000 > size and limit in refusal["message"], refusal
+
+
+@probe("the reserve; the archive", flags=("--log-bytes", "1MiB", "--history-bytes", "4MiB"), durable=True)
+def reserve_and_archive(t):
+    t.send(PUT("/api/agents/ada", {}))
+    t.send(POST("/api/chats", {"id": "c", "chat_type": "group"}, by="ada"))
+    t.fill(200, lambda _: POST("/api/chats/c/messages", {"content": "x" * 50_000}, by="ada"))
+    poll(lambda: 0 < t.metric("reserved_bytes") <= MIB / 4, PATIENCE_S, "the reserve is within its limit")
+    poll(lambda: MIB < t.metric("history_bytes") <= 4 * MIB, PATIENCE_S, "the archive is within its limit")
+
+
+@probe("policies")
+def retention_policies(t):
+    t.fill(256, lambda number: PUT(f"/api/retention/{name(number)}", {}), 507)
+
+
+@probe("purged patterns; erased ids", flags=("--limit", "purged_patterns=100", "--limit", "erased_ids=100"))
+def deletions(t):
+    t.fill(100, lambda number: POST("/api/purges", {"topic": name(number)}), 507)
+    t.send(POST("/api/purges", {"topic": name(0)}))
+    t.fill(100, lambda number: DELETE(f"/api/events/{uid(number)}"), 507)
+
+
+probe = Section("Access control")
+
+
+@probe("valid tokens", slow=True)
+def tokens(t):
+    t.fill(10_000, lambda number: POST("/api/access/tokens", {"subject": name(number)}), 507)
+
+
+@probe("principals of Soorma's identity service", slow=True)
+def principals(t):
+    tenant = t.send(POST("/v1/identity/onboarding", {}))["tenant_domain_id"]
+    body = {"tenantDomainId": tenant, "principalType": "user"}
+    t.fill(9_999, lambda n: POST("/v1/identity/principals", body | {"externalRef": name(n)}, headers=(f"X-Tenant-ID: {tenant}",)), 507)
+
+
+@probe("roles; tenants", keyed=True, slow=True)
+def roles_and_tenants(t):
+    operator = (f"Authorization: Bearer {hypha('key', 'show', '--token', '--key-file', t.directory / 'key')}",)
+    t.fill(1_000, lambda number: PUT(f"/api/access/roles/{name(number)}", {"grants": []}, headers=operator), 507)
+    t.fill(64, lambda number: PUT(f"/api/access/tenants/{name(number)}", {}, headers=operator), 507)
 
 
 probe = Section("Disk")

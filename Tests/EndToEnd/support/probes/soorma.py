@@ -42,7 +42,7 @@ def soorma_groups(t):
     streams = [listen(t, name(number), "*") for number in range(127)]
     for number in range(7):
         listen(t, f"single{number}")
-    t.send(GET("/v1/events/stream?topics=action-requests&agent_id=more&agent_name=more"), 409)
+    t.send(GET("/v1/events/stream?topics=action-requests&agent_id=more&agent_name=more"), 507)
     t.send(POST("/v1/events/publish", {"event": event(data={"x": numbers(50_000)})}))
     streams[0].close()
     poll(lambda: listen(t, "more"), PATIENCE_S, "an idle group is replaced")
@@ -268,6 +268,11 @@ def registration_size(t):
 def event_types(t):
     t.fill(10_000, lambda number: POST("/v1/events", {"eventName": name(number, 200), "topic": "action-requests"}), 507)
     assert t.get("/v1/events")["count"] == 10_007, "the seven events of the nodes do not count against the limit"
+
+
+@probe("topics of one event type")
+def event_type_topics(t):
+    t.fill(100, lambda number: POST("/v1/events", {"eventName": "e", "topic": name(number)}), 507)
 
 
 @probe("schemas; versions of one", "the name of a version", slow=True)

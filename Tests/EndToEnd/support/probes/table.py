@@ -52,13 +52,13 @@ class Section:
         UNREACHABLE.update({(self.title, row): reason for row in rows})
 
 
-def documented_rows() -> list[Row]:
+def documented_rows(containing: str = "") -> list[Row]:
     rows, section = [], ""
     for line in (ROOT / "docs/reference/limits.md").read_text().splitlines():
         if line.startswith("## "):
             section = line.removeprefix("## ")
         elif line.startswith("| "):
             what, limit = (cell.strip() for cell in line.split("|")[1:3])
-            if limit != "limit":
+            if limit != "limit" and containing in line:
                 rows.append((section, what))
     return rows

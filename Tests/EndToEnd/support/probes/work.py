@@ -137,6 +137,13 @@ def for_each(t):
     t.send(POST("/api/executions/e/cancel"))
 
 
+@probe("schedules", slow=True)
+def schedules(t):
+    t.send(PUT("/api/workflows/w", {"steps": [WORK]}))
+    t.fill(10_000, lambda number: PUT(f"/api/schedules/{name(number)}", {"workflow": "w", "every_ms": DAY * 1_000}), 507)
+    t.read("/api/schedules")
+
+
 @probe("workflows within workflows")
 def nested_workflows(t):
     t.send(PUT("/api/workflows/w0", {"steps": [SKIPPED]}))

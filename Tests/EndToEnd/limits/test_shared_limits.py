@@ -1,0 +1,55 @@
+"""No caller can use up a limit for the others, and each limit has a way back that its error names.
+
+The table is in support/exhaustion. Its slow cases run only with HYPHA_SOAK=1.
+"""
+
+import re
+
+import pytest
+
+from support.cluster import poll
+from support.exhaustion import CASES, EXEMPT, Caller
+from support.probes import documented_rows, running
+
+
+def test_every_row_has_a_case_or_a_reason_why_no_caller_can_exhaust_it():
+    documented, covered = set(documented_rows()), {row for case in CASES for row in case.rows}
+    assert sorted(documented - covered - EXEMPT.keys()) == [], "add these rows to support/exhaustion"
+    assert sorted((covered | EXEMPT.keys()) - documented) == [], "these rows are no longer in limits.md"
+    assert sorted(covered & EXEMPT.keys()) == [], "these rows have a case, so they are not exempt"
+    assert sorted(EXEMPT.keys() & set(documented_rows(containing="507"))) == [], "a limit that responds with 507 fills up"
+
+
+def test_every_count_that_the_node_limits_has_a_case(one):
+    limits = set(re.findall(r'^hypha_limit_refused_total{limit="(\w+)"}', one.get("/metrics").text, re.MULTILINE))
+    assert "groups" in limits and sorted(limits - {case.name for case in CASES}) == []
+
+
+@pytest.mark.parametrize("case", [pytest.param(case, id=case.name, marks=[pytest.mark.soak] if case.slow else []) for case in CASES])
+def test_one_caller_exhausts_a_limit(case, tmp_path):
+    share = case.share if isinstance(case.share, range) else range(case.share, case.share + 1)
+
+    def take(caller):
+        response = caller.attempt(case.take(caller, len(caller.taken)))
+        if response.status < 300:
+            caller.taken.append(response)
+        return response
+
+    with running(case.probe, tmp_path) as target:
+        first, *others = callers = [Caller(target, name, case.grants) for name in case.callers]
+        for caller in reversed(callers):
+            if request := case.prepare(caller):
+                caller.must(request)
+
+        while (refusal := take(first)).status < 300:
+            assert len(first.taken) < share.stop, "the caller has exceeded its share"
+        assert refusal.status == case.status and case.says in refusal.body.decode(), refusal
+        assert len(first.taken) in share, refusal
+
+        for caller in others:
+            target.require(take(caller), None, f", as {caller.name}")
+        target.require(take(first), case.status, ", before the way back")
+
+        if request := case.back(first):
+            first.must(request)
+        poll(lambda: target.require(take(first), None) is None, 30, "the first caller succeeds again")

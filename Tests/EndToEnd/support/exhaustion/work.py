@@ -1,0 +1,151 @@
+"""Cases for agents, chats, tasks, workflows and votes."""
+
+import signal
+
+from support.exhaustion.table import Section, move
+from support.probes.agents import chat
+from support.probes.inputs import DAY, DELETE, HOUR, PATCH, POST, PUT, WEEK, fields, introduce, names
+from support.probes.work import CAPABILITIES, WORK, WORKFLOW_SIZES, execute, includes
+
+
+def register(c) -> bytes:
+    return introduce(c.name)
+
+
+def agent(c, number: int, size: int = 0) -> str:
+    """Registers another agent of the caller."""
+    c.must(introduce(name := c.item(number).ljust(size, "x")))
+    return name
+
+
+def profile(c, data: dict) -> bytes:
+    return PATCH(f"/api/agents/{c.name}", {"public_profile": data})
+
+
+def drop_dialogue(c) -> bytes:
+    return DELETE(f"/api/agents/{c.name}/attention/0")
+
+
+case = Section("Agents")
+case.count("agents", "agents", take=lambda c, n: introduce(c.item(n)),
+           says="DELETE /api/agents/{agent_id}", back=lambda c: DELETE(f"/api/agents/{c.item(0)}"))
+case.count("prompt_agents", "prompt agents", take=lambda c, n: POST("/compat/aethermind/api/agents", {"name": c.item(n), "model": "m"}),
+           says="delete some", back=lambda c: DELETE(f"/compat/aethermind/api/agents/{c.item(0)}"))
+case("profile_fields", "fields of `public_profile`, of `metadata`", share=2, status=400,
+     prepare=lambda c: introduce(c.name, public_profile=fields(254)), take=lambda c, n: profile(c, {str(n): 0}),
+     says="nest further data", back=lambda c: profile(c, {"0": {"0": 0, "1": 0}, "1": None}))
+case("agent_bytes", "an agent as a whole; its attention queue with all states", share=4, status=413, prepare=register,
+     take=lambda c, n: profile(c, {str(n): "x" * 1_000_000}), says="remove", back=lambda c: profile(c, {"0": None}))
+case("attention_bytes", "an agent as a whole; its attention queue with all states", share=2, status=413, prepare=register,
+     take=lambda c, n: PUT(f"/api/agents/{c.name}/attention/{n}", {"state": "x" * 1_000_000}), says="remove", back=drop_dialogue)
+case("dialogues", "dialogues in an attention queue", share=1_000, status=409, slow=True, prepare=register,
+     take=lambda c, n: PUT(f"/api/agents/{c.name}/attention/{n}", {}),
+     says="DELETE /api/agents/{agent_id}/attention/{dialogue_id}", back=drop_dialogue)
+
+
+def containers(create):
+    """Registers each caller. The operator also creates the container that all share, and another one."""
+    return lambda c: c.must(register(c), *map(create, ("shared", "other") if c.name == "operator" else ()))
+
+
+def join(c, name: str) -> bytes:
+    return PUT(f"/api/chats/{c.place}/members/{name}", {}, by=name)
+
+
+def leave(c, name: str) -> bytes:
+    return DELETE(f"/api/chats/{c.place}/members/{name}", by=name)
+
+
+def visit(c, number: int):
+    response = c.attempt(join(c, agent(c, number)))
+    return leave(c, c.item(number)) if response.status < 300 else response
+
+
+def request_turn(c, number: int) -> bytes:
+    c.must(join(c, agent(c, number)))
+    return POST("/api/chats/shared/speaker/request", {}, by=c.item(number))
+
+
+def long_turns(c):
+    CHATS(c)
+    c.t.send(PATCH("/api/chats/shared/speaker", {"slot_ms": HOUR * 1_000}))
+
+
+def end_turn(c) -> bytes:
+    # An agent that waits already may repeat its request.
+    c.must(request_turn(c, 7))
+    return POST("/api/chats/shared/speaker/release", {}, by=c.item(0))
+
+
+CHATS = containers(lambda id: chat(id, by="operator"))
+
+case = Section("Chats and turns")
+case.count("chats", "chats", prepare=register, take=lambda c, n: chat(c.item(n), by=c.name),
+           says="DELETE /api/chats/{id}", back=lambda c: DELETE(f"/api/chats/{c.item(0)}"))
+case("chats_of_agent", "chats of one agent", share=5_000, status=409, slow=True, prepare=register,
+     take=lambda c, n: chat(c.item(n), by=agent(c, n), participants=["second"]),
+     says="it must leave one", back=lambda c: c.t.send(DELETE(f"/api/chats/{c.item(0)}/members/second", by="second")))
+case("members", "members of a chat", share=5_000, status=409, slow=True, prepare=CHATS,
+     take=lambda c, n: join(c, agent(c, n)), says="remove one", back=lambda c: leave(c, c.item(0)))
+case("former_members", "agents that were ever in a chat", share=16_384, status=409, slow=True, prepare=CHATS,
+     take=visit, says="create a new chat", back=move)
+# The first agent gets the turn and does not wait.
+case("turn_queue", "agents that wait for a turn", share=501, status=409, slow=True, prepare=long_turns,
+     take=request_turn, says="after a turn has ended", back=end_turn)
+
+
+def end_and_wait_a_week(kind: str):
+    def back(c):
+        c.must(DELETE(f"/api/{kind}/{c.item(0)}"))
+        c.t.advance(WEEK + HOUR)
+
+    return back
+
+
+def define(name: str, input=None) -> bytes:
+    return PUT(f"/api/workflows/{name}", {"steps": [WORK | {"input": input}]})
+
+
+def cancel_execution(c) -> bytes:
+    return POST(f"/api/executions/{c.item(0)}/cancel")
+
+
+def auction(id: str) -> bytes:
+    return POST("/api/tasks", {"id": id, "description": "d", "choose": "bids", "bid_ms": HOUR * 1_000}, by="operator")
+
+
+case = Section("Tasks")
+case.count("tasks", "tasks", node={"shifted_clock": True},
+           take=lambda c, n: POST("/api/tasks", {"id": c.item(n), "description": "d"}, by=c.name),
+           says="a week after they end", back=end_and_wait_a_week("tasks"))
+case.count("running_executions", "running executions of workflows", "running executions of one caller",
+           take=lambda c, n: execute(c.item(n), [WORK]), says="cancel some", back=cancel_execution)
+case("execution_bytes", "memory for all executions", flags=("--documents-bytes", "16MiB"), share=range(19, 23),
+     take=lambda c, n: execute(c.item(n), [WORK], "x" * 100_000), says="cancel some", back=cancel_execution)
+case.count("workflows", WORKFLOW_SIZES, take=lambda c, n: define(c.item(n)),
+           says="DELETE /api/workflows/{name}", back=lambda c: DELETE(f"/api/workflows/{c.item(0)}"))
+case.count("schedules", "schedules", prepare=lambda c: define(c.name),
+           take=lambda c, n: PUT(f"/api/schedules/{c.item(n)}", {"workflow": c.name, "every_ms": DAY * 1_000}),
+           says="DELETE /api/schedules/{name}", back=lambda c: DELETE(f"/api/schedules/{c.item(0)}"))
+case("unsettled_versions", "versions of a workflow that may not have reached all members", share=1_000, slow=True,
+     node={"peer": True, "durable": True}, prepare=lambda c: c.t.cluster[1].child.send_signal(signal.SIGSTOP),
+     take=lambda c, n: define(c.name, n), says="retry later", back=lambda c: c.t.cluster[1].child.send_signal(signal.SIGCONT))
+case("bids", "agents that bid for a task", share=500, status=409, slow=True, prepare=containers(auction),
+     take=lambda c, n: POST(f"/api/tasks/{c.place}/bids", {"price": 0}, by=agent(c, n)), says="bid for another task", back=move)
+case("relations", CAPABILITIES, share=5, take=lambda c, n: includes(c.item(n), names(1_000 if c.name == "first" else 10)),
+     says="PUT /api/capabilities/{name}", back=lambda c: includes(c.item(0), []))
+
+
+def vote(id: str, by: str = "operator") -> bytes:
+    return POST("/api/votes", {"id": id, "question": "q", "options": ["a", "b"], "closes_in_ms": DAY * 1_000}, by=by)
+
+
+BALLOTS = {"status": 409, "prepare": containers(vote), "says": "open another vote", "back": move}
+
+case = Section("Accounts and votes")
+case.count("votes", "votes", node={"shifted_clock": True}, prepare=register, take=lambda c, n: vote(c.item(n), c.name),
+           says="a week after they end", back=end_and_wait_a_week("votes"))
+case("ballots", "options of a vote; agents that vote", share=5_000, slow=True, **BALLOTS,
+     take=lambda c, n: POST(f"/api/votes/{c.place}/ballots", {"option": "a"}, by=agent(c, n)))
+case("ballot_bytes", "options of a vote; agents that vote", share=256, slow=True, **BALLOTS,
+     take=lambda c, n: POST(f"/api/votes/{c.place}/ballots", {"option": "a"}, by=agent(c, n, 1_024)))
