@@ -28,7 +28,8 @@ package enum Commands {
         RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self, ForwardCommand.self,
     ]
     package static let access: [any Command.Type] = [
-        TokenCreateCommand.self, TokenListCommand.self, TokenRevokeCommand.self, RoleSetCommand.self,
+        TokenCreateCommand.self, TokenListCommand.self, TokenRenewCommand.self, TokenRevokeCommand.self,
+        RoleSetCommand.self,
         RoleListCommand.self, RoleRemoveCommand.self, CanCommand.self, TenantCreateCommand.self,
         TenantListCommand.self, TenantRemoveCommand.self, CertificateCommand.self, LoginCommand.self,
         EnvironmentCommand.self,

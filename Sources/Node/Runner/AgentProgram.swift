@@ -25,6 +25,8 @@ struct AgentProgram: Equatable, Sendable {
     var description = ""
     /// The most tasks at a time, and the time limit of one; nil for the default.
     var maximum: Int?, timeoutMs: Int?
+    /// The permissions that its file declares.
+    var permissions = AgentPermissions()
 
     /// The name of a file up to its first dot.
     static func name(ofFile path: String) -> String {
@@ -93,6 +95,6 @@ struct AgentProgram: Equatable, Sendable {
             name: name(ofFile: path), path: path, kind: kind,
             capabilities: (settings.capabilities ?? "").split(separator: ",").map { String($0) },
             description: settings.description ?? "", maximum: settings.maximum,
-            timeoutMs: settings.timeoutMs.map { Int($0) })
+            timeoutMs: settings.timeoutMs.map { Int($0) }, permissions: settings.permissions)
     }
 }

@@ -11,6 +11,7 @@ struct SettingsComment: JSONRecord {
     var maximum: Int?
     var timeoutMs: UInt64?
     var mode: Mode?
+    var roles: String?, grants: String?
 
     static let fields: [JSONField<Self>] = [
         .field("capabilities", \.capabilities, .optional(.text(bytes: 1...Int.max))),
@@ -20,9 +21,18 @@ struct SettingsComment: JSONRecord {
             "timeout", \.timeoutMs,
             .optional(.word(read: { try Read.duration(1...86_400_000)($0) }, write: { durationText($0) }))),
         .field("mode", \.mode, .optional(.choice)),
+        .field("role", \.roles, .optional(.text(bytes: 1...Int.max))),
+        .field("can", \.grants, .optional(.text(bytes: 1...Int.max))),
     ]
 
     private static let commentMarks = "#/-*;%<>!"
+
+    var permissions: AgentPermissions {
+        func list(_ text: String?) -> Set<String> {
+            Set((text ?? "").split(separator: ",").map { trimmed($0) }.filter { !$0.isEmpty })
+        }
+        return AgentPermissions(roles: list(roles), grants: list(grants))
+    }
 
     init() {}
 
@@ -31,6 +41,10 @@ struct SettingsComment: JSONRecord {
         do throws(NodeError) {
             var settings: [(key: String, value: JSONValue)] = []
             for line in lines { settings += try Self.settings(in: String(decoding: line, as: UTF8.self)) }
+            // Several lines may have grants.
+            let grants = settings.filter { $0.key == "can" }.map(\.value.plain)
+            settings.removeAll { $0.key == "can" }
+            if !grants.isEmpty { settings.append(("can", .string(grants.joined(separator: ",")))) }
             try self.init(json: .object(settings))
         } catch {
             throw Problem("hypha: \(error.problem)")
@@ -49,9 +63,16 @@ struct SettingsComment: JSONRecord {
             found.append(("description", .string(trimmed(rest[about.upperBound...]))))
             rest = rest[..<about.lowerBound]
         }
+        // Grants contain spaces, so they run to the next setting or the end of the comment.
+        var words = rest.split(whereSeparator: { " \t\r".contains($0) })
+        while let first = words.firstIndex(where: { $0.hasPrefix("can=") }) {
+            let end = words[(first + 1)...].firstIndex { $0.contains("=") || $0 == "-->" || $0 == "*/" } ?? words.count
+            found.append(("can", .string(String(words[first..<end].joined(separator: " ").dropFirst("can=".count)))))
+            words.removeSubrange(first..<end)
+        }
         var strayWord: Substring?
         // Words of punctuation end a comment, such as `-->`.
-        for word in rest.split(whereSeparator: { " \t\r".contains($0) }) where !isPunctuation(word) {
+        for word in words where !isPunctuation(word) {
             let parts = word.split(separator: "=", maxSplits: 1)
             if parts.count == 2 {
                 found.append((String(parts[0]), .string(String(parts[1]))))

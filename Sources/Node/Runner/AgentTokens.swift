@@ -3,10 +3,15 @@ import HyphaClient
 import JSON
 import Transport
 
-/// The tokens that `hypha run` gives to its agents: one for each name, which it renews for as long as it runs.
+/// The tokens that `hypha run` gives to its agents: one for each name and set of permissions. It renews them for as long as it
+/// runs, except those that only replaced versions of a file have used. Agents cannot renew them.
 ///
 /// A token is never revoked here, because that would also fail the executions that its agent has started.
 actor AgentTokens {
+    private struct Key: Hashable, Sendable {
+        let agent: String, permissions: AgentPermissions
+    }
+
     private struct Token: Sendable {
         let id: String, secret: String
         var renewAtMs: UInt64
@@ -16,23 +21,29 @@ actor AgentTokens {
 
     private let cluster: Client
     private let log: @Sendable (_ agent: String, _ text: String) -> Void
-    private var tokens: [String: Token] = [:]
+    private var tokens: [Key: Token] = [:]
+    /// The deployments that have received each token.
+    private var users: [Key: [Deployment]] = [:]
     /// Concurrent tasks of one agent share a request.
-    private var creations: [String: Task<Token, any Error>] = [:]
+    private var creations: [Key: Task<Token, any Error>] = [:]
 
     init(_ cluster: Client, log: @escaping @Sendable (String, String) -> Void) {
         (self.cluster, self.log) = (cluster, log)
     }
 
     /// - Parameter verifies: Whether to replace a token that the cluster no longer knows.
-    func token(for agent: String, verifies: Bool) async throws -> String {
-        if verifies { await renew(agent) }
-        if let known = tokens[agent] { return known.secret }
-        let creation = creations[agent] ?? Task { try await create(for: agent) }
-        creations[agent] = creation
-        defer { creations[agent] = nil }
+    func token(for agent: String, _ permissions: AgentPermissions, in deployment: Deployment, verifies: Bool)
+        async throws -> String
+    {
+        let key = Key(agent: agent, permissions: permissions)
+        users[key] = (users[key] ?? []).filter { !$0.hasEnded && $0 !== deployment } + [deployment]
+        if verifies { await renew(key) }
+        if let known = tokens[key] { return known.secret }
+        let creation = creations[key] ?? Task { try await create(key) }
+        creations[key] = creation
+        defer { creations[key] = nil }
         let token = try await creation.value
-        tokens[agent] = token
+        tokens[key] = token
         return token.secret
     }
 
@@ -40,8 +51,21 @@ actor AgentTokens {
     func keepRenewing() async throws {
         while true {
             try await Task.sleep(for: .milliseconds(500))
-            for (agent, token) in tokens where token.renewAtMs <= WallClock.milliseconds() { await renew(agent) }
+            await retireReplaced()
+            for (key, token) in tokens where token.renewAtMs <= WallClock.milliseconds() { await renew(key) }
         }
+    }
+
+    /// Lets the tokens expire whose agents now run with other permissions. If that fails, they expire within the hour.
+    private func retireReplaced() async {
+        let used = Set(users.filter { !$0.value.allSatisfy(\.hasEnded) }.keys)
+        let running = Set(used.map(\.agent))
+        var replaced: [Token] = []
+        for key in users.keys where !used.contains(key) && running.contains(key.agent) {
+            users[key] = nil
+            if let token = tokens.removeValue(forKey: key) { replaced.append(token) }
+        }
+        for token in replaced { try? await setExpiry(of: token, inMs: 5_000) }
     }
 
     /// Lets all tokens expire in a few seconds. The margin is for the difference between clocks.
@@ -49,17 +73,19 @@ actor AgentTokens {
         for token in tokens.values { try? await setExpiry(of: token, inMs: 5_000) }
     }
 
-    private func create(for agent: String) async throws -> Token {
+    private func create(_ key: Key) async throws -> Token {
         let nowMs = WallClock.milliseconds()
         let body: JSONValue = [
-            "subject": .string(agent), "roles": ["agent"], "expires_at": .number(Int(nowMs + Self.lifetimeMs)),
+            "subject": .string(key.agent), "roles": .texts(key.permissions.roles.sorted()),
+            "grants": .texts(key.permissions.grants.sorted()), "renewable": false,
+            "expires_at": .number(Int(nowMs + Self.lifetimeMs)),
         ]
         let created: JSONValue
         do {
             created = try await cluster.request(.post, "/api/access/tokens?ack=peer", body: body, retry: .idempotent)
         } catch let error as APIError where error.status == 403 {
             throw Problem(
-                "cannot create a token for \(agent): \(error.message); or share your own with --env HYPHA_TOKEN")
+                "cannot create a token for \(key.agent): \(error.message); or share your own with --env HYPHA_TOKEN")
         }
         guard let id = created["id"]?.string, let secret = created["token"]?.string else {
             throw Problem("the node's response has no token")
@@ -67,18 +93,18 @@ actor AgentTokens {
         return Token(id: id, secret: secret, renewAtMs: nowMs + Self.lifetimeMs / 2)
     }
 
-    private func renew(_ agent: String) async {
-        guard let token = tokens[agent] else { return }
+    private func renew(_ key: Key) async {
+        guard let token = tokens[key] else { return }
         let nowMs = WallClock.milliseconds()
         do {
             try await setExpiry(of: token, inMs: Self.lifetimeMs)
-            tokens[agent]?.renewAtMs = nowMs + Self.lifetimeMs / 2
+            tokens[key]?.renewAtMs = nowMs + Self.lifetimeMs / 2
         } catch let error as APIError where error.status == 404 {
-            tokens[agent] = nil
+            tokens[key] = nil
         } catch {
             // A revoked token is kept, so that the agent stays locked out until `hypha run` is restarted.
-            log(agent, "cannot renew its token: \(describe(error))")
-            tokens[agent]?.renewAtMs = nowMs + 60_000
+            log(key.agent, "cannot renew its token: \(describe(error))")
+            tokens[key]?.renewAtMs = nowMs + 60_000
         }
     }
 

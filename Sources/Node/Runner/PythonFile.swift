@@ -12,7 +12,7 @@ import Transport
 /// | message | sender | meaning |
 /// |---|---|---|
 /// | `{"files": […]}` | process | It has imported these files. |
-/// | `{"agents": […]}` | process | The file defines these agents. |
+/// | `{"agents": […], "grants": {AGENT: […]}}` | process | The file defines these agents, which need these grants. |
 /// | `{"tokens": {AGENT: TOKEN}, "retired": […]}` | runner | It may start to take tasks, except for the retired agents. |
 /// | `{"retired": AGENT}` | process | A client has retired this agent. |
 /// | `{"began": ID, "agent": …, "token": …}`, `{"ended": ID, "agent": …}` | process | It holds a task, or no longer does. |
@@ -62,13 +62,13 @@ final class PythonFile: Sendable {
             "concurrency": program.maximum.map { .number($0) } ?? .null,
             "timeout_ms": program.timeoutMs.map { .number($0) } ?? .null,
         ]
-        let environment = try await context.environment(for: program.name)
+        let environment = try await context.environment(for: deployment)
         state.withLock { ($0.startedNs, $0.silence) = (Self.nowNs, nil) }
         // Without -B, a cached module could hide a change within the same second.
         let process = try Subprocess(
             [context.python, "-B", "-c", Self.bootstrap, program.path, settings.plain], in: context.directory,
             environment: environment)
-        let agents = Promise<[String]>()
+        let agents = Promise<JSONValue>()
         try await race { [self] in
             let watchdog = Task { try await stopIfFrozen(process) }
             let exit = await process.wait(onMessage: { [self] in handle($0, agents) }, onError: deployment.log)
@@ -107,12 +107,15 @@ final class PythonFile: Sendable {
         process.stop()
     }
 
-    private func admit(_ agents: [String], to process: Subprocess) async throws {
+    private func admit(_ definitions: JSONValue, to process: Subprocess) async throws {
         let (program, context) = (deployment.program, deployment.context)
+        let agents = definitions["agents"]?.elements?.compactMap(\.string) ?? []
         var tokens: [(key: String, value: JSONValue)] = []
         for agent in agents {
             try context.reserve(agent, for: program.path)
-            if let token = try await context.tokens?.token(for: agent, verifies: true) {
+            let inferred = try AgentPermissions.inferred(
+                definitions["grants"]?[agent]?.elements?.compactMap(\.string) ?? [])
+            if let token = try await context.token(for: agent, in: deployment, adding: inferred, verifies: true) {
                 tokens.append((agent, .string(token)))
             }
         }
@@ -131,8 +134,8 @@ final class PythonFile: Sendable {
         _ = try? await client.request(.delete, path)
     }
 
-    private func handle(_ message: JSONValue, _ agents: Promise<[String]>) {
-        if let names = message["agents"]?.elements { agents.fulfill(names.compactMap(\.string)) }
+    private func handle(_ message: JSONValue, _ agents: Promise<JSONValue>) {
+        if message["agents"] != nil { agents.fulfill(message) }
         if let agent = message["retired"]?.string {
             deployment.context.noteRetirement(of: agent, in: deployment.program.path)
         }

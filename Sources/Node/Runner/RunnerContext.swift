@@ -13,6 +13,8 @@ package struct RunnerOptions: Sendable {
     package var gateway = ""
     /// The names of further environment variables that agents receive.
     package var variables: [String] = []
+    /// The roles and grants that all agents receive, besides those that their files declare.
+    package var roles: [String] = [], grants: [String] = []
     /// The interpreter; empty for the default.
     package var python = ""
     package var drainMs: UInt64 = 30_000
@@ -33,8 +35,9 @@ final class RunnerContext: Sendable {
     /// The absolute path of the folder, which is the programs' working directory.
     let directory: String
     let python: String
-    /// Nil if the runner has no token, or shares its own.
+    /// Nil if the runner has no token.
     let tokens: AgentTokens?
+    private let commonPermissions: AgentPermissions
     /// The environment of an MCP server, which may be a stranger's code.
     let minimalEnvironment: [String: String]
     let gateway: Mutex<String?>
@@ -57,10 +60,14 @@ final class RunnerContext: Sendable {
             }
             passed[name] = value
         }
+        guard passed["HYPHA_TOKEN"] == nil || options.roles.isEmpty && options.grants.isEmpty else {
+            throw Problem("--role and --can have no effect on the token of --env HYPHA_TOKEN; leave one of them out")
+        }
         if variables["SSL_CERT_FILE"] == nil, access(Login.bundle, R_OK) == 0 { passed["SSL_CERT_FILE"] = Login.bundle }
         (self.directory, passedVariables, cluster) = (directory, passed, .forUser(options.nodes))
         minimalEnvironment = variables.filter { Self.inheritedVariables.contains($0.key) || $0.key.hasPrefix("LC_") }
-        tokens = token == nil || passed["HYPHA_TOKEN"] != nil ? nil : AgentTokens(cluster, log: Self.log)
+        commonPermissions = AgentPermissions(roles: Set(options.roles), grants: Set(options.grants)).union(.minimal)
+        tokens = token == nil ? nil : AgentTokens(cluster, log: Self.log)
         gateway = Mutex(options.gateway.isEmpty ? nil : options.gateway)
         python = Self.interpreter(options.python)
     }
@@ -86,19 +93,38 @@ final class RunnerContext: Sendable {
         writeAll(Array("\(source)  \(printable(text))\n".utf8), to: STDERR_FILENO)
     }
 
+    /// The token of an agent; nil if the runner has none.
+    func token(
+        for agent: String, in deployment: Deployment, adding inferred: AgentPermissions = .init(), verifies: Bool
+    ) async throws -> String? {
+        if let shared = passedVariables["HYPHA_TOKEN"] { return shared }
+        let permissions = commonPermissions.union(deployment.program.permissions).union(inferred)
+        return try await tokens?.token(for: agent, permissions, in: deployment, verifies: verifies)
+    }
+
+    /// The credential for the vendors' SDKs. Only an issued token has a model key, so a runner that shares another kind
+    /// of credential creates one, if it may.
+    private func modelKey(of token: String, in deployment: Deployment) async throws -> String? {
+        if let issued = IssuedToken(token) { return try issued.modelKey().text }
+        let created = try? await tokens?.token(for: deployment.program.name, .minimal, in: deployment, verifies: false)
+        return try created.flatMap { IssuedToken($0) }?.modelKey().text
+    }
+
     /// The environment of an agent's program. With `task`, its model calls count toward that attempt.
-    func environment(for agent: String, task: AssignedTask? = nil) async throws -> [String: String] {
+    func environment(for deployment: Deployment, task: AssignedTask? = nil) async throws -> [String: String] {
+        let agent = deployment.program.name
         var variables = minimalEnvironment.merging(passedVariables) { $1 }
         variables["PYTHONUNBUFFERED"] = "1"
         variables["HYPHA_NODES"] = cluster.nodes.map(\.description).joined(separator: ",")
         (variables["HYPHA_AGENT"], variables["HYPHA_TASK"]) = (agent, task?.id)
-        if let tokens { variables["HYPHA_TOKEN"] = try await tokens.token(for: agent, verifies: task == nil) }
+        variables["HYPHA_TOKEN"] = try await token(for: agent, in: deployment, verifies: task == nil)
         let gateway = gateway.withLock { $0 }
         variables["HYPHA_GATEWAY"] = gateway
         let url = gateway ?? cluster.currentNode.description
-        let key =
-            (variables["HYPHA_TOKEN"].map { "\($0)+" } ?? "")
-            + (task?.modelKey(of: agent) ?? "hypha:\(agent.percentEncoded)")
+        var key = task?.modelKey(of: agent) ?? "hypha:\(agent.percentEncoded)"
+        if let token = variables["HYPHA_TOKEN"], let modelKey = try await modelKey(of: token, in: deployment) {
+            key = "\(modelKey)+\(key)"
+        }
         // Variables that the user passes on are never replaced.
         for (vendor, base) in [("OPENAI", url + "/v1"), ("ANTHROPIC", url)]
         where variables["\(vendor)_BASE_URL"] == nil && variables["\(vendor)_API_KEY"] == nil {

@@ -18,7 +18,7 @@ final class ServingProgram: Sendable {
     func run() async throws {
         let (program, context) = (deployment.program, deployment.context)
         let process = try Subprocess(
-            [program.path], in: context.directory, environment: try await context.environment(for: program.name))
+            [program.path], in: context.directory, environment: try await context.environment(for: deployment))
         let connection = RPCConnection(send: { message, _ in process.send(message) }, onNotification: handle)
         try await connection.serve(from: process, log: deployment.log) { [self] in
             try await deployment.work(

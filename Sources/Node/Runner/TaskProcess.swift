@@ -14,7 +14,7 @@ struct TaskProcess: Sendable {
 
     @Sendable func perform(_ task: AssignedTask) async throws -> JSONValue {
         let (program, context) = (deployment.program, deployment.context)
-        let environment = try await context.environment(for: program.name, task: task)
+        let environment = try await context.environment(for: deployment, task: task)
         try Task.checkCancellation()
         let process = try Subprocess([program.path], in: context.directory, environment: environment)
         process.send(task.json)

@@ -20,6 +20,15 @@ struct AgentProgramTests {
         }
     }
 
+    @Test("declare grants on several lines, and beside other settings")
+    func permissions() throws {
+        let found = try read(
+            "# hypha: can=write topic a.>, read chat * max=2\n<!-- hypha: role=reader can=read task > -->")
+        #expect(found.permissions.grants == ["write topic a.>", "read chat *", "read task >"])
+        #expect(found.permissions.roles == ["reader"] && found.maximum == 2)
+        #expect(throws: Problem.self) { try AgentPermissions.inferred(["manage task >"]) }
+    }
+
     @Test("declare their capabilities in a comment near the top of the file")
     func settings() throws {
         let found = try read(

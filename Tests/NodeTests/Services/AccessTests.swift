@@ -18,6 +18,23 @@ struct GrantTests {
         grants.allows(verb, kind, JSONText.canonical(name).span.bytes)
     }
 
+    @Test(
+        "`write task` includes defining and starting, and together with `read task` also working",
+        arguments: [
+            (["write task a.b"], "define start"), (["write task a.*", "read task *.b"], "define start work"),
+            (["write task >", "read task a.c"], "define start"), (["work task a.>"], "work"),
+            (["write task >", "read task >", "not define task >"], "start work"),
+            (["work task >", "start task >", "not read task a.b"], "start"),
+            (["define task >", "start task >", "work task >", "not write task a.*"], ""),
+        ])
+    func taskVerbs(texts: [String], expected: String) throws {
+        let some = Grants(try texts.map { try Grant($0) })
+        let verbs = [Grant.Verb.define, .start, .work, .manage].filter { allows(some, $0, .task, "a.b") }
+        #expect(verbs.map(\.rawValue).joined(separator: " ") == expected)
+        let isInScope = some.workScope?.includes("a.b") ?? true
+        #expect(isInScope == verbs.contains(.work))
+    }
+
     @Test("A denial overrides any grant, and anything that is not granted is refused")
     func denial() throws {
         let some = try grants(

@@ -9,8 +9,8 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
-from ._task import BaseTask, current, current_task
-from ._transport import Nodes
+from ._task import BaseTask, current, current_task, models_only
+from ._transport import Nodes, Transport
 
 #: The API keys that `hypha run` and the documentation give to the vendors' SDKs (docs/guides/models.md).
 _MODEL_KEY = re.compile(r"(?:(\S+)\+)?hypha:\S+")
@@ -51,15 +51,27 @@ class TaskStream:
         return getattr(self._stream, name)
 
 
+def _credential(given: str | None, url: str, transport: Transport) -> str | None:
+    """The credential for a request whose key has `given`. The agent's own is sent only to its nodes and its gateway."""
+    nodes = transport.nodes
+    servers = [*nodes.urls, *([nodes.gateway] if nodes.gateway else [])]
+    if not any(url.startswith(f"{server.rstrip('/')}/v1/") for server in servers):
+        return given
+    # Only this process's own credential is replaced, so a forged header cannot use the agent's.
+    token = os.environ.get("HYPHA_TOKEN")
+    keys = [os.environ.get(f"{vendor}_API_KEY", "").partition("+hypha:")[0] for vendor in ("OPENAI", "ANTHROPIC")]
+    if given is None or given in (token, models_only(token), *keys):
+        return models_only(transport.token) or transport.token or given
+    return given
+
+
 def _attribute(request: Any, task: BaseTask) -> None:
     """Replaces a model key for Hypha with that of the task."""
     transport = task._attempt.transport
     for header, scheme in _KEY_HEADERS.items():
         value = request.headers.get(header, "")
         if value.startswith(scheme) and (key := _MODEL_KEY.fullmatch(value.removeprefix(scheme))):
-            # The agent's token replaces only that of this process, so a forged header cannot obtain it.
-            is_own = key[1] is not None and key[1] == os.environ.get("HYPHA_TOKEN")
-            request.headers[header] = scheme + task._model_key(transport.token if is_own else key[1])
+            request.headers[header] = scheme + task._model_key(_credential(key[1], str(request.url), transport))
             _move_to_current_node(request, transport.nodes)
 
 

@@ -6,6 +6,7 @@ import faulthandler
 import importlib.util
 import json
 import os
+import re
 import sys
 import sysconfig
 import threading
@@ -15,11 +16,14 @@ from types import ModuleType
 from typing import Any
 
 from . import compat
-from ._agent import Agent, Definition
+from ._agent import Agent, Definition, Target
 from ._attempt import Attempt
 from ._process import configure_logging, serve
 from ._task import current_task
 from ._worker import Observer, Worker
+
+#: Powerhouse's interface has the outputs of earlier steps, messages, discovery and shared state.
+_POWERHOUSE_GRANTS = ["read task >", "read agent >", "write agent >", "read context >", "write context >"]
 
 
 class _Runner(Observer):
@@ -82,8 +86,22 @@ def _keep_reporting(runner: _Runner) -> None:
         time.sleep(1)
 
 
-def _load(path: Path) -> list[Definition[Any, Any]]:
-    """Imports a file, and returns the agents and workflows that it defines, without those that it imports."""
+def _workflow_grants(module: ModuleType) -> list[str]:
+    """A workflow may store itself, and call the agents and workflows that its file defines, imports or names with `remote`."""
+    grants = {"define task {me}", "manage task {me}"}
+    for target in [*Definition._instances, *vars(module).values()]:
+        # isinstance would trigger lazy objects. A name must not be taken for a pattern.
+        if not issubclass(type(target), Target) or not all(re.fullmatch(r"[^ *>]+", it) for it in target.name.split(".")):
+            continue
+        if target._kind == "agent_id":
+            grants.add(f"write agent {target.name}")
+        elif target._kind == "workflow":
+            grants |= {f"start task {target.name}", f"read task {target.name}"}
+    return [*sorted(grants), "write agent {me}"]
+
+
+def _load(path: Path) -> dict[Definition[Any, Any], list[str]]:
+    """Imports a file, and returns the agents and workflows that it defines itself, each with the grants that it needs."""
     sys.path.insert(0, str(path.parent))
     compat._alias_powerhouse_modules(path.read_bytes())
     # Under its own name, the module is the same for the files that import it in turn.
@@ -94,7 +112,9 @@ def _load(path: Path) -> list[Definition[Any, Any]]:
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     definitions = sorted((it for it in Definition._instances if it._module == name), key=lambda it: it.name)
-    return definitions or compat._agents_of(module, os.environ["HYPHA_AGENT"])
+    if not definitions:
+        return dict.fromkeys(compat._agents_of(module, os.environ["HYPHA_AGENT"]), _POWERHOUSE_GRANTS)
+    return {it: [] if isinstance(it, Agent) else _workflow_grants(module) for it in definitions}
 
 
 def main() -> None:
@@ -117,7 +137,7 @@ def main() -> None:
             definition.timeout_ms = settings["timeout_ms"] or definition.timeout_ms
     # The runner limits the time for draining.
     worker = Worker(*definitions, drain_timeout=float("inf"))
-    runner.send(agents=[definition.name for definition in definitions])
+    runner.send(agents=[it.name for it in definitions], grants={it.name: grants for it, grants in definitions.items()})
     if not (line := runner.input.readline()):
         os._exit(0)
     admission = json.loads(line)

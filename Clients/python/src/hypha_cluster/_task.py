@@ -6,7 +6,9 @@ import asyncio
 import contextvars
 import functools
 import json
+import hmac
 import operator
+import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 from urllib.parse import quote
@@ -35,6 +37,17 @@ current: contextvars.ContextVar[Task | AsyncTask] = contextvars.ContextVar("hyph
 def current_task() -> Task | AsyncTask | None:
     """Returns the task that the calling code works on. It passes to a thread pool, but not to a new `Thread`."""
     return current.get(None)
+
+
+def models_only(token: str | None) -> str | None:
+    """The form of an issued token that can only call models, for an SDK that may send its API key to its vendor.
+
+    Other kinds of credential have none. Sources/Node/CLISupport/IssuedToken.swift describes the derivation.
+    """
+    if not (parts := re.match(r"(hyt_[^_]+_)([^.]*)", token or "")):
+        return None
+    mac = hmac.digest(parts[2].encode(), b"hypha model key 1", "sha256")
+    return parts[1] + mac.hex()
 
 
 class BaseTask:
@@ -119,7 +132,7 @@ class BaseTask:
     def _model_options(self) -> dict[str, Any]:
         transport = self._attempt.transport
         server = transport.nodes.gateway or transport.nodes.current
-        return {"base_url": f"{server.rstrip('/')}/v1", "api_key": self._model_key(transport.token)}
+        return {"base_url": f"{server.rstrip('/')}/v1", "api_key": self._model_key(models_only(transport.token))}
 
     async def _call_model(
         self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], read: BodyReader

@@ -38,6 +38,7 @@ struct TokenCreateCommand: AsyncCommand {
     var roles: [String] = []
     var grants: [String] = []
     var lifetimeMs: UInt64?
+    var isFinal = false
 
     static let page = HelpPage(
         name: "token create", summary: "Create an access token.",
@@ -62,6 +63,7 @@ struct TokenCreateCommand: AsyncCommand {
             .value(
                 "for", "DURATION", \.lifetimeMs, "How long the token is valid", default: "no expiry", variable: false,
                 Read.duration(1_000...10 * 365 * 86_400_000)),
+            .toggle("no-renewal", \.isFinal, "Do not let its holder renew the token", variable: false),
         ] + OperatorOptions.flags(\.settings)
     }
 
@@ -69,7 +71,7 @@ struct TokenCreateCommand: AsyncCommand {
         let client = try settings.client()
         let roles = self.roles.isEmpty && grants.isEmpty ? ["agent"] : self.roles
         let body = JSONValue.members([
-            "subject": .string(subject), "roles": .texts(roles), "grants": .texts(grants),
+            "subject": .string(subject), "roles": .texts(roles), "grants": .texts(grants), "renewable": .bool(!isFinal),
             "expires_at": lifetimeMs.map { .number("\(WallClock.milliseconds() + $0)") },
         ])
         let members = try await client.request(.get, "/api/cluster")["reachable"]?.plain ?? "1"
@@ -93,6 +95,24 @@ struct TokenListCommand: AsyncCommand {
                 "ID": "id", "NAME": "subject", "ROLES": "roles", "GRANTS": "grants", "EXPIRES": "expires_at",
                 "REVOKED": "revoked_at",
             ])
+    }
+}
+
+struct TokenRenewCommand: AsyncCommand {
+    var options = ClientOptions()
+
+    static let page = HelpPage(
+        name: "token renew", summary: "Renew your own token before it expires.",
+        detail:
+            "From now on, the token is valid for as long as it was at its creation. Its text and grants stay the same.",
+        examples: [("token renew", "renew the token of HYPHA_TOKEN or of `hypha login`")])
+    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
+
+    func execute() async throws {
+        let token = try await Client.forUser(options.nodes, retryTimeout: .zero).request(
+            .post, "/api/access/me/renew", body: [:])
+        let expiry = token["expires_at"].map { "is valid until \($0.plain)" } ?? "does not expire"
+        printOutput(options.json ? line(token) : "the token \(token["id"]?.plain ?? "") \(expiry)\n")
     }
 }
 
@@ -123,9 +143,9 @@ struct RoleSetCommand: AsyncCommand {
     static let page = HelpPage(
         name: "role set", summary: "Create a role or replace its grants.",
         detail: """
-            A grant is [not] VERB KIND PATTERN. Verbs: read, write, act, manage. Kinds: scope, topic, context, chat,
-            task, group, memory, agent, cluster. A grant with `not` overrides all others, and {me} stands for the
-            caller's name.
+            A grant is [not] VERB KIND PATTERN. Verbs: read, write, define, start, work, act, relay, use, manage.
+            Kinds: scope, topic, context, chat, task, group, memory, agent, model, cluster. A grant with `not` overrides
+            all others, and {me} stands for the caller's name.
             """,
         examples: [
             ("role set auditor --can 'read topic >,not read topic pay.>'", "read all topics except those under pay")

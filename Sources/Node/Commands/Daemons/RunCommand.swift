@@ -29,6 +29,10 @@ package struct RunCommand: Command {
             .list(
                 "env", "NAME,…", \.options.variables, "Environment variables to pass on to the agents", variable: false,
                 Read.text),
+            .list("role", "ROLE,…", \.options.roles, "Roles for all agents, such as agent", variable: false, Read.text),
+            .list(
+                "can", "GRANT,…", \.options.grants, "Grants for all agents, besides those in their files",
+                variable: false, Read.text),
             .value(
                 "python", "PROGRAM", \.options.python, "The interpreter for Python files",
                 default: "python3 beside hypha, or in PATH", variable: false, Read.text),

@@ -105,6 +105,19 @@ package final class Rights: Equatable, Sendable {
     /// differs from `owner` for an operator.
     package var sender: Owner { Owner(subject: subject, isAuthenticated: isAuthenticated) }
 
+    /// The audience of the routes that call models.
+    package static let modelAudience = "models"
+
+    /// The rights of a token's model key. `act` only chooses the agent that a call is charged to.
+    package var forModelCalls: Rights {
+        let kept = grants?.all.filter { $0.verb == .use || $0.verb == .act }
+        return Rights(
+            subject: subject, isAuthenticated: isAuthenticated,
+            grants: Grants(kept ?? [Grant(.use, .model, .everything), Grant(.act, .agent, .everything)]),
+            limits: limits,
+            untilMs: untilMs, audience: Self.modelAudience)
+    }
+
     /// Throws 403 if the credential is only for another API than `api`, which is nil for the native one.
     package func checkAudience(_ api: String?) throws(NodeError) {
         guard let audience, audience != api else { return }

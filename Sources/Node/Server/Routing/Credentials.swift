@@ -22,9 +22,6 @@ struct Credentials {
     /// A cache of credentials by header value. Most clients send the same header with every request.
     private var known = Cache<[UInt8], Credential>(maximumCount: 1_024)
 
-    /// The prefix of the cluster's own tokens.
-    private static let tokenPrefix = "hyt_"
-
     /// The first credential in a request; nil if there is none. An invalid one is refused, never ignored.
     ///
     /// `isStream` means that the request opens a stream, for which a web page cannot send headers.
@@ -126,15 +123,13 @@ struct Credentials {
             throw Self.refusal(
                 "this is not the operator token of this cluster; `hypha key show --token` prints the current one")
         }
-        let parts = token.split(separator: "_", maxSplits: 2, omittingEmptySubsequences: false)
-        guard token.hasPrefix(Self.tokenPrefix), parts.count == 3, !parts[1].isEmpty else {
+        guard let issued = IssuedToken(token) else {
             throw Self.refusal(
                 "the credential is not a token of this cluster; `hypha token create` creates one")
         }
-        // The format is `hyt_[TENANT.]ID_SECRET[.FINGERPRINT]`.
-        let name = parts[1].split(separator: ".", omittingEmptySubsequences: false)
+        let name = issued.name.split(separator: ".", omittingEmptySubsequences: false)
         let verified = Credential.token(
-            String(name.last ?? ""), digest: try Self.digest(String(parts[2].prefix { $0 != "." })))
+            String(name.last ?? ""), digest: try Self.digest(issued.secret))
         return name.count == 2 ? .tenant(String(name[0]), verified, issuedMs: .max) : verified
     }
 
@@ -152,8 +147,14 @@ struct Credentials {
     static func draw(_ fingerprint: String?, tenant: String) throws(Refusal) -> NewToken {
         let id = SystemCipher.randomBytes(6).hex
         let secret = Base64URL.encode(SystemCipher.randomBytes(32))
-        let name = tenant.isEmpty ? id : "\(tenant).\(id)"
-        let text = "\(tokenPrefix)\(name)_\(secret)" + (fingerprint.map { ".\($0)" } ?? "")
-        return NewToken(id: id, text: text, digest: try digest(secret))
+        let issued = IssuedToken(name: tenant.isEmpty ? id : "\(tenant).\(id)", secret: secret)
+        var token = NewToken(
+            id: id, text: issued.text + (fingerprint.map { ".\($0)" } ?? ""), digest: try digest(secret))
+        let key: IssuedToken
+        do throws(OpenSSL.LoadError) { key = try issued.modelKey() } catch {
+            throw Refusal(.unavailable, error.description)
+        }
+        token.modelKey = (key.text, try digest(key.secret))
+        return token
     }
 }

@@ -18,6 +18,15 @@ extension Access {
             (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))
         },
         Route(
+            .post, "/api/access/me/renew", "Renew the caller's token",
+            about:
+                "From now on, the token is valid for as long as it was at its creation. Its secret and grants stay the same.",
+            tag: tag, needs: [], traits: .end,
+            statuses: [
+                200: "The token.", 403: "The token is not renewable.", 409: "The credential is not an issued token.",
+            ]
+        ) { (_, _: NoInput, tx) in try renewOwnToken(&tx) },
+        Route(
             .get, "/api/access/check", "Check a grant",
             about: "Checking another `subject` requires the grant `manage cluster access`.",
             tag: tag, needs: [], statuses: [404: "The subject has no valid token."]
@@ -161,7 +170,7 @@ extension Access {
     }
 
     private struct TokenRequest: JSONRecord {
-        var subject: Name = "", roles: [Name] = [], grants: [String] = [], untilMs: UInt64?
+        var subject: Name = "", roles: [Name] = [], grants: [String] = [], untilMs: UInt64?, isRenewable = true
 
         static let fields: [JSONField<Self>] = [
             .required("subject", \.subject, .name(bytes: 1...LogEntry.maximumByBytes), "The token's holder."),
@@ -170,15 +179,18 @@ extension Access {
                 "`agent`, `reader`, `gateway`, `operator`, or your own. Without roles and grants, it is `agent`."),
             .field("grants", \.grants, grantTexts, "Additional grants: \(grantForm)"),
             .field("expires_at", \.untilMs, .optional(.time), "By default, the token does not expire."),
+            .field("renewable", \.isRenewable, .bool, "Whether its holder may renew it before it expires."),
         ]
     }
 
     private struct IssuedToken: JSONView {
-        let id: Name, subject: Name, text: String
+        let id: Name, subject: Name, text: String, modelKey: String?
 
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName),
             .computed("token", \.text, .text),
+            .computed("model_key", \.modelKey, .optional(.text), "A form of the token that can only call models.")
+                .omittingNull,
         ]
     }
 
@@ -193,7 +205,7 @@ extension Access {
         static let requestSchemaName: String? = "TokenRenewal"
         static let fields: [JSONField<Self>] = [
             .inline(\.path), .field("expires_at", \.untilMs, .optional(.time), "Without it, the token stays as it is."),
-            .fixed(["subject", "roles", "grants", "audience"], \.fixed), .readOnly(Token.fieldNames),
+            .fixed(["subject", "roles", "grants", "audience", "renewable"], \.fixed), .readOnly(Token.fieldNames),
         ]
     }
 
@@ -239,10 +251,13 @@ extension Access {
         let (new, roles) = (
             tx.call.attachment as? NewToken, body.roles.isEmpty && body.grants.isEmpty ? ["agent"] : body.roles
         )
-        let text = try issue(new, subject: body.subject, roles: roles, grants: body.grants, untilMs: body.untilMs, &tx)
+        let text = try issue(
+            new, subject: body.subject, roles: roles, grants: body.grants, untilMs: body.untilMs,
+            isRenewable: body.isRenewable, &tx)
         let id = Name(new?.id ?? "")
         return .created(
-            IssuedToken(id: id, subject: body.subject, text: text), stamp: tx.documents.created(Token.document(id)))
+            IssuedToken(id: id, subject: body.subject, text: text, modelKey: new?.modelKey?.text),
+            stamp: tx.documents.created(Token.document(id)))
     }
 
     private func setRole(_ body: RoleRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Role> {

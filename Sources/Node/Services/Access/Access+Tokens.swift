@@ -10,6 +10,7 @@ extension Access {
     /// `revoke(for:)` revokes the token together with that principal. Also deletes tokens that ended over a week ago.
     package mutating func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
+        isRenewable: Bool = false,
         for principal: Name? = nil, audience: String? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> String {
         guard let new else { throw .unavailable("tokens need OpenSSL 3 on this machine: apt-get install libssl3") }
@@ -29,6 +30,8 @@ extension Access {
             Field.grants.set(grants), Field.created.set(now),
         ]
         if let untilMs { changes.append(Field.until.set(untilMs)) }
+        if isRenewable, let untilMs, untilMs > now { changes.append(Field.lifetime.set(untilMs - now)) }
+        if let key = new.modelKey { changes.append(.set(field: Field.modelDigest, value: key.digest)) }
         if let principal { changes.append(Field.principal.set(principal)) }
         if let audience { changes.append(Field.audience.set(audience)) }
         try tx.put(Token.document(Name(new.id)), changes)
@@ -56,9 +59,27 @@ extension Access {
         if token.isOver(atMs: tx.nowMs) {
             try tokens.checkCapacity(for: Owner(tx.documents.owner(of: Token.document(id))), tx)
         }
-        let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)])
+        // An earlier expiry retires the token, so its holder must not extend it again.
+        let retirement = untilMs < token.untilMs ? [Token.Field.lifetime.unset] : []
+        let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)] + retirement)
         tx.audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue)
         return .ok(try Self.knownToken(id, tx), stamp: stamp)
+    }
+
+    /// Makes the caller's token valid for its original lifetime from now on.
+    static func renewOwnToken(_ tx: inout Transaction) throws(NodeError) -> Response<Token> {
+        guard let token = token(of: tx.caller, tx) else {
+            throw .conflict("only a token of `hypha token create` can be renewed; send it as Authorization: Bearer")
+        }
+        guard token.untilMs != .max else { return .ok(token) }
+        guard let lifetimeMs = token.lifetimeMs else {
+            throw .forbidden("token \(token.id.shown) is not renewable; ask an operator for a new one")
+        }
+        let untilMs = tx.nowMs + lifetimeMs
+        guard untilMs > token.untilMs else { return .ok(token) }
+        let stamp = try tx.put(Token.document(token.id), [Token.Field.renewedUntil.set(untilMs)])
+        tx.audit("token.renewed", ["id": .name(token.id), "expires_at": .time(untilMs)] as JSONValue)
+        return .ok(try knownToken(token.id, tx), stamp: stamp)
     }
 
     @discardableResult

@@ -116,12 +116,14 @@ package struct Access: Service {
                 throw refusal(
                     "is unknown at this node; if it is new, this node may be behind its peers: retry in a moment")
             }
-            guard token.digest.equalsInConstantTime(digest) else { throw refusal("is invalid") }
+            let isModelKey = token.audience == nil && token.modelDigest?.equalsInConstantTime(digest) == true
+            guard token.digest.equalsInConstantTime(digest) || isModelKey else { throw refusal("is invalid") }
             guard token.revokedMs == nil else { throw refusal("was revoked") }
             guard token.untilMs > now else { throw refusal("has expired; ask an operator for a new one") }
-            found = try Self.rights(
+            let full = try Self.rights(
                 token.subject, roles: token.roles, more: token.grants, untilMs: token.untilMs, audience: token.audience,
                 tx.documents)
+            found = isModelKey ? full.forModelCalls : full
         case .statement(let statement):
             guard statement.untilMs > now else { throw refusal("has expired; get a new one from its issuer") }
             let trusted = tx.settings.signers.values.joined()

@@ -15,6 +15,8 @@ package struct NewToken: Sendable {
     package let text: String
     /// The SHA-256 of the secret.
     package let digest: [UInt8]
+    /// The token's model key, which is derived from its secret and can only call models, and that key's digest.
+    package var modelKey: (text: String, digest: [UInt8])?
 
     package init(id: String, text: String, digest: [UInt8]) { (self.id, self.text, self.digest) = (id, text, digest) }
 }
@@ -26,22 +28,28 @@ struct Token: JSONView {
     enum Field {
         static let subject = Stored(.access, "subject", .anyName)
         /// Raw bytes, not JSON.
-        static let digest = "digest"
+        static let digest = "digest", modelDigest = "model_digest"
         static let roles = Stored(.access, "roles", .list(of: .anyName))
         static let grants = Stored(.access, "grants", .list(of: .text))
         static let created = Stored<UInt64>(.access, "created", .count)
         static let until = Stored<UInt64>(.access, "until", .count)
+        /// Set while the holder may renew the token. Its renewals have a field of their own, which counts only as long,
+        /// so they cannot undo an operator's concurrent change.
+        static let lifetime = Stored<UInt64>(.access, "lifetime", .count)
+        static let renewedUntil = Stored<UInt64>(.access, "renewed_until", .count)
         static let revoked = Stored<UInt64>(.access, "revoked", .count)
         static let principal = Stored(.access, "principal", .anyName)
         static let audience = Stored(.access, "audience", .text)
     }
 
     let id, subject: Name
-    let digest: [UInt8]
+    let digest: [UInt8], modelDigest: [UInt8]?
     let roles: [Name]
     let grants: [String]
     let createdMs, untilMs: UInt64
     let revokedMs: UInt64?
+    /// The validity that each renewal by its holder gives it; nil if the holder may not renew it.
+    let lifetimeMs: UInt64?
     /// The identity in another service for which the token was issued. Revoking that identity revokes the token.
     let principal: Name?
     let audience: String?
@@ -53,6 +61,8 @@ struct Token: JSONView {
         .computed("audience", \.audience, .optional(.text), "The only API that accepts the token.").omittingNull,
         .computed("created_at", \.createdMs, .time),
         .computed("expires_at", { $0.untilMs == .max ? nil : $0.untilMs }, .optional(.time)).omittingNull,
+        .computed("renewable", { $0.lifetimeMs != nil }, .bool, "Whether its holder may renew it.").omitting(
+            json: "false"),
         .computed("revoked_at", \.revokedMs, .optional(.time)).omittingNull,
     ]
 
@@ -71,7 +81,10 @@ struct Token: JSONView {
         else { return nil }
         (self.id, self.subject, self.digest) = (id, subject, digest)
         (roles, grants) = (try Field.roles.value(in: fields) ?? [], try Field.grants.value(in: fields) ?? [])
-        (createdMs, untilMs) = (try Field.created.value(in: fields) ?? 0, try Field.until.value(in: fields) ?? .max)
+        modelDigest = fields.first { $0.name == Field.modelDigest }?.value
+        (createdMs, lifetimeMs) = (try Field.created.value(in: fields) ?? 0, try Field.lifetime.value(in: fields))
+        let renewedMs = lifetimeMs == nil ? nil : try Field.renewedUntil.value(in: fields)
+        untilMs = max(try Field.until.value(in: fields) ?? .max, renewedMs ?? 0)
         (revokedMs, principal) = (try Field.revoked.value(in: fields), try Field.principal.value(in: fields))
         audience = try Field.audience.value(in: fields)
     }

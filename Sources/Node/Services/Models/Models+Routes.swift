@@ -32,6 +32,7 @@ extension Models {
     private static func tag(_ endpoint: ModelEndpoint) -> Tag {
         var dialect = Dialect()
         (dialect.strictness, dialect.readsModelKey) = (.ignoringUnknownFields, true)
+        dialect.audience = Rights.modelAudience
         (dialect.errorBody, dialect.errorSchema) = ({ endpoint.errorBody($0) }, ModelEndpoint.errorSchema)
         return Tag("Models", dialect: dialect)
     }

@@ -1,0 +1,25 @@
+import CLISupport
+
+/// The roles and grants of an agent's token (docs/reference/runner.md).
+struct AgentPermissions: Hashable, Sendable {
+    var roles: Set<String> = []
+    var grants: Set<String> = []
+
+    /// Every agent may do the tasks that it is given, call models, and use its own namespace.
+    static let minimal = Self(grants: [
+        "act agent {me}", "work task >", "use model >", "read context agent.{me}", "write context agent.{me}",
+    ])
+
+    func union(_ other: Self) -> Self { Self(roles: roles.union(other.roles), grants: grants.union(other.grants)) }
+
+    /// The grants that follow from the definitions in a Python file. Any imported module could send these, so they
+    /// include neither the cluster's settings nor the names and workflows of others.
+    static func inferred(_ grants: [String]) throws(Problem) -> Self {
+        let allowed = ["read task ", "start task ", "read agent ", "write agent "]
+        let exact = ["define task {me}", "manage task {me}", "read context >", "write context >"]
+        if let other = grants.first(where: { !exact.contains($0) && !allowed.contains(where: $0.hasPrefix) }) {
+            throw Problem("the process has requested `\(other)`; declare that with `# hypha: can=` in its file")
+        }
+        return Self(grants: Set(grants))
+    }
+}
