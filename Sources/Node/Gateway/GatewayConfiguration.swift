@@ -210,7 +210,7 @@ struct Provider: JSONRecord {
         return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines) + body
     }
 
-    /// A provider's text without the gateway's credentials, which some providers repeat in their errors.
+    /// A provider's error without the gateway's credentials, which some providers repeat, and without other secrets.
     func redacting(_ bytes: [UInt8]) -> [UInt8] {
         let parameters = query.dropFirst().split(separator: "&").map { $0.split(separator: "=", maxSplits: 1) }
         let settings =
@@ -220,8 +220,13 @@ struct Provider: JSONRecord {
             ["key", "token", "secret", "auth", "sig"].contains(where: $0.0.lowercased().contains)
         }
         // JSON may have a backslash before each slash.
-        return ([key] + secrets.map(\.1)).filter { !$0.isEmpty }.flatMap { [$0, $0.replacing("/", with: "\\/")] }
+        let text = ([key] + secrets.map(\.1)).filter { !$0.isEmpty }.flatMap { [$0, $0.replacing("/", with: "\\/")] }
             .reduce(bytes) { $0.replacing($1.utf8, with: "[key]".utf8) }
+        guard let json = try? JSONValue(text) else {
+            return Array(SecretScrubber.clean(String(decoding: text, as: UTF8.self)).utf8)
+        }
+        let cleaned = SecretScrubber.clean(json)
+        return cleaned == json ? text : cleaned.encoded()
     }
 }
 

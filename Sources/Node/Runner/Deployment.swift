@@ -54,7 +54,7 @@ final class Deployment: Sendable {
         task.withLock { $0 }?.cancel()
     }
 
-    @Sendable func log(_ text: String) { RunnerContext.log(program.name, text) }
+    @Sendable func log(_ text: String) { RunnerContext.log(program.name, SecretScrubber.clean(text)) }
 
     private func run() async {
         if let ms = program.timeoutMs, ms > AgentProgram.defaultTimeoutMs {

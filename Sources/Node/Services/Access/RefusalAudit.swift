@@ -64,6 +64,7 @@ package struct RefusalAudit: Sendable {
             new.append(origin)
             newSince = newSince ?? now
         }
+        let reason = SecretScrubber.clean(reason)
         origins[origin] = ((origins[origin]?.count ?? 0) + 1, String(decoding: reason.utf8.prefix(512), as: UTF8.self))
         windowEnd = windowEnd ?? now.advanced(milliseconds: Self.windowMs)
     }

@@ -21,7 +21,7 @@ package struct LogLine: JSONRecord {
     /// The workflow name for lines and executions that have none.
     package static let unnamed: Name = "agents"
 
-    package var scrubbedMessage: String { LogScrubber.clean(message) }
+    package var scrubbedMessage: String { SecretScrubber.clean(message) }
 
     /// Returns a predicate that matches the events of one task's lines, without parsing their JSON.
     package static func matcher(forTask id: Name) -> (RawSpan) -> Bool {
@@ -43,7 +43,7 @@ package struct LogLine: JSONRecord {
         var fields: [(key: String, value: JSONValue)] =
             attempt.map { [("task_id", .name($0.task)), ("attempt", .number($0.number))] } ?? []
         fields.append(("message", .string(scrubbedMessage)))
-        if let metadata { fields.append(("metadata", LogScrubber.clean(metadata))) }
+        if let metadata { fields.append(("metadata", SecretScrubber.clean(metadata))) }
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
             source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,

@@ -285,8 +285,9 @@ struct TaskDecider: Sendable {
     ) throws(NodeError) {
         if hasEndedWithoutResult(agent, token) { return }
         let claim = try checkHolds(agent, token)
-        if failure.isLost { return lose(claim, failure.reason ?? "\(agent.shown) has disconnected", into: &effects) }
-        end(claim, failure.reason ?? "\(agent.shown) failed", report: failure, into: &effects)
+        let reason = failure.reason.map(Self.storedReason)
+        if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
+        end(claim, reason ?? "\(agent.shown) failed", report: failure, into: &effects)
     }
 
     /// Whether the latest attempt is this one and is over, so that a report of its failure is a repetition or has no effect.
@@ -317,11 +318,17 @@ struct TaskDecider: Sendable {
     private mutating func reject(_ reason: String, into effects: inout [Effect]) {
         guard !state.status.isFinal else { return }
         var claim = decision(.failed)
-        claim.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
+        claim.reason = Self.storedReason(reason)
         write(claim, into: &effects)
         let event = TaskEvent(
             kind: .failed, agent: claim.namedAgent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
         effects.append(.publish(event))
+    }
+
+    /// Every failure of a task, a step or an undo passes through here, whichever protocol has reported it. Events,
+    /// executions and traces copy the stored reason, so none of them has its secrets.
+    private static func storedReason(_ reason: String) -> String {
+        String(decoding: SecretScrubber.clean(reason).utf8.prefix(Name.maximumBytes), as: UTF8.self)
     }
 
     private mutating func cancel(_ by: Name, into effects: inout [Effect]) throws(NodeError) {

@@ -136,7 +136,7 @@ extension Tasks {
                 return try apply(.reject(error.message), to: &decider, &tx) != nil
             }
         case .failure(let reason) where isRunning:
-            let failure = FailureReport(reason: String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self))
+            let failure = FailureReport(reason: reason)
             return try apply(.fail(attempt.agent, attempt.token, failure), to: &decider, &tx) != nil
         case .failure, nil: return false
         }

@@ -1,0 +1,216 @@
+/// Removes secrets from log lines and error messages (docs/reference/access.md, "Secrets in logs and errors").
+///
+/// It recognizes a secret by its form, such as a known prefix, or by the name before it, such as `password`. In doubt
+/// it removes too much. All patterns are ASCII, so it compares bytes, and visits each a constant number of times.
+package enum SecretScrubber {
+    package static let mark = "[removed]"
+
+    package static func clean(_ text: String) -> String {
+        var text = text
+        return text.withUTF8 { bytes in
+            var scanner = SecretScanner(bytes: bytes)
+            return scanner.cleaned()
+        } ?? text
+    }
+
+    /// Cleans all strings and keys, and removes the strings in a field whose name announces a secret.
+    package static func clean(_ value: JSONValue) -> JSONValue {
+        switch value {
+        case .string(let text): return .string(clean(text))
+        case .array(let elements): return .array(elements.map(clean))
+        case .object(let members):
+            var fields: [(key: String, value: JSONValue)] = []
+            for (var key, value) in members {
+                let isSecret = key.withUTF8 { SecretScanner(bytes: $0).label(0..<$0.count) != nil }
+                let name = clean(key)
+                // The number keeps the cleaned keys distinct.
+                fields.append(
+                    (name.isSame(as: key) ? key : "\(name) \(fields.count)", isSecret ? hidden(value) : clean(value)))
+            }
+            return .object(fields)
+        default: return value
+        }
+    }
+
+    private static func hidden(_ value: JSONValue) -> JSONValue {
+        switch value {
+        case .string: .string(mark)
+        case .array(let elements): .array(elements.map(hidden))
+        default: clean(value)
+        }
+    }
+}
+
+/// One pass over a text, word by word.
+private struct SecretScanner {
+    /// A word that announces a secret.
+    enum Label {
+        /// `token` is common in sentences, so an ordinary word after it stays.
+        case token
+        case other
+    }
+
+    /// Hypha's tokens and keys, and the start of a JSON object in base64, as in JSON Web Tokens and tickets. These count
+    /// anywhere in a word.
+    private static let ownPrefixes = Patterns("hyt_ hyo_ hym_ hyk1_ eyJ", by: \.first)
+    /// These count only after a boundary, because `task-…` also contains `sk-`.
+    private static let vendorPrefixes = Patterns(
+        "sk- pk- sk_ rk_ gsk_ xai- pplx- nvapi- csk- r8_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- "
+            + "xoxa- xapp- whsec_ AKIA ASIA AIza ya29.", by: \.first)
+    private static let labels = Patterns(
+        "password passwd passphrase secret apikey api_key api-key authorization bearer credential private_key "
+            + "access_key secret_key hypha_key admin-key", by: \.last)
+    private static let token = Array("token".utf8), basic = Array("basic".utf8), scheme = Array("://".utf8)
+    private static let keyStart = Array("PRIVATE KEY-----".utf8), keyEnd = Array("-----END".utf8)
+    private static let mark = Array(SecretScrubber.mark.utf8)
+
+    private static let letters = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
+    private static let alphanumeric = ByteSet(letters + "0123456789")
+    private static let word = ByteSet(letters + "0123456789_-.@+/~", and: 0x80...0xff)
+    private static let prose = ByteSet(letters + ".:`")
+    private static let separators = ByteSet(" \t:=\"'\\")
+    private static let valueEnds = ByteSet("\"'\\,;&)]}", and: 0...0x20)
+    private static let authorityEnds = ByteSet("/\"'", and: 0...0x20)
+
+    let bytes: UnsafeBufferPointer<UInt8>
+    private var out: [UInt8] = []
+    /// The end of the last secret. `out` has the cleaned text up to here.
+    private var done = 0
+
+    init(bytes: UnsafeBufferPointer<UInt8>) { self.bytes = bytes }
+
+    /// Nil if the text has no secret.
+    mutating func cleaned() -> String? {
+        var at = 0
+        while at < bytes.count {
+            let start = end(from: at) { !Self.word[$0] }
+            let word = start..<end(from: start) { Self.word[$0] }
+            if let secret = secret(in: word) { remove(secret) }
+            if let secret = value(after: word) ?? userInfo(after: word) ?? privateKey(at: word) { remove(secret) }
+            at = max(word.upperBound, done)
+        }
+        return out.isEmpty ? nil : String(decoding: out + bytes[done...], as: UTF8.self)
+    }
+
+    private mutating func remove(_ secret: Range<Int>) {
+        guard !secret.isEmpty else { return }
+        out += bytes[done..<secret.lowerBound]
+        out += Self.mark
+        done = secret.upperBound
+    }
+
+    // MARK: - Secrets that have a form
+
+    /// An email address, or the rest of a word from a known prefix on.
+    private func secret(in word: Range<Int>) -> Range<Int>? {
+        var sign: Int?
+        for at in word {
+            if bytes[at] == UInt8(ascii: "@"), at > word.lowerBound { sign = sign ?? at }
+            if let sign, bytes[at] == UInt8(ascii: "."), at > sign + 1, at + 1 < word.upperBound { return word }
+            func begins(_ prefixes: Patterns) -> Bool {
+                prefixes[bytes[at]].contains { at + $0.count + 8 <= word.upperBound && has($0, at: at) }
+            }
+            if at + 8 < word.upperBound, begins(Self.ownPrefixes) || isBoundary(at) && begins(Self.vendorPrefixes) {
+                return at..<word.upperBound
+            }
+        }
+        return nil
+    }
+
+    /// Whether the byte before is no letter or digit, or ends an escape: `\n`, `%20`, or a terminal's colour `…1m`.
+    private func isBoundary(_ at: Int) -> Bool {
+        func before(_ count: Int) -> UInt8 { at >= count ? bytes[at - count] : 0 }
+        return !Self.alphanumeric[before(1)] || before(2) == UInt8(ascii: "\\") || before(3) == UInt8(ascii: "%")
+            || before(1) == UInt8(ascii: "m") && (0x30...0x39).contains(before(2))
+    }
+
+    /// The user and password of a URL, after its scheme.
+    private func userInfo(after word: Range<Int>) -> Range<Int>? {
+        guard has(Self.scheme, at: word.upperBound) else { return nil }
+        let start = word.upperBound + Self.scheme.count
+        let authority = start..<end(from: start) { !Self.authorityEnds[$0] }
+        return bytes[authority].lastIndex(of: UInt8(ascii: "@")).map { start..<$0 }
+    }
+
+    /// The body of a private key in the PEM format, whose end may be cut off.
+    private func privateKey(at word: Range<Int>) -> Range<Int>? {
+        guard has(Self.keyStart, at: word.lowerBound) else { return nil }
+        let header = max(done, word.lowerBound - 16)..<word.lowerBound
+        guard !header.contains(where: { has(Self.keyEnd, at: $0) }) else { return nil }
+        let start = word.lowerBound + Self.keyStart.count
+        return start..<((start..<bytes.count).first { has(Self.keyEnd, at: $0) } ?? bytes.count)
+    }
+
+    // MARK: - Secrets that have a name
+
+    /// A count such as `tokens` is no label.
+    func label(_ word: Range<Int>) -> Label? {
+        guard word.count >= Self.token.count else { return nil }
+        if ends(word, with: Self.token) { return .token }
+        return Self.labels[bytes[word.upperBound - 1] | 0x20].contains { ends(word, with: $0) } ? .other : nil
+    }
+
+    /// The `x` in `password: x`, `"token": "x"` and `Authorization: Bearer x`.
+    private func value(after word: Range<Int>) -> Range<Int>? {
+        guard let label = label(word) else { return nil }
+        var start = end(from: word.upperBound) { Self.separators[$0] }
+        guard start > word.upperBound else { return nil }
+        let next = start..<end(from: start) { Self.word[$0] }
+        // Another label, such as `Bearer`, gets its own turn.
+        if self.label(next) != nil, next.upperBound < bytes.count, " :=".utf8.contains(bytes[next.upperBound]) {
+            return nil
+        }
+        if next.count == Self.basic.count, ends(next, with: Self.basic) {
+            start = end(from: next.upperBound) { $0 == UInt8(ascii: " ") }
+        }
+        guard !has(Self.mark, at: start) else { return nil }
+        let opening = bytes[start - 1]
+        if opening == UInt8(ascii: "\"") || opening == UInt8(ascii: "'"), start > word.upperBound + 1 {
+            return start..<end(from: start) { $0 != opening && $0 != UInt8(ascii: "\n") }
+        }
+        let value = start..<end(from: start) { !Self.valueEnds[$0] }
+        let isSentence =
+            label == .token && word.count == Self.token.count && opening == UInt8(ascii: " ")
+            && start == word.upperBound + 1 && value.count < 16 && bytes[value].allSatisfy { Self.prose[$0] }
+        return isSentence ? nil : value
+    }
+
+    // MARK: - Bytes
+
+    private func end(from start: Int, while matches: (UInt8) -> Bool) -> Int {
+        var at = start
+        while at < bytes.count, matches(bytes[at]) { at += 1 }
+        return at
+    }
+
+    private func has(_ text: [UInt8], at start: Int) -> Bool {
+        start + text.count <= bytes.count && text.indices.allSatisfy { bytes[start + $0] == text[$0] }
+    }
+
+    /// Ignores the case of letters.
+    private func ends(_ word: Range<Int>, with text: [UInt8]) -> Bool {
+        word.count >= text.count
+            && text.indices.allSatisfy { bytes[word.upperBound - text.count + $0] | 0x20 == text[$0] | 0x20 }
+    }
+}
+
+private struct ByteSet {
+    private var members = [Bool](repeating: false, count: 256)
+
+    init(_ characters: String, and range: ClosedRange<UInt8>? = nil) {
+        for byte in Array(characters.utf8) + (range.map(Array.init) ?? []) { members[Int(byte)] = true }
+    }
+
+    subscript(byte: UInt8) -> Bool { members[Int(byte)] }
+}
+
+/// Words that are grouped by their first or last byte.
+private struct Patterns {
+    private var groups = [[[UInt8]]](repeating: [], count: 256)
+
+    init(_ words: String, by key: ([UInt8]) -> UInt8?) {
+        for word in words.split(separator: " ").map({ Array($0.utf8) }) { groups[Int(key(word) ?? 0)].append(word) }
+    }
+
+    subscript(byte: UInt8) -> [[UInt8]] { groups[Int(byte)] }
+}
