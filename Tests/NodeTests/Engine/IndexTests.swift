@@ -88,6 +88,8 @@ struct EventIndexTests {
         let trace: String
         let stamp: HybridTimestamp
         var isEvent = false
+
+        var key: EventKey { EventKey(id, .semp, Name(scope)) }
     }
 
     /// The model of deduplication: the copy with the lowest stamp is canonical, and absorbs copies for ten minutes.
@@ -126,19 +128,19 @@ struct EventIndexTests {
                 continue
             }
             var copy = Copy(
-                position: position, id: UUID(high: 1, low: rng.below(UInt64(step / 2 + 1))),
+                position: position, id: UUID(high: 1, low: rng.below(UInt64(step / 16 + 1))),
                 scope: "s\(rng.below(9))",
                 trace: "t\(rng.below(300))", stamp: log.stamp(at: position))
             let (view, json) = Self.event(copy.id, scope: copy.scope, trace: copy.trace)
             let outcome = index.insert(view, json.span.bytes, jsonOffset: 10, stamp: copy.stamp, log: log)
-            let others = model.filter { $0.id == copy.id }
+            let others = model.filter { $0.key == copy.key }
             #expect((outcome == nil) == others.isEmpty)
             copy.isEvent = others.isEmpty
             model.append(copy)
             guard let outcome else { continue }
             let openers = Self.openers(others + [copy])
             var (promoted, demoted) = (Set<Int>(), Set<Int>())
-            for i in model.indices where model[i].id == copy.id {
+            for i in model.indices where model[i].key == copy.key {
                 let isEvent = openers.contains(model[i].position)
                 if isEvent != model[i].isEvent {
                     if isEvent { promoted.insert(model[i].position) } else { demoted.insert(model[i].position) }
@@ -161,12 +163,12 @@ struct EventIndexTests {
             return true
         }
         #expect(listed == events.map(\.position))
-        for id in Set(model.map(\.id)) {
-            let copies = model.filter { $0.id == id }
-            #expect(index.positions(of: id) == copies.map(\.position).reversed())
-            #expect(index.newest(id, log: log) == copies.filter(\.isEvent).max { $0.stamp < $1.stamp }?.position)
+        for key in Set(model.map(\.key)) {
+            let copies = model.filter { $0.key == key }
+            #expect(index.positions(of: key) == copies.map(\.position).reversed())
+            #expect(index.newest(key, log: log) == copies.filter(\.isEvent).max { $0.stamp < $1.stamp }?.position)
         }
-        #expect(index.newest(UUID(high: 2, low: 0), log: log) == nil)
+        #expect(index.newest(EventKey(UUID(high: 2, low: 0), .semp, "s0"), log: log) == nil)
         for name in (0..<10).map({ "s\($0)" }) {
             let found = index.candidates(.semp, address: Array(name.utf8).span.bytes)
             #expect(Set(found) == Set(events.filter { $0.scope == name }.map(\.position)))

@@ -87,7 +87,7 @@ struct GroupHostTests {
         var host = LocalConsumers()
         _ = feed(&host) { $0.open(one, limit: 1, .byClient, into: &$1) }
         _ = assign(&host, 1, attempt: 2_001, by: ada)
-        _ = feed(&host) { $0.sent(entry(1), event(1), into: &$1) }
+        _ = feed(&host) { $0.sent(entry(1), EventKey(event(1), .bus, "t"), into: &$1) }
         _ = feed(&host) { _ = $0.nack(entry(1), delayMs: 0, into: &$1) }
         #expect(
             assign(&host, 1, attempt: attempt, by: bob) == [.send(bob, .nack(entry(1), attempt: 2_001, delayMs: 0))])
@@ -113,8 +113,8 @@ struct GroupHostTests {
         var host = LocalConsumers()
         _ = feed(&host) { $0.open(one, limit: 9, .onceSent, into: &$1) }
         for number in 1...3 as ClosedRange<UInt64> { _ = assign(&host, number, by: ada) }
-        #expect(feed(&host) { $0.sent(entry(1), event(1), into: &$1) } == [.notify(one)])
-        #expect(feed(&host) { $0.sent(entry(2), event(2), into: &$1) }.isEmpty)
+        #expect(feed(&host) { $0.sent(entry(1), EventKey(event(1), .bus, "t"), into: &$1) } == [.notify(one)])
+        #expect(feed(&host) { $0.sent(entry(2), EventKey(event(2), .bus, "t"), into: &$1) }.isEmpty)
         #expect(feed(&host) { $0.emptied(one, into: &$1) } == [.notify(one), .send(ada, .ack(entry(1)))])
         #expect(feed(&host) { $0.emptied(one, into: &$1) } == [.send(ada, .ack(entry(2)))])
         #expect(feed(&host) { $0.emptied(one, into: &$1) }.isEmpty)

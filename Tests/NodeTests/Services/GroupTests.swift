@@ -278,7 +278,7 @@ struct GroupTests {
             #"{"id":"\#(letterID.text)","topic":"\#(topic)","type":"dead_letter","source":"s","#
             + #""correlation_id":"\#(id(1))","data":{}}"#
         #expect(it.world.post(0, letter).status == 201)
-        let known = try #require(it.world.nodes[0].engine.index.positions(of: letterID).first)
+        let known = try #require(it.world.nodes[0].engine.index.positions(withID: letterID).first)
         for number in 2...2_000 where it.world.nodes[0].engine.holds(known) {
             it.post(number, at: 0, topic: "filler")
             it.run(10)

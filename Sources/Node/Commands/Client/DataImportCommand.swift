@@ -67,6 +67,11 @@ private struct Importer {
         let line: Int
         let id: String
         let event: JSONValue
+
+        var path: Client.Path {
+            if let scope = event["scope"]?.string { return "/api/events/\(id)?scope=\(scope)" }
+            return "/api/events/\(id)?topic=\(event["topic"]?.string ?? "")"
+        }
     }
 
     private static let batchEvents = 256, batchBytes = 512 << 10, concurrentLookups = 16
@@ -117,11 +122,11 @@ private struct Importer {
         let all = batch
         (batch, bytesInBatch) = ([], 0)
         guard let first = all.first else { return }
-        let stored: Set<String>
-        do { stored = try await Self.storedIDs(among: all.map { $0.id }, client) } catch {
+        let stored: Set<Int>
+        do { stored = try await Self.storedLines(among: all, client) } catch {
             throw stop(at: first.line, error)
         }
-        let missing = all.filter { !stored.contains($0.id) }
+        let missing = all.filter { !stored.contains($0.line) }
         skipped += all.count - missing.count
         if missing.count > 1, (try? await post(missing)) != nil { return }
         // An array is accepted or refused as a whole, so single posts are needed to find the lines at fault.
@@ -136,10 +141,10 @@ private struct Importer {
         var isCreated = [response.status == 201]
         if list.count > 1 { isCreated = (try response.json().elements ?? []).map { $0["status"]?.wholeNumber == 201 } }
         let duplicates = zip(list, isCreated).filter { !$1 }.map { $0.0 }
-        let stored = try await Self.storedIDs(among: duplicates.map { $0.id }, client)
+        let stored = try await Self.storedLines(among: duplicates, client)
         events += list.count - duplicates.count
         for pending in duplicates {
-            guard !stored.contains(pending.id) else {
+            guard !stored.contains(pending.line) else {
                 skipped += 1
                 continue
             }
@@ -150,17 +155,17 @@ private struct Importer {
         }
     }
 
-    private static func storedIDs(among ids: [String], _ client: Client) async throws -> Set<String> {
-        try await withThrowingTaskGroup(of: String?.self, returning: Set<String>.self) { group in
-            var stored: Set<String> = []
-            for (index, id) in ids.enumerated() {
+    private static func storedLines(among events: [Pending], _ client: Client) async throws -> Set<Int> {
+        try await withThrowingTaskGroup(of: Int?.self, returning: Set<Int>.self) { group in
+            var stored: Set<Int> = []
+            for (index, pending) in events.enumerated() {
                 if index >= concurrentLookups, let done = try await group.next(), let found = done {
                     stored.insert(found)
                 }
                 group.addTask {
                     do {
-                        try await client.request(.get, "/api/events/\(id)")
-                        return id
+                        try await client.request(.get, pending.path)
+                        return pending.line
                     } catch let error as APIError where error.status == 404 {
                         return nil
                     }

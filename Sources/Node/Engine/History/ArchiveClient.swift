@@ -101,7 +101,7 @@ extension Engine {
         if history.archive?.duplicates.version != index.lateDuplicatesVersion {
             var (all, isComplete) = ([EntryName: ArchiveContext.Duplicate](), true)
             for (copy, original) in index.lateDuplicates where min(copy, original) >= cluster.log.remembered {
-                guard let id = index.id(at: copy) else { continue }
+                guard let id = index.key(at: copy)?.id else { continue }
                 // A copy gives way only to an original that this node has. Otherwise it may be the last one.
                 let name = entryName(at: original)
                 if cluster.log.holds(original)

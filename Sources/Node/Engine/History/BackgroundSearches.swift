@@ -208,7 +208,7 @@ extension ArchivePage {
         let complete = (events + other.events).filter { event in
             page.next.map { !query.isOrdered($0, event.stamp) } ?? true
         }
-        page.events = complete.sorted(by: ArchivedEvent.isOrdered).filter { seen.insert($0.view.id, $0.stamp) }
+        page.events = complete.sorted(by: ArchivedEvent.isOrdered).filter { seen.insert($0.key, $0.stamp) }
         if !query.isAscending { page.events.reverse() }
         if page.events.count > query.most { page.truncate(count: query.most) }
         return page

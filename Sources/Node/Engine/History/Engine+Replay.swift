@@ -148,7 +148,7 @@ extension Engine {
     /// Whether a client has seen a duplicate of an archived event. The event lists only the duplicates that are in the archive
     /// or were known when it was archived, so this consults the ids that are still remembered.
     private func hasSeenCopy(of event: ArchivedEvent, _ resume: Resume) -> Bool {
-        index.positions(of: event.view.id).contains { position in
+        index.positions(of: event.key).contains { position in
             let (mine, other) = (event.stamp.milliseconds, cluster.log.stamp(at: position).milliseconds)
             return resume.covers(position, cluster.log) && max(mine, other) - min(mine, other) <= EventIndex.sameEventMs
         }

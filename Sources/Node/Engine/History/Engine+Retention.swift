@@ -140,7 +140,7 @@ extension Engine {
             deleted += positions(matching: purge.pattern).filter { cluster.log.record(at: $0).time <= purge.time }
         }
         for (id, time) in history.rules.erased where old.erased[id] != time {
-            deleted += index.positions(of: id).filter { cluster.log.record(at: $0).time <= time }
+            deleted += index.positions(withID: id).filter { cluster.log.record(at: $0).time <= time }
         }
         guard history.rules.purged != old.purged || history.rules.erased != old.erased else { return }
         noteUnarchivedDrops(among: Set(deleted))
@@ -181,8 +181,8 @@ extension Engine {
 extension EventIndex {
     /// Frees an id whose earlier copies were purged or erased, so that it can be used again. This covers copies of
     /// which only the id is remembered, and which a purge therefore could not find by their topic.
-    mutating func forgetCopies(of id: UUID, through time: UInt64, log: borrowing ReplicatedLog) {
-        for position in time == 0 ? [] : positions(of: id) where log.record(at: position).time <= time {
+    mutating func forgetCopies(of key: EventKey, through time: UInt64, log: borrowing ReplicatedLog) {
+        for position in time == 0 ? [] : positions(of: key) where log.record(at: position).time <= time {
             delete(position, freesID: true)
         }
     }

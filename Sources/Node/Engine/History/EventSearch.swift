@@ -60,15 +60,15 @@ package struct FoundEvent: Sendable {
 
 /// Recognizes the copies of an event among search results. An id that is used again after the deduplication window is a new event.
 struct SeenEvents {
-    private var timesMs: [UUID: [UInt64]] = [:]
+    private var timesMs: [EventKey: [UInt64]] = [:]
 
     /// Returns false for a copy of an event that was inserted before.
-    @discardableResult mutating func insert(_ id: UUID, _ stamp: HybridTimestamp) -> Bool {
+    @discardableResult mutating func insert(_ key: EventKey, _ stamp: HybridTimestamp) -> Bool {
         let ms = stamp.milliseconds
-        if timesMs[id]?.contains(where: { max($0, ms) - min($0, ms) <= EventIndex.sameEventMs }) == true {
+        if timesMs[key]?.contains(where: { max($0, ms) - min($0, ms) <= EventIndex.sameEventMs }) == true {
             return false
         }
-        timesMs[id, default: []].append(ms)
+        timesMs[key, default: []].append(ms)
         return true
     }
 }
@@ -106,13 +106,13 @@ extension Transaction {
         let (end, older) = (held.events.count == query.most ? held.events.last?.stamp : held.next, try archived(query))
         var (page, seen) = (held, SeenEvents())
         for event in page.events {
-            guard case .memory(let position) = event.source, let id = engine.index.id(at: position) else { continue }
-            seen.insert(id, event.stamp)
+            guard case .memory(let position) = event.source, let key = engine.index.key(at: position) else { continue }
+            seen.insert(key, event.stamp)
         }
         for event in query.isAscending ? older.events : older.events.reversed() {
             let json = event.json
             guard matches(event.view, json.span.bytes), engine.mayRead(event.view, json.span.bytes, for: caller),
-                seen.insert(event.view.id, event.stamp)
+                seen.insert(event.key, event.stamp)
             else { continue }
             page.events.append(FoundEvent(event))
         }
@@ -124,12 +124,22 @@ extension Transaction {
         return page
     }
 
-    /// The event with an id, if the caller may read it.
-    package func event(_ id: UUID) throws(NodeError) -> FoundEvent? {
-        if let position = events.position(of: id), events.holds(position) {
-            return events.isReadable(position, for: caller) ? FoundEvent(at: position, events) : nil
+    /// The event with an id that the caller may read. If several addresses use the id, it is the oldest one in memory.
+    package func event(
+        _ id: UUID, where matches: (EventView, RawSpan) -> Bool = { _, _ in true }
+    ) throws(NodeError) -> FoundEvent? {
+        func isWanted(_ event: FoundEvent) -> Bool {
+            events.read(event, for: caller) { json in EventView(json).map { matches($0, json) } } == true
         }
-        return try search(.ids([id]), before: nil, most: 1).events.first
+        for position in events.uses(of: id) where events.holds(position) && !meter.isExhausted {
+            if case let event = FoundEvent(at: position, events), isWanted(event) { return event }
+        }
+        return mayHaveArchived(from: 0) ? try archived(withID: id).map { FoundEvent($0) }.first(where: isWanted) : nil
+    }
+
+    /// One page of the archived events that have an id at any address, the newest first. No grant is checked.
+    package func archived(withID id: UUID) throws(NodeError) -> [ArchivedEvent] {
+        try archived(ArchiveQuery(.ids([id]), before: nil, most: 256)).events
     }
 
     /// Whether the archive may have events from a hybrid time on.
@@ -149,17 +159,22 @@ extension Transaction {
     package func listedStamp(of id: UUID, at position: Int) throws(NodeError) -> HybridTimestamp {
         let remembered = events.stamp(at: position)
         if events.holds(position) { return remembered }
-        let page = try archived(ArchiveQuery(.ids([id]), before: nil, most: 1))
-        guard let stored = page.events.first?.stamp else { return remembered }
+        let key = engine.index.key(at: position)
+        guard let stored = try archived(withID: id).first(where: { $0.key == key })?.stamp else { return remembered }
         // An event from before the deduplication window is an earlier use of the id.
         return stored.milliseconds + EventIndex.sameEventMs < remembered.milliseconds ? remembered : stored
     }
 
-    /// Resolves the query parameter `before`, which may be an event id, a stamp or a time, to a stamp.
-    package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? {
+    /// Resolves the query parameter `before`, which may be an event id, a stamp or a time, to a stamp. If several
+    /// addresses use the id, the event that matches `list` counts.
+    package func stamp(before text: String?, in list: SearchKey? = nil) throws(NodeError) -> HybridTimestamp? {
         guard let text else { return nil }
         if let id = UUID(text) {
-            if let position = events.position(of: id) { return try listedStamp(of: id, at: position) }
+            let uses = events.uses(of: id)
+            if let list, uses.count != 1, let event = try event(id, where: { list.matches($0, $1, at: 0) }) {
+                return event.stamp
+            }
+            if let position = uses.first { return try listedStamp(of: id, at: position) }
             guard let event = try event(id) else {
                 throw .badQuery("before", "no event \(text) is stored at this node; use its stamp or timestamp instead")
             }
@@ -204,7 +219,7 @@ extension Engine {
     /// The positions of the canonical events that may match a key.
     func candidates(for key: SearchKey) -> [Int] {
         switch key {
-        case .ids(let ids): return ids.sorted().flatMap(index.positions(of:)).filter(index.isCanonical)
+        case .ids(let ids): return ids.sorted().flatMap(index.positions(withID:)).filter(index.isCanonical)
         case .address(let kind, let text): return index.candidates(kind, address: text.span.bytes)
         case .correlation(let text): return index.candidates(trace: text.span.bytes)
         case .trace(let text):

@@ -162,17 +162,17 @@ extension Engine {
 
     /// Confirms a publish to its session, immediately or once enough nodes have the event.
     mutating func confirmPublished(
-        _ session: SessionID, ref: [UInt8]?, _ event: UUID, _ goal: AckWaits.Goal?, _ reaction: inout Reaction
+        _ session: SessionID, ref: [UInt8]?, _ event: EventKey, _ goal: AckWaits.Goal?, _ reaction: inout Reaction
     ) {
-        guard let goal else { return sendPublished(session, ref: ref, event, nil, &reaction) }
+        guard let goal else { return sendPublished(session, ref: ref, event.id, nil, &reaction) }
         var entries = VersionVector()
         if let found = entry(of: event) { entries.advance(found.log, to: found.sequence) }
         let events = RequiredEvents(isNew: acks.repeats.isEmpty, repeats: acks.repeats)
         let nodes = countCopies(of: entries, events, goal)
         guard nodes < goal.needed else {
-            return sendPublished(session, ref: ref, event, goal.reached(nodes), &reaction)
+            return sendPublished(session, ref: ref, event.id, goal.reached(nodes), &reaction)
         }
-        hold(.session(session, ref: ref, event: event), [], tokens: [], goal, entries, events, &reaction)
+        hold(.session(session, ref: ref, event: event.id), [], tokens: [], goal, entries, events, &reaction)
     }
 
     private mutating func countCopies(

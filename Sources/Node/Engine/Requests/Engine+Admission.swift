@@ -266,7 +266,7 @@ extension Engine {
         // repeated an event, the entry of the original.
         var written = head > before ? (log: cluster.log.me, sequence: head) : nil
         if written == nil, traits.kind == .write, reply.status == 200 {
-            written = EventView(reaction.bytes.span.bytes.extracting(body)).flatMap { entry(of: $0.id) }
+            written = EventKey(of: reaction.bytes.span.bytes.extracting(body)).flatMap { entry(of: $0) }
         }
         if written == nil { refreshReading() }
         let start = reaction.bytes.count

@@ -46,12 +46,12 @@ package enum DataExport {
             let archived = try archive.next(&files)
             while let next = inLog.last, archived.map({ next.stamp <= $0.stamp }) ?? true {
                 inLog.removeLast()
-                guard let id = engine.index.id(at: next.position), recent.insert(id, at: next.stamp) else { continue }
+                guard let key = engine.index.key(at: next.position), recent.insert(key, at: next.stamp) else { continue }
                 let json = engine.readEvent(at: next.position) { $0.array }
                 try emit(engine.index.kind(at: next.position), json)
             }
             guard let archived else { return (engine.documents, damage + archive.damage) }
-            if recent.insert(archived.view.id, at: archived.stamp) { try emit(archived.view.kind, archived.json) }
+            if recent.insert(archived.key, at: archived.stamp) { try emit(archived.view.kind, archived.json) }
         }
     }
 }
@@ -61,18 +61,18 @@ private struct RecentIDs {
     private static let generationSize = 1 << 19
 
     /// The time at which each id was last accepted, in milliseconds.
-    private var current: [UUID: UInt64] = [:]
-    private var previous: [UUID: UInt64] = [:]
+    private var current: [EventKey: UInt64] = [:]
+    private var previous: [EventKey: UInt64] = [:]
 
     init() {}
 
     /// Returns false if the id was accepted within the deduplication window.
-    mutating func insert(_ id: UUID, at stamp: HybridTimestamp) -> Bool {
-        if let firstMs = current[id] ?? previous[id], stamp.milliseconds <= firstMs + EventIndex.sameEventMs {
+    mutating func insert(_ key: EventKey, at stamp: HybridTimestamp) -> Bool {
+        if let firstMs = current[key] ?? previous[key], stamp.milliseconds <= firstMs + EventIndex.sameEventMs {
             return false
         }
         if current.count >= Self.generationSize { (previous, current) = (current, [:]) }
-        current[id] = stamp.milliseconds
+        current[key] = stamp.milliseconds
         return true
     }
 }

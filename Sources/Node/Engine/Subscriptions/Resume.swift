@@ -367,12 +367,13 @@ extension Engine {
         guard let view = EventView(json), filters.contains(where: { $0.matches(view, json, &fields) }),
             mayRead(view, json, for: session.caller)
         else { return false }
-        return !isKnown(view.id, besides: position, resume)
+        return !hasSeenCopy(ofEventAt: position, resume)
     }
 
     /// Whether a resuming client has seen another copy of an event, or was just sent one.
-    func isKnown(_ id: UUID, besides position: Int, _ resume: Resume) -> Bool {
-        index.positions(of: id).contains { isKnown($0, besides: position, resume) }
+    func hasSeenCopy(ofEventAt position: Int, _ resume: Resume) -> Bool {
+        guard let key = index.key(at: position) else { return false }
+        return index.positions(of: key).contains { isKnown($0, besides: position, resume) }
     }
 
     /// Whether `copy` differs from `position`, and a resuming client has seen it or was just sent it.

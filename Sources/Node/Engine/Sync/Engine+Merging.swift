@@ -87,12 +87,13 @@ extension Engine {
         case .ids:
             while cursor.remaining > 0 {
                 let id = UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes))
+                let key = EventKey(id, addressHash: try cursor.u64(bytes))
                 let (replica, sequence) = (try cursor.replica(bytes), try cursor.varint(bytes))
                 let stamp = HybridTimestamp(time: try cursor.u64(bytes), replica: replica)
-                guard !index.positions(of: id).contains(where: { cluster.log.stamp(at: $0) == stamp }),
+                guard !index.positions(of: key).contains(where: { cluster.log.stamp(at: $0) == stamp }),
                     try cluster.remember(replica, sequence: sequence, time: stamp.time)
                 else { continue }
-                index.remember(id, stamp: stamp, log: cluster.log)
+                index.remember(key, stamp: stamp, log: cluster.log)
             }
         case .unserved:
             var reader = EntryReader()

@@ -9,7 +9,7 @@ import JSON
 /// | 0 begin | nothing |
 /// | 1 documents | a chunk of `DocumentMap.encodeChunk` |
 /// | 2 signals | a chunk of `SignalMap.encodeChunk` |
-/// | 3 ids | per event whose entry is not sent: id (16), log (8), sequence number (varint), hybrid timestamp (8) |
+/// | 3 ids | per event whose entry is not sent: `EventKey` (24), log (8), sequence number (varint), hybrid timestamp (8) |
 /// | 4 unserved | held events below their log's floor, such as pinned ones, in the format of `entries` |
 /// | 5 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
 struct SnapshotPart: Sendable {
@@ -107,10 +107,11 @@ struct Snapshot: Sendable {
         while next.id < end, out.count < SnapshotPart.byteCount {
             let position = next.id
             next.id += 1
-            guard !log.isServed(position), isNew(position), let id = index.id(at: position) else { continue }
+            guard !log.isServed(position), isNew(position), let key = index.key(at: position) else { continue }
             let record = log.record(at: position)
-            out.append(littleEndian: id.high)
-            out.append(littleEndian: id.low)
+            out.append(littleEndian: key.id.high)
+            out.append(littleEndian: key.id.low)
+            out.append(littleEndian: key.addressHash)
             out.append(replica: log.replica(in: Int(record.slot)))
             out.append(varint: record.sequence)
             out.append(littleEndian: record.time)

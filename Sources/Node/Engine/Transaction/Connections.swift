@@ -229,8 +229,8 @@ package struct Connections: ~Copyable, EngineView {
     }
 
     /// Whether a resuming client has seen another copy of an event, or was just sent one.
-    package func hasSeen(copyOf id: UUID, besides position: Int, _ session: SessionID) -> Bool {
-        engine.sessions[session]?.resume.map { engine.isKnown(id, besides: position, $0) } ?? true
+    package func hasSeenCopy(ofEventAt position: Int, _ session: SessionID) -> Bool {
+        engine.sessions[session]?.resume.map { engine.hasSeenCopy(ofEventAt: position, $0) } ?? true
     }
 
     // MARK: - Waiting requests

@@ -45,8 +45,8 @@ package struct EventWriter: ~Copyable, EngineView {
     ) throws(NodeError) {
         let goal = try engine.goal(of: level)
         let (_, body) = try engine.postEvent(json, &reaction)
-        guard let id = EventView(reaction.bytes.span.bytes.extracting(body))?.id else { return }
-        engine.confirmPublished(session, ref: ref, id, goal, &reaction)
+        guard let key = EventKey(of: reaction.bytes.span.bytes.extracting(body)) else { return }
+        engine.confirmPublished(session, ref: ref, key, goal, &reaction)
     }
 
     private func taking(_ posted: (status: UInt16, body: Range<Int>)) -> (status: UInt16, event: [UInt8]) {

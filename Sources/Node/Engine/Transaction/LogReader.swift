@@ -58,12 +58,19 @@ package struct LogReader: ~Copyable, EngineView {
     /// Finds positions by kind, address, trace and id.
     package var index: EventIndex { _read { yield engine.index } }
 
-    /// The position of the event with an id; nil if the id is unknown. The entry itself may have been dropped.
-    package func position(of id: UUID) -> Int? { engine.index.newest(id, log: logs) }
+    /// The position of an event; nil if its key is unknown. The entry itself may have been dropped.
+    package func position(of key: EventKey) -> Int? { engine.index.newest(key, log: logs) }
+
+    /// Like `position(of:)`, for each address at which an id is used. The oldest event is first.
+    package func uses(of id: UUID) -> [Int] {
+        let found = engine.index.uses(of: id, log: logs)
+        engine.meter.charge(steps: 4 * found.count)
+        return found
+    }
 
     /// Like `position(of:)`, but nil if a new event with this id would not be a duplicate.
-    package func original(of id: UUID) -> Int? {
-        position(of: id).flatMap { engine.isInWindow($0, reaction) ? $0 : nil }
+    package func original(of key: EventKey) -> Int? {
+        position(of: key).flatMap { engine.isInWindow($0, reaction) ? $0 : nil }
     }
 
     /// The local position of the event with this sequence number in a log; nil if this node has not applied it yet, or

@@ -119,7 +119,7 @@ extension Chats {
                     }
                 }),
             let (chat, entry) = index.find(position, view, tx),
-            !tx.clients.hasSeen(copyOf: view.id, besides: position, session)
+            !tx.clients.hasSeenCopy(ofEventAt: position, session)
         else { return nil }
         return json(of: FoundEvent(at: position, tx.events), entry, in: chat, for: session, tx)
     }

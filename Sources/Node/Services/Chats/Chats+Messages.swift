@@ -63,7 +63,7 @@ extension Chats {
         if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
         let draft = try ChatDraft(bytes, chat: id, tx)
         let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
-        guard let known = draft.id.flatMap({ tx.events.original(of: $0) }) else {
+        guard let known = draft.key(bytes).flatMap({ tx.events.original(of: $0) }) else {
             try checkMaySend(draft, id, bytes, tx)
             guard let processor else { return try store(draft, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
@@ -161,7 +161,7 @@ extension Chats {
         let archived = try tx.archived(
             after.map { ArchiveQuery(key, after: $0, most: page.lookahead) }
                 ?? ArchiveQuery(key, before: start, most: page.lookahead))
-        var ids = Set(found.compactMap { tx.events.index.id(at: $0.entry.position) })
+        var ids = Set(found.compactMap { tx.events.index.key(at: $0.entry.position)?.id })
         for event in archived.events where ids.insert(event.view.id).inserted {
             guard let entry = index.entry(for: event, in: number), chat.includes(entry),
                 index[number].maySee(entry, reader)
@@ -199,12 +199,13 @@ extension Chats {
     )? {
         var found: (chat: Int, entry: ChatTimeline.Entry)?
         let stamp: HybridTimestamp
-        if let position = tx.events.position(of: id), tx.events.holds(position) {
+        let key = EventKey(id, .chat, index.id(of: chat))
+        if let position = tx.events.position(of: key), tx.events.holds(position) {
             guard tx.events.index.kind(at: position) == .chat,
                 let view = tx.events.read(at: position, for: .node, { EventView($0) })
             else { return nil }
             (found, stamp) = (index.find(position, view, tx), tx.events.stamp(at: position))
-        } else if let event = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events.first {
+        } else if let event = try tx.archived(withID: id).first(where: { $0.key == key }) {
             (found, stamp) = (index.find(event), event.stamp)
         } else {
             return nil

@@ -17,7 +17,7 @@ extension Events {
         ) { (_, query: EventQuery, tx) -> Response<[Encoded<AnyEvent>]> in
             if let topic = query.topic { return try list(matching: topic, query.window, tx) }
             if let scope = query.scope { return try list(.semp, on: scope, query.window, tx) }
-            let page = try query.window.page(tx)
+            let page = try query.window.page(of: .filter(.everySEMPEvent), tx)
             let found = try tx.search(.filter(.everySEMPEvent), before: page.cursor, most: page.lookahead)
             return try page.response(copying: found, tx)
         },
@@ -48,7 +48,7 @@ extension Events {
             .get, "/api/events/{id}", "Get an event",
             about: "Returns a SEMP event or a bus event, as long as it is retained.",
             tag: events, needs: [], statuses: [200: "The event.", 404: "No such event is stored at this node."]
-        ) { (_, path: EventPath, tx) in .ok(try event(path.id, tx)) },
+        ) { (_, path: EventPath, tx) in .ok(try event(path, tx)) },
         Route(
             .get, "/api/signals", "Signals", about: "Ordered by scope and pattern.", tag: signals,
             needs: [.read(.scope)],
@@ -98,9 +98,9 @@ struct EventWindow: JSONRecord {
     ]
 
     /// Returns the paging options, with `before` as the cursor if the request has none.
-    func page(_ tx: borrowing Transaction) throws(NodeError) -> Page<HybridTimestamp> {
+    func page(of list: SearchKey, _ tx: borrowing Transaction) throws(NodeError) -> Page<HybridTimestamp> {
         var page = paging
-        if page.cursor == nil { page.cursor = try tx.stamp(before: before) }
+        if page.cursor == nil { page.cursor = try tx.stamp(before: before, in: list) }
         return page
     }
 }
@@ -153,11 +153,18 @@ struct TraceQuery: JSONRecord {
     ]
 }
 
-private struct EventPath: JSONRecord {
-    var id = ""
+struct EventPath: JSONRecord {
+    var id = "", topic: Name?, scope: Name?
+
     static let fields: [JSONField<Self>] = [
-        .required("id", \.id, .text(bytes: 0...Int.max, format: "uuid"), "The event's id.")
+        .required("id", \.id, .text(bytes: 0...Int.max, format: "uuid"), "The event's id."),
+        .field("topic", \.topic, .optional(.anyName), "Only on this topic. Other topics may use the same id."),
+        .field("scope", \.scope, .optional(.anyName), "Only in this scope. Not with `topic`."),
     ]
+
+    func validate() throws(NodeError) {
+        guard topic == nil || scope == nil else { throw .badQuery("scope", "give either a topic or a scope") }
+    }
 }
 
 struct SignalQuery: JSONRecord {

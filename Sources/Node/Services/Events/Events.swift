@@ -28,10 +28,14 @@ package struct Events: Service {
         return contentType.utf8.count >= lines.count && contentType.utf8.starts(with: lines) { $0 | 0x20 == $1 }
     }
 
-    static func event(_ text: String, _ tx: borrowing Transaction) throws(NodeError) -> Encoded<AnyEvent> {
-        guard let id = UUID(text), let event = try tx.event(id),
-            let json = tx.events.read(event, for: tx.caller, { EventKind(of: $0).isPrivate ? nil : $0.array })
-        else { throw .notFound("no event \(text.shown) is stored at this node; it may no longer be retained") }
+    static func event(_ path: EventPath, _ tx: borrowing Transaction) throws(NodeError) -> Encoded<AnyEvent> {
+        func isWanted(_ event: EventView, _ json: RawSpan) -> Bool {
+            guard let address = path.topic ?? path.scope else { return !event.kind.isPrivate }
+            return EventKey(event, json) == EventKey(event.id, path.topic == nil ? .semp : .bus, address)
+        }
+        guard let id = UUID(path.id), let event = try tx.event(id, where: isWanted),
+            let json = tx.events.read(event, for: tx.caller, { $0.array })
+        else { throw .notFound("no event \(path.id.shown) is stored at this node; it may no longer be retained") }
         return Encoded(bytes: json)
     }
 
@@ -44,7 +48,7 @@ package struct Events: Service {
             throw .notFound(
                 "\"\(address.shown)\" is not a topic; name one topic, or give a pattern to GET /api/events?topic=")
         }
-        let page = try window.page(tx)
+        let page = try window.page(of: .address(kind, text), tx)
         let found = try tx.search(.address(kind, text), before: page.cursor, most: page.lookahead)
         return try page.response(copying: found, tx)
     }
@@ -57,7 +61,8 @@ package struct Events: Service {
             try tx.check(.read, .topic, topic)
             return try list(.bus, on: topic, window, tx)
         }
-        let (filter, page) = (try Filter(scope: nil, topic: topic.text), try window.page(tx))
+        let filter = try Filter(scope: nil, topic: topic.text)
+        let page = try window.page(of: .filter(filter), tx)
         let found = try tx.search(.filter(filter), before: page.cursor, most: page.lookahead)
         return try page.response(copying: found, tx)
     }
@@ -65,7 +70,8 @@ package struct Events: Service {
     static func trace(
         _ query: TraceQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<Either<AnyEvent, TracedMessage>>]> {
-        let (text, page) = (query.trace.canonical, try query.window.page(tx))
+        let text = query.trace.canonical
+        let page = try query.window.page(of: .trace(text), tx)
         let found = try tx.search(.trace(text), before: page.cursor, most: page.lookahead) { view, _ in
             !view.kind.isForMembers
         }

@@ -91,11 +91,10 @@ extension Mailboxes {
     /// Resolves a message id, a stamp or a time to a stamp.
     private static func stamp(of text: String, _ tx: borrowing Transaction) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
-            if let position = tx.events.position(of: id), tx.events.index.kind(at: position) == .message {
+            if let position = tx.events.uses(of: id).first(where: { tx.events.index.kind(at: $0) == .message }) {
                 return try tx.listedStamp(of: id, at: position)
             }
-            let archived = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events
-            guard let message = archived.first, message.view.kind == .message else {
+            guard let message = try tx.archived(withID: id).first(where: { $0.view.kind == .message }) else {
                 throw .badQuery(
                     "after", "no message \(text) is stored at this node; use its stamp or timestamp instead")
             }

@@ -46,7 +46,7 @@ package struct Mailboxes: Service {
         if let respelled = try fields.respelled(bytes) { return try post(respelled.span.bytes, &tx) }
         let draft = try MessageDraft(fields, bytes)
         let receiver = Name(bytes: JSONText.canonical(draft.receiver, bytes))
-        let isRepeated = draft.id.flatMap { tx.events.original(of: $0) } != nil
+        let isRepeated = draft.key(bytes).flatMap { tx.events.original(of: $0) } != nil
         if receiver == MailboxIndex.broadcastName {
             try tx.checkIsNotDenied(.write, .agent, nil)
         } else if !isRepeated, !tx.documents.exists(DocumentKind.mailbox.name(receiver)) {

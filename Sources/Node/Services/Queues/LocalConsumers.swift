@@ -35,8 +35,8 @@ struct LocalConsumers: Sendable {
         var attempt: UInt32
         let session: SessionID
         var until: Instant
-        /// The event's id, once it was sent.
-        var id: UUID?
+        /// Nil until the event was sent.
+        var event: EventKey?
     }
 
     struct Consumer: Sendable {
@@ -142,11 +142,18 @@ struct LocalConsumers: Sendable {
         end(key, delivery, into: &effects)
     }
 
-    /// Records that an event was sent to its consumer under this id.
-    mutating func sent(_ key: EntryKey, _ id: UUID, into effects: inout [Effect]) {
+    /// Whether an event must wait, because an event of another topic is in flight with its id. Clients acknowledge by
+    /// id, so one acknowledgement could otherwise finish the wrong event.
+    func isAmbiguous(_ event: EventKey, for session: SessionID) -> Bool {
+        guard let other = keys[event.id].flatMap({ deliveries[$0]?.event }) else { return false }
+        return other != event && consumers[session]?.acks == .byClient
+    }
+
+    /// Records that an event was sent to its consumer.
+    mutating func sent(_ key: EntryKey, _ event: EventKey, into effects: inout [Effect]) {
         guard let session = deliveries[key]?.session else { return }
-        deliveries[key]?.id = id
-        keys[id] = key
+        deliveries[key]?.event = event
+        keys[event.id] = key
         guard let consumer = consumers[session], consumer.acks == .onceSent else { return }
         if consumer.leaving.isEmpty {
             consumers[session]?.leaving.append(key)
@@ -231,7 +238,7 @@ struct LocalConsumers: Sendable {
 
     private mutating func forget(_ key: EntryKey, _ delivery: Delivery) {
         deliveries[key] = nil
-        guard let id = delivery.id else { return }
+        guard let id = delivery.event?.id else { return }
         if keys[id] == key { keys[id] = nil }
         guard !recentKeys.contains(key), failed.updateValue(delivery.attempt, forKey: key) == nil else { return }
         failedOrder.append(key)

@@ -172,7 +172,7 @@ extension Queues {
         let archived = try archivedKeys(of: events.all, in: name, tx)
         for id in events.all {
             let sent = groups[name]?.consumers.key(of: id)
-            guard let key = sent ?? tx.events.position(of: id).map({ tx.events.entryKey(at: $0) }) ?? archived[id]
+            guard let key = sent ?? entry(withID: id, in: name, tx) ?? archived[id]
             else {
                 unknown.append(id)
                 continue
@@ -181,6 +181,18 @@ extension Queues {
             if delayMs == nil { ackCopies(of: key, id: id, in: name, &tx) }
         }
         return Settlement(isAck: delayMs == nil, known: events.all.count - unknown.count, unknown: unknown)
+    }
+
+    /// The entry that an id names in a group. Nil if several of the group's topics may use the id: only the consumer's
+    /// node can then tell which event is meant.
+    private func entry(withID id: UUID, in name: String, _ tx: borrowing Transaction) -> EntryKey? {
+        var uses = tx.events.uses(of: id)
+        if uses.count > 1, let filter = groups[name]?.filter {
+            uses.removeAll { position in
+                tx.events.read(at: position, for: .node) { json in EventView(json).map { filter.matches($0, json) } } == false
+            }
+        }
+        return uses.count == 1 ? tx.events.entryKey(at: uses[0]) : nil
     }
 
     /// Like `receive`, but on `/ws`, where only a command with a `ref` or with unknown ids gets a reply.
@@ -204,7 +216,7 @@ extension Queues {
     ) {
         // Find the acknowledged copy by the event's id. A lookup by `key` would fail if retention has dropped that
         // copy, while its duplicates may still be stored.
-        let positions = tx.events.index.positions(of: id)
+        let positions = tx.events.index.positions(withID: id)
         guard positions.count > 1,
             let position = positions.first(where: {
                 tx.events.hasStamp(at: $0) && tx.events.entryKey(at: $0) == key

@@ -11,16 +11,16 @@ extension Queues {
         _ key: EntryKey, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
         guard let options = groups[name]?.options,
-            let (failed, id) = tx.event(key, orCopy: groups[name]?.decider.items[key]?.paged?.event)
+            let (failed, identity) = tx.event(key, orCopy: groups[name]?.decider.items[key]?.paged?.event)
         else { return decide(name, .void(key), &tx) }
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
-        let topic = options.deadLetterTopic.canonical
+        let (id, topic) = (identity.id, options.deadLetterTopic.canonical)
         // The id is deterministic, so if two nodes publish this dead letter, the copies are deduplicated. It includes
         // the stamp, because a later event may reuse the id of this one.
         let seed = Array("\(name)\0\(id.text)\0\(failed.stamp)".utf8)
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
         var isDone = Self.isDeadLetter(failed, on: nil, tx)
-        if !isDone, let known = tx.events.position(of: letterID) {
+        if !isDone, let known = tx.events.position(of: EventKey(letterID, .bus, options.deadLetterTopic)) {
             // An event with the dead letter's id exists. Either another node published the letter first, or a client
             // used that id for its own event, in which case the letter needs a new id. If this node cannot tell, it
             // writes a copy under the same id, which consumers can recognize.

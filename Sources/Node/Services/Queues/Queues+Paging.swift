@@ -250,13 +250,14 @@ extension Queues {
         EntryKey]
     {
         guard groups[name]?.decider.paged.entries.isEmpty == false else { return [:] }
-        var rest = Set(ids.filter { groups[name]?.consumers.key(of: $0) == nil && tx.events.position(of: $0) == nil })
+        let rest = Set(ids.filter { groups[name]?.consumers.key(of: $0) == nil && tx.events.uses(of: $0).isEmpty })
         guard !rest.isEmpty else { return [:] }
-        var keys: [UUID: EntryKey] = [:]
-        for event in try tx.archived(ArchiveQuery(.ids(rest), before: nil, most: rest.count)).events
-        where rest.remove(event.view.id) != nil {
-            keys[event.view.id] = EntryKey(event.name)
+        let found = try tx.archived(ArchiveQuery(.ids(rest), before: nil, most: 2 * rest.count)).events.filter { event in
+            let json = event.json
+            return groups[name]?.filter.matches(event.view, json.span.bytes) == true
         }
-        return keys
+        return Dictionary(grouping: found, by: \.view.id).compactMapValues { events in
+            Set(events.map(\.key)).count == 1 ? events.last.map { EntryKey($0.name) } : nil
+        }
     }
 }

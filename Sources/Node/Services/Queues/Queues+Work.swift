@@ -267,7 +267,7 @@ extension Queues {
         undelivered.remove(name)
         defer { forgetDelivered(name) }
         for key in keys {
-            guard let delivery = groups[name]?.consumers.deliveries[key], delivery.id == nil else { continue }
+            guard let delivery = groups[name]?.consumers.deliveries[key], delivery.event == nil else { continue }
             guard !tx.meter.isOver(slice) else {
                 groups[name]?.undelivered.append(key)
                 postponeDeliveries(of: name, tx)
@@ -292,6 +292,12 @@ extension Queues {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
                 continue
             }
+            guard groups[name]?.consumers.isAmbiguous(id, for: delivery.session) == false else {
+                groups[name]?.undelivered.append(key)
+                undelivered.insert(name)
+                deliveriesDue = deliveriesDue ?? tx.now.advanced(milliseconds: 20)
+                continue
+            }
             guard groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter else {
                 tx.clients.send(event, to: delivery.session) { out in
                     out.append(constant: ",\"group\":")
@@ -303,7 +309,7 @@ extension Queues {
                 continue
             }
             let assigned = AssignedEvent(
-                group: name, key: key, id: id, copy: received[name]?[key], attempt: delivery.attempt,
+                group: name, key: key, id: id.id, copy: received[name]?[key], attempt: delivery.attempt,
                 session: delivery.session)
             let result = adapter.deliver(assigned, &tx)
             update(name, &tx) { $0.sent(key, id, into: &$1) }
@@ -448,12 +454,12 @@ extension Queues {
 extension Transaction {
     /// An event and its id: from memory, or else from a copy that came in a page. Nil if this node has not applied the event yet, or
     /// has deleted it.
-    package func event(_ key: EntryKey, orCopy copy: ArchivedEvent?) -> (event: FoundEvent, id: UUID)? {
-        if let position = events.position(of: key), let id = events.index.id(at: position) {
+    package func event(_ key: EntryKey, orCopy copy: ArchivedEvent?) -> (event: FoundEvent, id: EventKey)? {
+        if let position = events.position(of: key), let id = events.index.key(at: position) {
             return (FoundEvent(at: position, events), id)
         }
         guard let copy, key.sequence <= events.head(of: key.log), !retention.rules.isErased(copy) else { return nil }
-        return (FoundEvent(copy), copy.view.id)
+        return (FoundEvent(copy), copy.key)
     }
 }
 

@@ -38,14 +38,14 @@ package struct Replies: Service {
 
     /// A request that has been published and awaits its reply. It is also the body of the 504 response on timeout.
     private struct Pending: JSONView {
-        let id: UUID, topic: Name, correlation: Name, type: Name?, timeoutMs: Int
+        let event: EventKey, topic: Name, correlation: Name, type: Name?, timeoutMs: Int
         /// The reply topic was generated for this request alone, so the client needs no grant to read the reply.
         var hasOwnTopic = false
         var error = NodeError(.noReply, "")
 
         static let schemaName: String? = "NoReply"
         static let fields: [JSONField<Self>] = [
-            .inline(computed: \.error), .computed("id", \.id, .uuid, "The request's id."),
+            .inline(computed: \.error), .computed("id", \.event.id, .uuid, "The request's id."),
             .computed("correlation_id", \.correlation, .name),
             .computed("response_topic", \.topic, .name, "The topic on which a reply may still arrive."),
         ]
@@ -105,14 +105,17 @@ package struct Replies: Service {
                     + "another node")
         }
         let id = try BusDraft(body).id ?? tx.newID()
-        let event = Self.addressed(try JSONValue(request: body), id)
+        let given = try JSONValue(request: body)
+        let key = EventKey(id, .bus, Name(given["topic"]?.string ?? ""))
+        let ownTopic = Self.ownTopic(key, tx)
+        let event = Self.addressed(given, id, repliesTo: ownTopic)
         func name(_ field: String) -> Name? { event[field]?.string.map { Name($0) } }
         var request = Pending(
-            id: id, topic: name("response_topic") ?? "", correlation: name("correlation_id") ?? "",
+            event: key, topic: name("response_topic") ?? "", correlation: name("correlation_id") ?? "",
             type: name("response_event"), timeoutMs: options.timeoutMs)
         if !tx.caller.isOperator {
             do { try tx.events.checkMayRead(all: Filter(scope: nil, topic: request.topic.text)) } catch {
-                guard request.topic == Self.ownTopic(id) else { throw error }
+                guard request.topic == ownTopic else { throw error }
                 request.hasOwnTopic = true
                 if try Self.isTopicUsed(request, by: event, tx) { throw error }
             }
@@ -129,12 +132,23 @@ package struct Replies: Service {
         return wait(request, tx)
     }
 
-    private static func ownTopic(_ request: UUID) -> Name { Name(SystemTopic.replies(to: request)) }
+    /// The default reply topic. It has a suffix if another topic has used the id first, so that two requests do not
+    /// get each other's replies. A retry has the same reply topic as its original.
+    private static func ownTopic(_ request: EventKey, _ tx: borrowing Transaction) -> Name {
+        let plain = Name(SystemTopic.replies(to: request.id))
+        guard let first = tx.events.uses(of: request.id).first else { return plain }
+        let suffixed: Name = "\(plain)-\(String(request.addressHash, radix: 16))"
+        let original = tx.events.position(of: request)
+        if let stored = original.flatMap({ tx.events.read(at: $0, for: .node, tx.meter.parse) }) {
+            return stored["response_topic"] == .name(suffixed) ? suffixed : plain
+        }
+        return first == original ? plain : suffixed
+    }
 
     /// Adds an id, a correlation id and a reply topic to the event where the client omitted them.
-    private static func addressed(_ event: JSONValue, _ id: UUID) -> JSONValue {
+    private static func addressed(_ event: JSONValue, _ id: UUID, repliesTo topic: Name) -> JSONValue {
         guard case .object(var fields) = event else { return event }
-        for (key, text) in [("id", id.text), ("correlation_id", id.text), ("response_topic", ownTopic(id).text)] {
+        for (key, text) in [("id", id.text), ("correlation_id", id.text), ("response_topic", topic.text)] {
             fields.removeAll { $0.key == key && $0.value == .null }
             if !fields.contains(where: { $0.key == key }) { fields.append((key, .string(text))) }
         }
@@ -149,7 +163,7 @@ package struct Replies: Service {
         _ request: Pending, by event: JSONValue, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
         var since: HybridTimestamp?
-        if let position = tx.events.position(of: request.id) {
+        if let position = tx.events.position(of: request.event) {
             let asked = tx.events.stamp(at: position)
             // Publishing compares a retry in full only with a request that is in memory.
             if !tx.events.holds(position), try !repeatsArchived(request, event, at: asked, tx) { return true }
@@ -168,7 +182,7 @@ package struct Replies: Service {
     private static func usesTopic(of request: Pending, _ event: FoundEvent, _ tx: borrowing Transaction) -> Bool {
         let wanted = request.topic.canonical
         return tx.events.read(event, for: .node) { json -> Bool? in
-            guard let view = EventView(json), view.id != request.id, let fields = try? BusFields(json, isStored: true)
+            guard let view = EventView(json), EventKey(view, json) != request.event, let fields = try? BusFields(json, isStored: true)
             else { return false }
             if json.extracting(view.address).isEqual(to: wanted) { return true }
             guard let topic = fields[.responseTopic], topic.kind == .string else { return false }
@@ -219,7 +233,7 @@ package struct Replies: Service {
     private static func answer(
         _ request: Pending, from event: AppliedEvent, _ tx: borrowing Transaction
     ) throws(NodeError) -> Answer? {
-        if event.view.id != request.id, let answer = answer(request, at: event.position, tx) { return answer }
+        if tx.events.index.key(at: event.position) != request.event, let answer = answer(request, at: event.position, tx) { return answer }
         let later = tx.events.index.positions(
             from: event.position + 1, .bus, address: request.topic.canonical.span.bytes)
         return try replies(to: request, among: later, tx).min().flatMap { answer(request, at: $0, tx) }
@@ -231,11 +245,11 @@ package struct Replies: Service {
 
     /// The first reply in the archive that is newer than the request. It throws to wait for the disk.
     private static func archivedAnswer(_ request: Pending, _ tx: borrowing Transaction) throws(NodeError) -> Answer? {
-        guard let asked = tx.events.position(of: request.id).map({ tx.events.stamp(at: $0) }),
+        guard let asked = tx.events.position(of: request.event).map({ tx.events.stamp(at: $0) }),
             tx.mayHaveArchived(from: asked.time)
         else { return nil }
         for event in try archivedEvents(of: request, at: asked, tx)
-        where event.stamp > asked && event.view.kind == .bus && event.view.id != request.id {
+        where event.stamp > asked && event.view.kind == .bus && event.key != request.event {
             let answer = tx.events.read(FoundEvent(event), for: request.hasOwnTopic ? .node : tx.caller) {
                 json -> Answer? in
                 keys(of: event.view, json).contains(request.key) ? .ok(Encoded(bytes: json.array)) : nil
@@ -267,7 +281,7 @@ package struct Replies: Service {
         for position in positions {
             try tx.meter.require(for: "searching the events with this correlation_id for a reply")
             let isReply = tx.events.read(at: position, for: reader) { json in
-                EventView(json).map { $0.kind == .bus && $0.id != request.id && keys(of: $0, json).contains(key) }
+                EventView(json).map { $0.kind == .bus && EventKey($0, json) != request.event && keys(of: $0, json).contains(key) }
             }
             if isReply == true { found.append(position) }
         }

@@ -141,7 +141,7 @@ extension Retention {
 
     private mutating func erase(_ id: UUID, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         let stamp = try delete(
-            tx.events.index.positions(of: id), id.text, in: RetentionRules.erasures, &tx)
+            tx.events.index.positions(withID: id), id.text, in: RetentionRules.erasures, &tx)
         try announce("event.erased", "id", Name(id.text), &tx)
         return .noContent(stamp: stamp)
     }

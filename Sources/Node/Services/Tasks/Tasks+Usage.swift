@@ -27,7 +27,7 @@ extension Tasks {
             tag: Spending.tag, needs: [.write(.cluster, "gateway")],
             statuses: [201: "The call is counted.", 200: "A call with this id was already counted."]
         ) { (tasks, report: CallReport, tx) -> Response<MessageView> in
-            if let id = report.id, tx.events.position(of: id) != nil {
+            if let id = report.id, tx.events.position(of: EventKey(id, .bus, Name(Spending.topic))) != nil {
                 return .ok(MessageView(message: "The call was already counted"))
             }
             // The call is recorded in its task.

@@ -72,7 +72,7 @@ struct EventFinder {
         ) { event in
             let json = event.json
             guard event.view.kind == .bus, pattern.matches(json.span.bytes.extracting(event.view.address)),
-                !consumed.contains(event.view.id), correlation != nil || isRecent(event.stamp)
+                !consumed.contains(event.key.digest), correlation != nil || isRecent(event.stamp)
             else { return false }
             return isUsable(FoundEvent(event), from: agent, mandate, tx)
         }
@@ -83,7 +83,7 @@ struct EventFinder {
         var oldest = archived.map { FoundEvent($0) }
         for position in positions {
             guard tx.retention.withAddress(at: position, { $0 == .bus && pattern.matches($1) }) == true,
-                tx.events.index.id(at: position).map(consumed.contains) == false
+                tx.events.index.key(at: position).map({ consumed.isEmpty || !consumed.contains($0.digest) }) == true
             else { continue }
             let event = FoundEvent(at: position, tx.events)
             if let oldest, oldest.stamp < event.stamp { break }

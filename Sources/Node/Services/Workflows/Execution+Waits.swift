@@ -1,3 +1,4 @@
+import Engine
 import JSON
 import Tasks
 
@@ -56,12 +57,13 @@ extension Execution {
         return Name(text)
     }
 
-    /// The ids of the events that have ended a wait. Each ends only one.
+    /// The `EventKey.digest` of each event that has ended a wait. Each ends only one.
     var consumedEvents: Set<UUID> {
         Set(
             results.keys.compactMap { name in
                 guard let part = part(name), case .event = work(part) else { return nil }
-                return result(name)?.value["id"]?.string.flatMap { UUID($0) }
+                guard let event = result(name)?.value, let id = event["id"]?.string.flatMap({ UUID($0) }) else { return nil }
+                return EventKey(id, .bus, Name(event["topic"]?.string ?? "")).digest
             })
     }
 

@@ -21,7 +21,8 @@ extension Workflows {
         ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
             let agent = try tx.caller.agent(or: new.agent, "agent_id")
             let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
-            if let id = new.id, try isLogged(new.line, under: id, tx) {
+            let topic = Name(LogLine.topic + (known?.terms.workflow ?? LogLine.unnamed).text)
+            if let id = new.id, try isLogged(new.line, under: EventKey(id, .bus, topic), tx) {
                 return .ok(MessageView(message: "The line was already logged"))
             }
             if let known { try tx.check(.write, .task, known.terms.workflow) }
@@ -31,19 +32,18 @@ extension Workflows {
     ]
 
     /// Whether a request repeats an earlier one. Throws 409 if another event has its id, and throws to wait for the archive.
-    private static func isLogged(_ line: LogLine, under id: UUID, _ tx: borrowing Transaction) throws(NodeError) -> Bool
+    private static func isLogged(_ line: LogLine, under key: EventKey, _ tx: borrowing Transaction) throws(NodeError) -> Bool
     {
-        guard let position = tx.events.original(of: id) else { return false }
+        guard let position = tx.events.original(of: key) else { return false }
         var found: FoundEvent? = FoundEvent(at: position, tx.events)
         if !tx.events.holds(position) {
-            found = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events.first.map(FoundEvent.init)
+            found = try tx.archived(withID: key.id).first { $0.key == key }.map(FoundEvent.init)
         }
         // Retention has left only the id, so there is nothing to compare with.
         guard let found else { return true }
         let stored = tx.events.read(found, for: .node, tx.meter.parse)
-        guard stored?["topic"]?.string?.hasPrefix(logTopic) == true,
-            stored?["data"]?["message"]?.string == line.scrubbedMessage
-        else { throw .conflict("another event has the id \(id.text); choose another id") }
+        guard stored?["data"]?["message"]?.string == line.scrubbedMessage
+        else { throw .conflict("another event has the id \(key.id.text); choose another id") }
         return true
     }
 }

@@ -52,7 +52,7 @@ extension Archive {
         var seen = SeenEvents()
         all.sort { ArchivedEvent.isOrdered($0, $1) }
         for event in all {
-            if !seen.insert(event.view.id, event.stamp) { names.remove(event.name) }
+            if !seen.insert(event.key, event.stamp) { names.remove(event.name) }
         }
         return found.filter { names.contains($0.name) }
     }
@@ -153,7 +153,7 @@ extension Archive {
                 let others = try events(inBlock: block, of: at, &files)
                 for other in others {
                     for place in places[other.view.id] ?? [] where other.name.log != found[place].name.log {
-                        guard lookups[place].times.contains(other.time), !isDeleted(other) else { continue }
+                        guard lookups[place].times.contains(other.time), other.key == found[place].key, !isDeleted(other) else { continue }
                         copies.append((place: place, event: other))
                     }
                 }

@@ -26,7 +26,7 @@ extension Engine {
         /// The bytes of log entries that would be written.
         var bytes = 0
         /// The ids that clients gave to new events.
-        var events: Set<UUID> = []
+        var events: Set<EventKey> = []
         /// The signal patterns that the new events update.
         var patterns: Set<[UInt8]> = []
         /// The writes so far; nil unless this is a transaction.
@@ -83,9 +83,9 @@ extension Engine {
     }
 
     /// Counts an event that would be written. Throws if the client has used its id twice in this request.
-    mutating func countInDryRun(_ event: UUID?, bytes: Int) throws(NodeError) {
+    mutating func countInDryRun(_ event: EventKey?, bytes: Int) throws(NodeError) {
         if let event, dryRun?.events.insert(event).inserted == false {
-            throw .conflict("event \(event.text) appears twice in this request; give each event a unique id")
+            throw .conflict("event \(event.id.text) appears twice in this request; give each event a unique id")
         }
         try countInDryRun(entryBytes: bytes)
     }

@@ -119,7 +119,7 @@ extension Engine {
         let contentBytes = bytes.byteCount + patterns.reduce(0) { $0 + $1.count + 3 }
         guard contentBytes + 4_096 <= LogEntry.maximumBodyBytes else { throw Self.eventTooLarge }
         guard dryRun == nil else {
-            try countInDryRun(draft.id, bytes: contentBytes)
+            try countInDryRun(draft.key(bytes), bytes: contentBytes)
             dryRun?.staged?.append(.event(draft, bytes.array, id))
             return nil
         }
@@ -193,17 +193,20 @@ extension Engine {
         _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> Range<Int>? {
         try checkMayWrite(draft, bytes)
-        guard let id = draft.id else { return nil }
+        // Most ids are new, and need no key.
+        guard let id = draft.id, case let uses = index.positions(withID: id).count, uses > 0, let key = draft.key(bytes)
+        else { return nil }
+        meter.charge(steps: uses)
         if history.rules.lastDeletion > 0 {
             let address = draft.addressee(bytes).name
             let time = history.rules.deletionTime(id, type(of: draft).kind, address.span.bytes)
-            index.forgetCopies(of: id, through: time, log: cluster.log)
+            index.forgetCopies(of: key, through: time, log: cluster.log)
         }
-        guard let known = index.newest(id, log: cluster.log) else { return nil }
+        guard let known = index.newest(key, log: cluster.log) else { return nil }
         let isHeld = holds(known)
         let stamp = cluster.log.stamp(at: known)
         guard isInWindow(known, reaction) else {
-            if index.isDeleted(known) { index.forgetCopies(of: id, through: stamp.time, log: cluster.log) }
+            if index.isDeleted(known) { index.forgetCopies(of: key, through: stamp.time, log: cluster.log) }
             return nil
         }
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
@@ -320,8 +323,8 @@ extension Engine {
                 guard let id else { return [] }
                 guard seen.insert(id).inserted else { continue }
                 guard seen.count <= Self.maximumAncestors, readBytes < Self.maximumAncestorBytes else { return found }
-                guard let position = index.newest(id, log: cluster.log),
-                    isReadable(position, for: currentRequest.caller)
+                let readable = index.uses(of: id, log: cluster.log).filter { isReadable($0, for: currentRequest.caller) }
+                guard let position = readable.first(where: { index.kind(at: $0) == .semp }) ?? readable.first
                 else { return [] }
                 readEvent(at: position) { json in
                     readBytes += json.byteCount
@@ -408,7 +411,7 @@ extension Engine {
             let deleted =
                 rules.lastDeletion == 0 ? 0 : rules.deletionTime(view.id, view.kind, json.extracting(view.address))
 
-            if deleted > 0, stamp.time > deleted { index.forgetCopies(of: view.id, through: deleted, log: log) }
+            if deleted > 0, stamp.time > deleted { index.forgetCopies(of: EventKey(view, json), through: deleted, log: log) }
             let outcome = index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log)
             if stamp.time <= deleted { index.delete(position, freesID: true) }
             return (view, outcome)
@@ -444,8 +447,8 @@ extension Engine {
 
     /// Reports the other copies of a private event to the services again, so that they learn which copy is canonical.
     private mutating func listCopies(of position: Int) {
-        guard index.kind(at: position).isPrivate, let id = index.id(at: position) else { return }
-        for copy in index.positions(of: id) where copy != position && cluster.log.holds(copy) {
+        guard index.kind(at: position).isPrivate, let key = index.key(at: position) else { return }
+        for copy in index.positions(of: key) where copy != position && cluster.log.holds(copy) {
             guard let view = readEvent(at: copy, { EventView($0) }) else { continue }
             note(.event(AppliedEvent(position: copy, view: view, isLive: false)))
         }
@@ -506,8 +509,8 @@ extension Engine {
 
     /// The other copies of an event, which nodes have accepted under the same id within ten minutes.
     func copies(of position: Int) -> [Int] {
-        guard let id = index.id(at: position) else { return [] }
-        let copies = index.positions(of: id)
+        guard let key = index.key(at: position) else { return [] }
+        let copies = index.positions(of: key)
         guard copies.count > 1 else { return [] }
         let time = cluster.log.stamp(at: position).milliseconds
         return copies.filter { copy in
@@ -517,8 +520,8 @@ extension Engine {
         }
     }
 
-    /// The log and sequence number of the event with this id.
-    package func entry(of event: UUID) -> (log: ReplicaID, sequence: UInt64)? {
+    /// The log and sequence number of an event.
+    package func entry(of event: EventKey) -> (log: ReplicaID, sequence: UInt64)? {
         guard let position = index.newest(event, log: cluster.log) else { return nil }
         let record = cluster.log.record(at: position)
         return (cluster.log.replica(in: Int(record.slot)), record.sequence)

@@ -4,7 +4,7 @@ import Gossip
 
 /// Finds events by id, address, trace and stamp, and deduplicates them.
 ///
-/// A client that retries at another node can write the same event id twice. Each such log entry is a *copy*, and the
+/// A client that retries at another node can write the same `EventKey` twice. Each such log entry is a *copy*, and the
 /// copy with the lowest stamp is *canonical*. The choice depends only on the set of copies, so nodes agree regardless
 /// of arrival order.
 ///
@@ -38,7 +38,7 @@ package struct EventIndex: Sendable {
     private struct Record: BitwiseCopyable, Sendable {
         var idHigh: UInt64 = 0
         var idLow: UInt64 = 0
-        var scopeHash: UInt32 = 0
+        var addressHash: UInt64 = 0
         var traceHash: UInt32 = 0
         /// Tells a retry from a different event once the entry is gone. Zero if this node has generated the id.
         var contentHash: UInt32 = 0
@@ -58,12 +58,14 @@ package struct EventIndex: Sendable {
         var isCounted: Bool { flags.subtracting(.system) == .canonical && json != EventIndex.notHeld }
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
+        var key: EventKey { EventKey(id, addressHash: addressHash) }
 
         /// Whether this is an event whose JSON this node has received.
         var isEvent: Bool { json != 0 && json != EventIndex.notHeld }
 
         var hashes: ChainIndex.Triple? {
-            json == 0 ? nil : ChainIndex.Triple(id: EventIndex.hash(id), address: scopeHash, trace: traceHash)
+            let address = json == EventIndex.notHeld ? 0 : UInt32(truncatingIfNeeded: addressHash)
+            return json == 0 ? nil : ChainIndex.Triple(id: EventIndex.hash(id), address: address, trace: traceHash)
         }
     }
 
@@ -129,20 +131,20 @@ package struct EventIndex: Sendable {
     /// The value of `Record.json` for an event of which only the id and stamp are known.
     private static let notHeld = UInt32.max
 
-    /// Adds a record for an event of which only the id and the stamp are known.
-    package mutating func remember(_ id: UUID, stamp: HybridTimestamp, log: borrowing ReplicatedLog) {
+    /// Adds a record for an event of which only the key and the stamp are known.
+    package mutating func remember(_ key: EventKey, stamp: HybridTimestamp, log: borrowing ReplicatedLog) {
         let position = records.end
-        let others = positions(of: id)
-        var record = Record(idHigh: id.high, idLow: id.low, json: Self.notHeld)
+        let others = positions(of: key)
+        var record = Record(idHigh: key.id.high, idLow: key.id.low, addressHash: key.addressHash, json: Self.notHeld)
         record.isCanonical = others.isEmpty
         add(record)
         if !others.isEmpty { _ = settle(others + [position], new: position, log: log) }
     }
 
-    /// The id of the event at a position; nil where there is none.
-    package func id(at position: Int) -> UUID? {
+    /// The key of the event at a position; nil where there is none.
+    package func key(at position: Int) -> EventKey? {
         let record = self[position]
-        return record.json == 0 || record.flags.contains(.forgotten) ? nil : record.id
+        return record.json == 0 || record.flags.contains(.forgotten) ? nil : record.key
     }
 
     /// Adds an empty record for an entry that is not an event.
@@ -152,7 +154,7 @@ package struct EventIndex: Sendable {
     package mutating func insert(
         _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: borrowing ReplicatedLog
     ) -> Outcome? {
-        let (position, others) = (records.end, copies(of: event.id, besides: stamp, log: log))
+        let (position, others) = (records.end, copies(of: event, json, besides: stamp, log: log))
         append(
             event, json, jsonOffset: jsonOffset, log.record(at: position), isFirstCopy: others.isEmpty,
             contentHash: Self.hash(json.extracting(event.content)))
@@ -165,7 +167,7 @@ package struct EventIndex: Sendable {
         contentHash: UInt32 = 0
     ) {
         let address = json.extracting(event.address)
-        let hash = Self.hash(event.kind, address)
+        let hash = EventKey.hash(event.kind, address)
         if !event.kind.isForMembers { addresses.note(hash, event.kind, address) }
         // Only SEMP events are indexed by stamp.
         if event.kind == .semp { order.append(records.end, slot: Int(entry.slot), time: entry.time) }
@@ -176,19 +178,20 @@ package struct EventIndex: Sendable {
         let flags: Flags = event.kind == .bus && TopicPattern.isSystem(address) ? .system : []
         add(
             Record(
-                idHigh: event.id.high, idLow: event.id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
+                idHigh: event.id.high, idLow: event.id.low, addressHash: hash,
                 traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
                 contentHash: contentHash, json: UInt32(jsonOffset),
                 address: UInt16(exactly: event.address.lowerBound) ?? 0,
                 flags: isFirstCopy ? flags.union(.canonical) : flags, kind: event.kind))
     }
 
-    /// The positions of the other events with this id. If a peer's snapshot has left a placeholder for the arriving
+    /// The positions of the other copies of an event. If a peer's snapshot has left a placeholder for the arriving
     /// entry (same id and timestamp), the placeholder is cleared and not returned.
-    private mutating func copies(of id: UUID, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog) -> [Int] {
+    private mutating func copies(of event: EventView, _ json: RawSpan, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog) -> [Int] {
         link()
+        guard !positions(withID: event.id).isEmpty else { return [] }
         var others: [Int] = []
-        for position in positions(of: id) {
+        for position in positions(of: EventKey(event, json)) {
             if log.stamp(at: position) == stamp {
                 self[position].json = 0
                 self[position].isCanonical = false
@@ -392,7 +395,7 @@ package struct EventIndex: Sendable {
     /// The positions from `start` on of the events of a kind at an address, newest first. The result includes
     /// duplicates and hash collisions.
     package func positions(from start: Int, _ kind: EventKind, address: RawSpan) -> [Int] {
-        let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
+        let hash = UInt32(truncatingIfNeeded: EventKey.hash(kind, address))
         var found: [Int] = []
         walk(.address, hash, from: start) { position, record in
             if record.kind == kind, record.isEvent { found.append(position) }
@@ -403,7 +406,7 @@ package struct EventIndex: Sendable {
 
     /// Visits the events of a kind on an address, the newest in the log first, until `body` returns false.
     package func descending(_ kind: EventKind, address: RawSpan, _ body: (Int) -> Bool) {
-        let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
+        let hash = UInt32(truncatingIfNeeded: EventKey.hash(kind, address))
         walk(.address, hash) { $1.kind != kind || !$1.isCanonical || body($0) }
     }
 
@@ -422,9 +425,7 @@ package struct EventIndex: Sendable {
         let record = self[position]
         guard record.isEvent else { return true }
         guard record.contentHash == 0 else { return record.contentHash == Self.hash(json.extracting(event.content)) }
-        return record.kind == event.kind
-            && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(event.kind, json.extracting(event.address)))
-            && record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
+        return record.traceHash == Self.hash(json.extracting(event.traceOrCorrelation))
     }
 
     /// Whether the remembered hashes of an event are those of a bus event with this topic and correlation id. Nil if
@@ -432,7 +433,7 @@ package struct EventIndex: Sendable {
     package func matches(_ position: Int, topic: RawSpan, correlation: RawSpan) -> Bool? {
         let record = self[position]
         guard record.isEvent else { return nil }
-        return record.kind == .bus && record.scopeHash == UInt32(truncatingIfNeeded: Self.hash(.bus, topic))
+        return record.kind == .bus && record.addressHash == EventKey.hash(.bus, topic)
             && record.traceHash == Self.hash(correlation)
     }
 
@@ -450,8 +451,13 @@ package struct EventIndex: Sendable {
         (records.start..<records.end).filter { records[$0].json != 0 && !records[$0].isCanonical }
     }
 
-    /// Every copy of an id, the newest in the log first.
-    package func positions(of id: UUID) -> [Int] {
+    /// Every copy of an event, the newest in the log first.
+    package func positions(of key: EventKey) -> [Int] {
+        positions(withID: key.id).filter { self[$0].addressHash == key.addressHash }
+    }
+
+    /// Every copy of the events that have an id at any address, the newest in the log first.
+    package func positions(withID id: UUID) -> [Int] {
         var found: [Int] = []
         walk(.id, Self.hash(id)) { position, record in
             if record.idHigh == id.high, record.idLow == id.low, !record.flags.contains(.forgotten) {
@@ -462,14 +468,21 @@ package struct EventIndex: Sendable {
         return found
     }
 
-    /// The position of the canonical event with this id. If the id was reused after the deduplication window, returns
+    /// The position of the canonical event with this key. If the id was reused after the deduplication window, returns
     /// the latest such event.
-    package func newest(_ id: UUID, log: borrowing ReplicatedLog) -> Int? {
+    package func newest(_ key: EventKey, log: borrowing ReplicatedLog) -> Int? {
         var best: Int?
-        for position in positions(of: id) where self[position].isCanonical {
+        for position in positions(of: key) where self[position].isCanonical {
             if best.map({ log.stamp(at: $0) < log.stamp(at: position) }) ?? true { best = position }
         }
         return best
+    }
+
+    /// The result of `newest` for each address at which an id is used, the oldest first.
+    package func uses(of id: UUID, log: ReplicatedLog) -> [Int] {
+        var addresses: Set<UInt64> = []
+        return positions(withID: id).filter(isCanonical).sorted { log.stamp(at: $0) > log.stamp(at: $1) }
+            .filter { addresses.insert(self[$0].addressHash).inserted }.reversed()
     }
 
     /// Visits the canonical SEMP events before `stamp`, newest first, until `body` returns false.
@@ -480,7 +493,7 @@ package struct EventIndex: Sendable {
     /// The positions of the canonical events at an address, newest first. The caller must compare the address, because
     /// hashes can collide.
     package func candidates(_ kind: EventKind, address: RawSpan) -> [Int] {
-        let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
+        let hash = UInt32(truncatingIfNeeded: EventKey.hash(kind, address))
         return events(in: .address, hash, most: .max)
     }
 
@@ -525,9 +538,6 @@ package struct EventIndex: Sendable {
 
     // MARK: - Hashes
 
-    private static func hash(_ kind: EventKind, _ address: RawSpan) -> UInt64 {
-        XXH64.hash(address, seed: UInt64(kind.rawValue))
-    }
     private static func hash(_ text: RawSpan) -> UInt32 { UInt32(truncatingIfNeeded: XXH64.hash(text)) }
     private static func hash(_ id: UUID) -> UInt32 {
         UInt32(truncatingIfNeeded: XXH64.avalanche(id.high ^ XXH64.avalanche(id.low)))
