@@ -1,7 +1,6 @@
 /// A fast, non-cryptographic 64-bit hash, used for checksums and hash tables.
 ///
-/// Implements "xxHash fast digest algorithm", version 0.1.1 (Collet), section "XXH64 algorithm description". The
-/// replicated log chains hashes by using the hash of each entry as the seed for the next.
+/// Implements "xxHash fast digest algorithm", version 0.1.1 (Collet), section "XXH64 algorithm description".
 @usableFromInline package enum XXH64 {
     @usableFromInline static let p1: UInt64 = 0x9e37_79b1_85eb_ca87
     @usableFromInline static let p2: UInt64 = 0xc2b2_ae3d_27d4_eb4f

@@ -4,7 +4,7 @@ import CRDT
 ///
 /// | numbers | belong to |
 /// |---|---|
-/// | 7, 9, 10, 11 | this module: `retirement`, `survey`, `writer`, `lost` |
+/// | 7, 9, 10, 11, 13 | this module: `retirement`, `survey`, `writer`, `lost`, `redacted` |
 /// | all others | the engine, which declares its own in an extension |
 ///
 /// Entries of kinds that this build does not know are stored and forwarded like all others.
@@ -24,6 +24,9 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
     /// A placeholder without a body, for an entry that was lost from disk and that no peer has. It keeps the log
     /// contiguous, so the entries on both sides of the hole stay readable. Only snapshots carry placeholders.
     package static let lost = EntryKind(rawValue: 11)
+    /// Replaces an entry whose content was erased (`LogEntry.redacted`). The body is the original's digest (8 bytes),
+    /// followed by any part of the content that the engine still needs.
+    package static let redacted = EntryKind(rawValue: 13)
 }
 
 /// The fixed part of one log entry. The body follows it in the same buffer.
@@ -105,6 +108,35 @@ package struct LogEntry: Sendable {
     /// Whether an entry belongs to the same request as the one before it in its log. Reads the first byte only.
     static func joinsPrevious(_ entry: RawSpan) -> Bool {
         entry.byteCount > 0 && entry.unsafeLoad(fromByteOffset: 0, as: UInt8.self) & joinsBit != 0
+    }
+
+    /// A replacement for this entry with the same time, dependencies and running hash. Peers therefore cannot mistake a
+    /// log that has it for a fork of one that has the original.
+    package func redacted(_ bytes: RawSpan, keeping rest: [UInt8]) -> [UInt8] {
+        var out: [UInt8] = []
+        Self.encodeHeader(
+            kind: .redacted, joinsPrevious: joinsPrevious, time: time, dependencies: dependencies(in: bytes), into: &out)
+        out.append(littleEndian: Self.digest(bytes))
+        return out + rest
+    }
+
+    /// The range of the content that a redacted entry has kept.
+    package var keptContent: Range<Int> { body.dropFirst(8) }
+
+    /// The hash that represents an entry in the running hash of its log.
+    @inline(__always) static func digest(_ entry: RawSpan) -> UInt64 {
+        (isRedacted(entry) ? originalDigest(entry) : nil) ?? XXH64.hash(entry)
+    }
+
+    /// Reads the first byte only.
+    @inline(__always) package static func isRedacted(_ entry: RawSpan) -> Bool {
+        entry.unsafeLoad(as: UInt8.self) & ~joinsBit == EntryKind.redacted.rawValue
+    }
+
+    @inline(never) private static func originalDigest(_ entry: RawSpan) -> UInt64? {
+        guard let header = try? LogEntry(entry) else { return nil }
+        var cursor = ByteCursor(header.body)
+        return try? cursor.u64(entry)
     }
 
     /// Appends the fixed part. The caller appends the body.

@@ -11,7 +11,7 @@ import CRDT
 /// *remembered* for a while to deduplicate events. The owner can *keep* single entries of a dropped slab
 /// (`evictOldestBlock`). They stay held at their positions until it releases them, but are not served to peers.
 ///
-/// Each log has a running hash, `hash(entry, seed: previous hash)`. Two copies with different hashes at the same
+/// Each log has a running hash, `mix(previous hash) + hash(entry)`. Two copies with different hashes at the same
 /// sequence number reveal a fork.
 ///
 /// Each log occupies a *slot*, an index into `logs`. The slot is freed once the log is retired and none of its entries

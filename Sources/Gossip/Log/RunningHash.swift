@@ -15,6 +15,6 @@ enum RunningHash {
     @inline(__always) static func next(_ hash: UInt64, _ entry: RawSpan) -> UInt64 {
         guard isIntact(hash) else { return hash }
         return entry.unsafeLoad(as: UInt8.self) == EntryKind.lost.rawValue
-            ? unknown : max(empty, XXH64.hash(entry, seed: hash))
+            ? unknown : max(empty, XXH64.avalanche(hash) &+ LogEntry.digest(entry))
     }
 }

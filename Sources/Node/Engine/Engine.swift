@@ -436,10 +436,12 @@ package struct Engine: ~Copyable, Sendable {
         if documents.leads.own.leadMs != cluster.leadMs { documents.leads = cluster.log.leads }
     }
 
-    /// The kind of an entry and the range of its body.
+    /// The kind of an entry and the range of its body. A redacted entry with content is the rest of a SEMP event.
     func head(of position: Int) -> (kind: EntryKind, body: Range<Int>) {
         cluster.log.read(position) { entry in
-            (try? LogEntry(entry)).map { ($0.kind, $0.body) } ?? (EntryKind(rawValue: 0), 0..<0)
+            guard let header = try? LogEntry(entry) else { return (EntryKind(rawValue: 0), 0..<0) }
+            guard header.kind == .redacted, !header.keptContent.isEmpty else { return (header.kind, header.body) }
+            return (.sempEvent, header.keptContent)
         }
     }
 

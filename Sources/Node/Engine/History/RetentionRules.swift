@@ -119,6 +119,25 @@ package struct RetentionRules: Sendable {
 
     /// Whether an event was purged or erased.
     package func isErased(_ event: ArchivedEvent) -> Bool {
-        event.time <= lastDeletion && event.time <= event.withAddress { deletionTime(event.view.id, $0, $1) }
+        let json = event.json
+        return isErased(event.view, json.span.bytes, at: event.time)
+    }
+
+    func isErased(_ event: EventView, _ json: RawSpan, at time: UInt64) -> Bool {
+        time <= lastDeletion && time <= deletionTime(event.id, event.kind, json.extracting(event.address))
+            || enclosesErased(event, json)
+    }
+
+    /// Whether an event is a dead letter with a copy of a purged or erased event. The copy's stamp decides, because a
+    /// node that has not received the erasure yet can write the letter later.
+    func enclosesErased(_ event: EventView, _ json: RawSpan) -> Bool {
+        guard lastDeletion > 0, event.isDeadLetter(json), let fields = try? BusFields(json, isStored: true),
+            let data = fields[.data]?.range, let enclosed = EnclosedEvent(in: json.extracting(data))
+        else { return false }
+        let copy = json.extracting(data).extracting(enclosed.range).array
+        let time = deletionTime(enclosed.view.id, enclosed.view.kind, copy.span.bytes.extracting(enclosed.view.address))
+        guard time > 0, let stamp = (try? JSONValue(copy))?["stamp"]?.string.flatMap({ HybridTimestamp(text: $0) })
+        else { return false }
+        return stamp.time <= time
     }
 }

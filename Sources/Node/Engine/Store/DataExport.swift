@@ -15,13 +15,7 @@ package enum DataExport {
         _ directory: inout some DataDirectory, _ files: inout some ArchiveFiles, _ secrets: Cluster.Secrets?,
         topics: [TopicPattern], emit: (EventKind, [UInt8]) throws -> Void
     ) throws -> (documents: DocumentMap, damage: [String]) {
-        var cluster = ""
-        for file in try directory.files() where file.kind == .segment {
-            let size = try directory.size(of: file)
-            if let head = try Recovery.head(of: file, size, &directory) { cluster = head.cluster }
-        }
-        // The log evicts nothing unless a service requests it, whatever the size limit of the directory's node was.
-        let recovery = try Recovery.offline(&directory, cluster: cluster, secrets, Declarations(evictsBlocks: true))
+        let recovery = try Recovery.offline(&directory, secrets)
         guard !recovery.lacksKey else {
             throw StoreError(
                 .unreadable, "the data is encrypted with the cluster's key; provide it with HYPHA_KEY or --key-file")

@@ -52,8 +52,7 @@ package struct DataReport: Sendable {
         var report = DataReport()
         for file in try directory.files() { report.files.append(try look(at: file, &directory, &report.cluster)) }
         guard !report.files.isEmpty else { return report }
-        let recovery = try Recovery.offline(
-            &directory, cluster: report.cluster, secrets, Declarations(evictsBlocks: true))
+        let recovery = try Recovery.offline(&directory, secrets)
         report.replica = recovery.node
         (report.epoch, report.clusterID) = (recovery.epoch, recovery.clusterID)
         let log = recovery.engine.cluster.log
@@ -98,9 +97,15 @@ package struct DataReport: Sendable {
 extension Recovery {
     /// Reads a directory for inspection, without changing it or starting a node.
     static func offline(
-        _ directory: inout some DataDirectory, cluster: String, _ secrets: Cluster.Secrets?,
-        _ declarations: Declarations
+        _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets?
     ) throws(StoreError) -> Recovery {
+        var cluster = ""
+        for file in try directory.files() where file.kind == .segment {
+            let size = try directory.size(of: file)
+            if let head = try head(of: file, size, &directory) { cluster = head.cluster }
+        }
+        // The log evicts nothing unless a service requests it, whatever the size limit of the directory's node was.
+        let declarations = Declarations(evictsBlocks: true)
         var opening = Engine.Opening(freshReplica: ReplicaID(1))
         opening.acceptsLoss = true
         var settings = NodeSettings(

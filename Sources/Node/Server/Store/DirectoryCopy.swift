@@ -9,22 +9,22 @@ enum DirectoryCopy {
     private static let archivePasses = 100
 
     /// Copies the current data files of `source` and its tenants to `target`, syncs them, and verifies the copy. The
-    /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false.
+    /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false. A backup omits erased events.
     static func make(
         of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool
     ) throws(Problem) -> DataReport {
         // Each step removes one path that the copy has created.
         var undo: [() -> Void] = []
         do {
-            let secrets = KeyStore(directory: source).secrets
-            var report = try copyFiles(of: source, to: target, secrets, undo: &undo)
+            let secrets = try KeyStore(directory: source).secrets ?? (purpose == .backup ? KeyStore(directory: source).secretsForReading(keyFile: "") : nil)
+            var report = try copyFiles(of: source, to: target, as: purpose, secrets, undo: &undo)
             var copies = [target]
             let realms = try TenantDirectories.realms(in: source)
             if !realms.isEmpty { undo.append { rmdir("\(target)/\(TenantDirectories.name)") } }
             for realm in realms {
                 let to = TenantDirectories.path(of: realm, in: target)
                 let tenant = try copyFiles(
-                    of: TenantDirectories.path(of: realm, in: source), to: to,
+                    of: TenantDirectories.path(of: realm, in: source), to: to, as: purpose,
                     TenantDirectories.secrets(of: realm, from: secrets), undo: &undo)
                 report.tenants.append((realm: realm, report: tenant))
                 copies.append(to)
@@ -45,16 +45,18 @@ enum DirectoryCopy {
 
     /// Copies the data files and the archive of one directory, and reports on the copy. It stays marked as unfinished.
     private static func copyFiles(
-        of source: String, to target: String, _ secrets: Cluster.Secrets?, undo: inout [() -> Void]
+        of source: String, to target: String, as purpose: LockMark.State, _ secrets: Cluster.Secrets?, undo: inout [() -> Void]
     ) throws -> DataReport {
         let from = try DirectoryPath.open(source)
         defer { close(from) }
         if DirectoryLock.state(from) == .copying {
             throw Problem("the copy into \(source) was never finished; create a new backup")
         }
-        let reader = try DirectoryReader(from, path: source)
+        var reader = try DirectoryReader(from, path: source)
         let files = try reader.files()
         guard !files.isEmpty else { throw Problem("\(source) is not a data directory") }
+        // A backup has no keys, and is redacted already.
+        var redaction = purpose == .backup && DirectoryLock.state(from) != .backup ? try Redaction(of: &reader, secrets) : nil
 
         if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)
@@ -68,7 +70,7 @@ enum DirectoryCopy {
         try DirectoryLock.mark(to, target, .copying)
         for file in files {
             undo.append { unlink("\(target)/\(file.name)") }
-            try copy(file, of: reader, to, target)
+            try copy(file, of: &reader, &redaction, to, target)
         }
         // The archive is copied last. A node archives an event before it evicts it, so the archive now has every event
         // that had left the files above.
@@ -80,6 +82,13 @@ enum DirectoryCopy {
         try copyArchive(ArchiveDirectory(parent: source, isReadOnly: true), to: archive)
         var copied = try DirectoryReader(to, path: target)
         var report = try DataReport.of(&copied, secrets)
+        if let redaction {
+            // Rewriting a damaged segment would hide the damage.
+            var original = report
+            try original.addArchive(&archive)
+            guard original.isComplete else { return original }
+            try redaction.apply(to: &archive)
+        }
         try report.addArchive(&archive)
         return report
     }
@@ -121,16 +130,13 @@ enum DirectoryCopy {
                 + "\(purpose == .found ? "--new-cluster " : "")\(shellQuoted(source)) \(shellQuoted(target))")
     }
 
-    private static func copy(_ file: DataFile, of reader: DirectoryReader, _ to: Int32, _ target: String) throws {
+    private static func copy(_ file: DataFile, of reader: inout DirectoryReader, _ redaction: inout Redaction?, _ to: Int32, _ target: String) throws {
         let path = "\(target)/\(file.name)"
         let descriptor = openat(to, file.name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
         guard descriptor >= 0 else { throw DirectoryPath.refusal("make", path, errno) }
         defer { close(descriptor) }
-        let size = try reader.size(of: file)
         var offset: UInt64 = 0
-        while offset < size {
-            let bytes = try reader.read(file, from: offset, count: chunk)
-            if bytes.isEmpty { break }
+        func append(_ bytes: [UInt8]) throws {
             // Keep the copy sparse. Space that a node has preallocated is all zeros, and so is a hole.
             if bytes.allSatisfy({ $0 == 0 }) {
                 guard lseek(descriptor, off_t(bytes.count), SEEK_CUR) >= 0 else {
@@ -140,6 +146,11 @@ enum DirectoryCopy {
                 throw DirectoryPath.refusal("write", path, errno)
             }
             offset += UInt64(bytes.count)
+        }
+        if redaction != nil {
+            try redaction?.copy(file, of: &reader, write: append)
+        } else {
+            while case let bytes = try reader.read(file, from: offset, count: chunk), !bytes.isEmpty { try append(bytes) }
         }
         guard ftruncate(descriptor, off_t(offset)) == 0 else { throw DirectoryPath.refusal("write", path, errno) }
         guard fsync(descriptor) == 0 else { throw DirectoryPath.refusal("sync", path, errno) }

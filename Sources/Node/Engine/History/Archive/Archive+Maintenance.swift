@@ -65,7 +65,7 @@ extension Archive {
     // MARK: - Retention
 
     /// Rewrites a segment that holds an event that was purged, erased, deleted by a replaced policy, or found to be a duplicate.
-    private mutating func removeDeleted(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+    mutating func removeDeleted(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let suspects = segments.indices.filter { segments[$0].mayHavePurged || !segments[$0].mayHaveErased.isEmpty }
         for at in suspects.prefix(Self.checksPerStep) {
             if try removeDeleted(from: at, &files) { break }
@@ -99,6 +99,9 @@ extension Archive {
             for old in replacedPolicies where old.deletes(kind, address.span.bytes, time: time, wallMs: wallMs) {
                 return true
             }
+        }
+        for block in segments[at].mayHavePurged ? try blocks(for: ArchiveSegment.deadLetters, of: at, &files) : [] {
+            if try events(inBlock: block, of: at, &files).contains(where: rules.isErased) { return true }
         }
         for id in segments[at].mayHaveErased {
             for block in try blocks(for: ArchiveSegment.hash(id), of: at, &files) {

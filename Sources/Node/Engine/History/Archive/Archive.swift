@@ -16,6 +16,15 @@ package struct Archive: Sendable {
         case malformed(DecodeError)
         /// The node has not loaded its queue groups, so any event may be pending.
         case holdsAreUnknown
+
+        var message: String {
+            switch self {
+            case .files(let error): error.message
+            case .damaged(let number): "history/\(Archive.fileName(number)) is damaged"
+            case .malformed(let error): "malformed events (\(error))"
+            case .holdsAreUnknown: "the node is starting or stopping"
+            }
+        }
     }
 
     /// By the time of their first event.
@@ -69,17 +78,27 @@ package struct Archive: Sendable {
             use(job.context)
             outcome = try run(job.work, &files)
         } catch {
-            switch error {
-            case .files(let error): outcome = .failed(error.message)
-            case .damaged(let number): outcome = .failed("history/\(Self.fileName(number)) is damaged")
-            case .malformed(let error): outcome = .failed("malformed events (\(error))")
-            case .holdsAreUnknown: outcome = .failed("the node is starting or stopping")
-            }
+            outcome = .failed(error.message)
         }
         let contents = exchange(&hasChanged, with: false) ? contents : nil
         return ArchiveResult(
             ticket: job.ticket, outcome: outcome, contents: contents, drops: exchange(&drops, with: []),
             log: exchange(&log, with: []))
+    }
+
+    /// Rewrites all segments that have purged or erased events, for a backup. No policy deletes anything.
+    static func removeErased(
+        _ rules: RetentionRules, _ secrets: Cluster.Secrets?, from files: inout some ArchiveFiles
+    ) throws(StoreError) {
+        var (archive, context) = (Archive(), ArchiveContext(limitBytes: .max))
+        (context.rules, context.secrets, context.holds) = (rules, secrets, nil)
+        do throws(Failure) {
+            try archive.open(&files)
+            archive.use(context)
+            while try archive.removeDeleted(&files) {}
+        } catch {
+            throw StoreError(.unreadable, error.message)
+        }
     }
 
     private mutating func run(_ work: ArchiveJob.Work, _ files: inout some ArchiveFiles) throws(Failure)
@@ -191,7 +210,7 @@ package struct Archive: Sendable {
         let erased = new.rules.erased.filter { old.erased[$0.key] != $0.value }.keys.sorted()
         for at in segments.indices {
             if new.rules.policyVersion != old.policyVersion { segments[at].tallies = nil }
-            if new.rules.purged != old.purged { segments[at].mayHavePurged = true }
+            if new.rules.purged != old.purged || !erased.isEmpty && segments[at].mayContain(ArchiveSegment.deadLetters) { segments[at].mayHavePurged = true }
             segments[at].mayHaveErased += erased.filter { segments[at].mayContain(ArchiveSegment.hash($0)) }
         }
     }
@@ -223,6 +242,8 @@ package struct Archive: Sendable {
         {
             return true
         }
+        let json = event.json
+        if context.rules.enclosesErased(event.view, json.span.bytes) { return true }
         if context.dropped.contains(event.name.log, event.name.sequence) { return true }
         guard !isExporting else { return false }
         let cutoff = cutoff(ofRule: rule)

@@ -108,6 +108,9 @@ struct ArchiveSegment: Sendable {
 
     func mayContain(_ lookup: Lookup) -> Bool { times.overlaps(lookup.times) && mayContain(lookup.hash) }
 
+    /// The index lists all dead letters under this hash, because an erasure must find the events that they enclose.
+    static let deadLetters = XXH64.avalanche(1)
+
     static func hash(_ id: UUID) -> UInt64 { XXH64.avalanche(id.high ^ XXH64.avalanche(id.low)) }
 
     /// One of the filter's bits for a hash (Kirsch and Mitzenmacher, "Less Hashing, Same Performance", 2006).
@@ -155,6 +158,7 @@ struct ArchiveSegment: Sendable {
             func add(_ hash: UInt64) { if inBlock.insert(hash).inserted { keys.append((hash, UInt16(blocks.count))) } }
             keys.append((Self.hash(event.view.id), UInt16(blocks.count)))
             add(XXH64.hash(address, seed: UInt64(kind.rawValue)))
+            if event.view.isDeadLetter(json.span.bytes) { add(Self.deadLetters) }
             for id in [event.view.trace, event.view.correlation] where !id.isEmpty {
                 add(XXH64.hash(json.span.bytes.extracting(id), seed: .max))
             }

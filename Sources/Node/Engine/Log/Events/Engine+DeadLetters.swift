@@ -32,8 +32,8 @@ package struct EnclosedEvent {
 extension EventView {
     private static let deadLetterType = Array("dead_letter".utf8)
 
-    package func isDeadLetter(_ json: RawSpan) -> Bool {
-        kind == .bus && json.extracting(typeText).isEqual(to: Self.deadLetterType)
+    @inline(__always) package func isDeadLetter(_ json: RawSpan) -> Bool {
+        kind == .bus && typeText.count == "dead_letter".utf8.count && json.extracting(typeText).isEqual(to: Self.deadLetterType)
     }
 }
 

@@ -413,7 +413,11 @@ extension Engine {
 
             if deleted > 0, stamp.time > deleted { index.forgetCopies(of: EventKey(view, json), through: deleted, log: log) }
             let outcome = index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log)
-            if stamp.time <= deleted { index.delete(position, freesID: true) }
+            if stamp.time <= deleted || rules.lastDeletion > 0 && rules.enclosesErased(view, json) {
+                index.delete(position, freesID: true)
+            } else if LogEntry.isRedacted(entry) {
+                index.delete(position, freesID: false)
+            }
             return (view, outcome)
         }
     }

@@ -27,6 +27,7 @@ package struct EventIndex: Sendable {
         static var system: Flags { Flags(rawValue: 8) }
         /// The oldest copy that this node has, while it knows only the id of the canonical one.
         static var standIn: Flags { Flags(rawValue: 16) }
+        static var deadLetter: Flags { Flags(rawValue: 32) }
     }
 
     /// Identifies one hash chain.
@@ -55,7 +56,7 @@ package struct EventIndex: Sendable {
         }
 
         /// Whether `eventCount` includes the event while it is held.
-        var isCounted: Bool { flags.subtracting(.system) == .canonical && json != EventIndex.notHeld }
+        var isCounted: Bool { flags.subtracting(.system).subtracting(.deadLetter) == .canonical && json != EventIndex.notHeld }
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
         var key: EventKey { EventKey(id, addressHash: addressHash) }
@@ -175,7 +176,8 @@ package struct EventIndex: Sendable {
             busTraces.append(records.end, hash: Self.hash(json.extracting(event.trace)))
         }
         if isFirstCopy { eventCount += 1 }
-        let flags: Flags = event.kind == .bus && TopicPattern.isSystem(address) ? .system : []
+        var flags: Flags = event.kind == .bus && TopicPattern.isSystem(address) ? .system : []
+        if event.isDeadLetter(json) { flags.insert(.deadLetter) }
         add(
             Record(
                 idHigh: event.id.high, idLow: event.id.low, addressHash: hash,
@@ -347,6 +349,8 @@ package struct EventIndex: Sendable {
         let offset = Int(self[position].address)
         return offset == 0 ? nil : offset
     }
+
+    func isDeadLetter(_ position: Int) -> Bool { self[position].flags.contains(.deadLetter) }
 
     package func kind(at position: Int) -> EventKind { self[position].kind }
 

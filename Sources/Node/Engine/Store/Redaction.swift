@@ -1,0 +1,109 @@
+import CRDT
+import Gossip
+import JSON
+
+/// Leaves purged and erased events out of a backup (docs/internals/store.md, "Erased events in backups").
+///
+/// A log cannot have holes, so each such entry is replaced by a redacted one. Snapshots and the archive are sets of
+/// events, and simply omit them. All other records keep their order, so recovery reads the copy like the original.
+package struct Redaction {
+    private static let chunkBytes = 1 << 20
+
+    private let rules: RetentionRules
+    private let secrets: Cluster.Secrets?
+    private var seal: RecordSeal?
+
+    /// Reads the purges and erasures of a directory; nil if it has none.
+    package init?(of directory: inout some DataDirectory, _ secrets: Cluster.Secrets?) throws(StoreError) {
+        let recovery = try Recovery.offline(&directory, secrets)
+        guard !recovery.lacksKey else {
+            throw StoreError(
+                .unreadable,
+                "the data is encrypted with the cluster's key, without which erased events cannot be left out; restore "
+                    + "the file `keys` in the directory, or provide the key with HYPHA_KEY")
+        }
+        var rules = RetentionRules()
+        rules.read(recovery.engine.documents)
+        guard rules.lastDeletion > 0 else { return nil }
+        (self.rules, self.secrets, seal) = (rules, secrets, secrets.map { RecordSeal($0) })
+    }
+
+    /// Rewrites the files of an intact archive in place.
+    package func apply(to archive: inout some ArchiveFiles) throws(StoreError) {
+        try Archive.removeErased(rules, secrets, from: &archive)
+    }
+
+    /// Passes the redacted bytes of a file to `write`, in pieces.
+    package mutating func copy(
+        _ file: DataFile, of directory: inout some DataDirectory, write: ([UInt8]) throws -> Void
+    ) throws {
+        var reader = RecordReader(file, size: try directory.size(of: file))
+        _ = try reader.preamble(&directory)
+        var (out, written) = (Array(reader.window.prefix(Record.preambleBytes)), UInt64(0))
+        while true {
+            switch try reader.next(&directory) {
+            case .end: return try write(out)
+            // Damage must stay detectable, but its bytes may be those of an erased event.
+            case .damage(_, let count): out += repeatElement(0xff, count: Int(count))
+            case .record(let kind, let range):
+                let body = Array(reader.window[reader.place(range)])
+                let start = Record.begin(kind, into: &out)
+                out += try redacted(kind, body.span.bytes) ?? body
+                Record.end(start, of: file.number, base: written, into: &out)
+            }
+            reader.release()
+            guard out.count >= Self.chunkBytes else { continue }
+            written += UInt64(out.count)
+            try write(exchange(&out, with: []))
+        }
+    }
+
+    /// The new body of a record; nil if it stays as it is.
+    private mutating func redacted(_ kind: Record.Kind, _ body: RawSpan) throws(DecodeError) -> [UInt8]? {
+        var cursor = ByteCursor(body)
+        switch kind {
+        case .entry:
+            _ = (try cursor.replica(body), try cursor.varint(body))
+            guard let entry = try redacted(entry: body.extracting(cursor.offset..<cursor.end)) else { return nil }
+            return body.extracting(0..<cursor.offset).array + entry
+        case .part:
+            guard try cursor.u8(body) == SnapshotPart.Kind.unserved.rawValue else { return nil }
+            var (reader, writer, out) = (EntryReader(), EntryWriter(), [SnapshotPart.Kind.unserved.rawValue])
+            while let (log, sequence, range) = try reader.next(&cursor, body) {
+                let entry = body.extracting(range)
+                if try redacted(entry: entry) == nil { writer.append(log, sequence, entry, into: &out) }
+            }
+            return out
+        case .sealed:
+            guard let text = seal?.open(body), let inner = text.first.flatMap(Record.Kind.init),
+                let changed = try redacted(inner, text.span.bytes.extracting(1..<text.count))
+            else { return nil }
+            var out = [inner.rawValue] + changed
+            seal?.seal(&out, from: 0)
+            return out
+        case .head, .commit, .merged, .settled, .forked, .renewed, .epoch, .members, .snapshotEnd, .cluster: return nil
+        }
+    }
+
+    /// Nil unless the entry is a purged or erased event.
+    private func redacted(entry: RawSpan) throws(DecodeError) -> [UInt8]? {
+        let header = try LogEntry(entry)
+        let json = entry.extracting(header.body)
+        guard EventKind(header.kind) != nil, let event = EventView(json), rules.isErased(event, json, at: header.time)
+        else { return nil }
+        return header.redacted(entry, keeping: event.signals.count > 2 ? Self.signalEffect(of: json) : [])
+    }
+
+    /// A SEMP event that changes the same signals by the same amounts, and has no other content.
+    private static func signalEffect(of json: RawSpan) -> [UInt8] {
+        guard let event = try? SEMPFields(json) else { return [] }
+        func value(_ found: JSONScanner.Value?) -> JSONValue? { found.flatMap { try? JSONValue(json.extracting($0.range)) } }
+        func number(_ found: JSONScanner.Value?) -> JSONValue? { found?.kind == .number ? value(found) : nil }
+        let payload = event.payload
+        return JSONValue.members([
+            "id": value(event[.id]), "type": value(event[.type]), "scope": value(event[.scope]), "trace_id": "", "agent_id": "",
+            "payload": .members(["value": number(payload.value), "alpha": number(payload.alpha), "lambda": number(payload.lambda)]),
+            "timestamp": value(event[.timestamp]), "signals": value(event[.signals]), "alpha": number(event[.alpha]),
+        ]).encoded()
+    }
+}
