@@ -31,7 +31,7 @@ struct Envelope: JSONRecord {
     /// Maps the camel-case spellings, which clients may also use, to the field names.
     private static let snakeCase = Dictionary(
         uniqueKeysWithValues: (names + texts).map { (JSONValue.camelCase($0), $0) })
-    /// Fields that only the service writes. `given_id` keeps a client's id that is not a UUID.
+    /// Fields that only the service writes. `given_id` keeps a client's id if the stored one is derived from it.
     private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id"]
 
     /// Parses a `Body`. Returns the bus event and the client's id for it, if any.
@@ -47,23 +47,31 @@ struct Envelope: JSONRecord {
             fields[at].value = .name(scope.qualified(Name(fields[at].value.plain)))
             fields.append(("platform_tenant_id", .name(tenant)))
         }
-        if let id, UUID(id.text) == nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
-            // Derive the UUID from the id, so that ids of any format are deduplicated.
-            let name = scope.qualified(id).bytes
-            let computed = UUID(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
+        if scope.endUser != nil { try bind(&fields, to: scope) }
+        if let at = fields.firstIndex(where: { $0.key == "data" }), case let data = fields[at].value,
+            data["status"] == "failed" || data["success"] == .bool(false)
+        {
+            fields[at].value = data.overwritten(by: .members(["error": data["error"].map(SecretScrubber.clean)]))
+        }
+        if let id, UUID(id.text) == nil || scope.tenant != nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
+            // Derive the UUID, so that ids of any format are deduplicated. Tenants and users share the topics, so each
+            // gets its own ids.
+            let computed = UUID(digestOf: [scope.tenant?.text ?? "", scope.endUser?.text ?? "", id.text])
             fields[at].value = .string(computed.text)
             fields.append(("given_id", .name(id)))
         }
         return (JSONValue.object(fields).encoded(), id)
     }
 
-    /// The tenant whose token published the event; nil if the publisher has no tenant.
-    static func tenant(_ fields: BusFields, _ json: RawSpan) -> Name? {
-        if let tenant = fields[.source].flatMap({ TenantScope.tenant(of: Name(JSONText.text($0, json))) }) {
-            return tenant
+    /// Sets the user and the tenant of an end user's event, because agents choose the memory that they use by these fields.
+    private static func bind(_ fields: inout [(key: String, value: JSONValue)], to scope: TenantScope) throws(NodeError) {
+        for (key, own) in [("user_id", scope.user ?? ""), ("tenant_id", scope.tenant ?? "")] {
+            let given = fields.filter { $0.key == key }.map { Name($0.value.plain) }
+            guard given.allSatisfy({ key == "user_id" ? scope.isUser($0) : $0 == own }) else {
+                throw .forbidden("event.\(key): this user's token can publish only as \(own.shown); send that or omit the field")
+            }
+            if given.isEmpty { fields.append((key, .name(own))) }
         }
-        let stated = fields.extras.first { JSONText.matches($0.key, "platform_tenant_id", json) }?.value
-        return stated.flatMap { $0.kind == .string ? Name(JSONText.text($0, json)) : nil }
     }
 
     /// Appends a bus event as an envelope. Fields that Soorma requires and the event lacks are derived from others.

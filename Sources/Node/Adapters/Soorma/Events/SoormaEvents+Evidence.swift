@@ -183,7 +183,7 @@ extension SoormaEvents {
         return affinity
     }
 
-    /// Whether to withhold an event from a stream, because it belongs to another tenant or responds to an earlier
+    /// Whether to withhold an event from a stream, because it belongs to another tenant or user, or responds to an earlier
     /// connection. `archived` has the archived events with its correlation id.
     ///
     /// A client that has not registered as an agent usually accepts the first response that it sees, and reuses its
@@ -192,14 +192,12 @@ extension SoormaEvents {
         _ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, archived: [ArchivedEvent],
         _ tx: borrowing Transaction
     ) -> Bool {
-        guard let view = EventView(json), let fields = try? BusFields(json, isStored: true) else { return false }
-        if let tenant = stream.scope.tenant {
-            let owners =
-                Envelope.tenant(fields, json).map { [$0] }
-                ?? Self.tenants(correlation: json.extracting(view.correlation), archived: archived, tx)
-            // A response is withheld if it is unclear whose it is. Other events without an owner are for all tenants.
-            let isResponse = SoormaTopic(json.extracting(view.address)) == .actionResults && !view.correlation.isEmpty
-            if owners != [tenant], isResponse || !owners.isEmpty { return true }
+        guard let view = EventView(json) else { return true }
+        if stream.scope.tenant != nil {
+            guard let event = Attribution(json) else { return true }
+            let correlation = json.extracting(view.correlation).array
+            let related = event.needsRelated(in: stream.scope) ? Attribution.related(to: correlation, archived: archived, tx) : []
+            guard event.isVisible(in: stream.scope, related: related) else { return true }
         }
         // An agent's process has its name and a suffix as its id, and may connect before it registers.
         let isAgentProcess = stream.agent != stream.name && Tenancy.agent(of: stream.agent) == stream.name
@@ -211,41 +209,17 @@ extension SoormaEvents {
         return request.name == stream.name && request.time ?? .max < stream.openedAt
     }
 
-    /// The tenants that have published an event with this correlation id. An agent that serves all tenants responds without one,
-    /// and its response belongs to the tenant of the request.
-    private static func tenants(correlation: RawSpan, archived: [ArchivedEvent], _ tx: borrowing Transaction) -> Set<
-        Name
-    > {
-        guard !correlation.isEmpty else { return [] }
-        var found: Set<Name> = []
-        let held = tx.events.index.candidates(trace: correlation, most: maximumCorrelated)
-        for event in held.map({ FoundEvent(at: $0, tx.events) }) + archived.map({ FoundEvent($0) }) {
-            let tenant = tx.events.read(event, for: .node) { json -> Name? in
-                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation.array),
-                    let fields = try? BusFields(json, isStored: true)
-                else { return nil }
-                return Envelope.tenant(fields, json)
-            }
-            if let tenant { found.insert(tenant) }
-        }
-        return found
-    }
-
-    /// The newest events with a correlation id that are searched for tenants, in memory and again in the archive.
-    private static let maximumCorrelated = 256
-
-    /// Starts the search of the archive that `skips` needs for an event without a tenant. Returns false if it needs none.
+    /// Starts the search of the archive that `skips` needs for an event without a tenant or user. Returns false if it needs none.
     private mutating func searchTenants(of stored: FoundEvent, for session: SessionID, _ tx: inout Transaction) -> Bool
     {
-        guard streams[session]?.scope.tenant != nil, tx.retention.mayFind(from: 0) else { return false }
+        guard let scope = streams[session]?.scope, scope.tenant != nil, tx.retention.mayFind(from: 0) else { return false }
         let correlation = tx.events.read(stored, for: .node) { json -> [UInt8]? in
-            guard let view = EventView(json), !view.correlation.isEmpty,
-                let fields = try? BusFields(json, isStored: true), Envelope.tenant(fields, json) == nil
+            guard let view = EventView(json), Attribution(json)?.needsRelated(in: scope) == true
             else { return nil }
             return json.extracting(view.correlation).array
         }
         guard let correlation else { return false }
-        let query = ArchiveQuery(.correlation(correlation), before: nil, most: Self.maximumCorrelated)
+        let query = ArchiveQuery(.correlation(correlation), before: nil, most: Attribution.maximumRelated)
         tenantSearches[tx.retention.search(query)] = session
         return true
     }

@@ -30,7 +30,7 @@ extension SoormaIdentity {
         Route(
             .post, "/v1/identity/tokens/issue", "Issue a token",
             about:
-                "It is valid only on Soorma's routes, for its tenant. A `user` can access only its own memory. "
+                "It is valid only on Soorma's routes, for its tenant. A `user` can access only its own memory and events. "
                 + "It inherits the caller's denials and expiry.", tag: tag, needs: [],
             statuses: [
                 403: "The caller lacks a grant that the token would have.", 404: unknown,

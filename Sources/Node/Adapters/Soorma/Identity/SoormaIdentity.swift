@@ -65,7 +65,7 @@ package struct SoormaIdentity: Service {
         // A user can access only its own memory. Other principals can access that of every user in the tenant.
         let isTenantToken = known.type == "admin"
         let wanted =
-            grants(tenant, users: known.type.text.lowercased() == "user" ? Grant.segment(known.name.text) : ">")
+            (known.type.text.lowercased() == "user" ? grants(tenant, ofUser: known.name) : grants(tenant, users: ">"))
             + (isTenantToken ? [TenantScope.grant(of: tenant)] : [])
         let subject: Name = "\(tenant).\(known.name)"
         let grants = try delegate(wanted, from: tx.caller, to: subject)
@@ -123,6 +123,11 @@ package struct SoormaIdentity: Service {
     /// The grants for shared data, and for the memory of those users of a tenant that match a pattern.
     private static func grants(_ tenant: Name, users: String) -> [String] {
         AgentGrants.shared + AgentGrants.readAndWrite(["memory \(Grant.segment(tenant.text)).\(users)"])
+    }
+
+    /// A user is no worker, because a task would show it another caller's request.
+    private static func grants(_ tenant: Name, ofUser user: Name) -> [String] {
+        grants(tenant, users: Grant.segment(user.text)).filter { !$0.hasSuffix(" task >") }
     }
 
     /// Returns the wanted grants together with the issuer's denials. Throws 403 if the issuer lacks one of them.

@@ -19,6 +19,8 @@ package struct TenantScope: Sendable {
     package private(set) var tenant: Name?
     /// The user for whom the caller works by default.
     package private(set) var user: Name?
+    /// The id of the principal if it is an end user, who can neither see the events of others nor publish for them.
+    package private(set) var endUser: Name?
 
     package init() {}
 
@@ -30,8 +32,12 @@ package struct TenantScope: Sendable {
         guard tenant != nil, let principal = Access.principal(of: tx.caller, tx) else { return }
         // A user's grant for its memory has the user's name.
         let type = try Stored(.principal, "type", .anyName).value(of: principal, tx)
-        user = type?.text.lowercased() == "user" ? shown(Name(tx.caller.rights.subject)) : principal
+        if type?.text.lowercased() == "user" { endUser = principal }
+        user = endUser == nil ? principal : shown(Name(tx.caller.rights.subject))
     }
+
+    /// Whether a `user_id` names the caller, by its name or by the id of its principal.
+    package func isUser(_ id: Name?) -> Bool { id != nil && (id == user || id == endUser) }
 
     /// The grant to act as all agents of a tenant.
     package static func grant(of tenant: Name) -> String { "act agent \(Grant.segment(tenant.text)).>" }

@@ -58,12 +58,11 @@ struct PlanHistory: JSONView {
         }
         if events.count < Self.maximumEvents, tx.mayHaveArchived(from: 0) {
             let key = SearchKey.any(known.sorted().map { .correlation($0.canonical) })
-            var held = Set(events.map(\.id))
+            var held = Set(events.map { [$0.id, $0.source] })
             for archived in try tx.archived(ArchiveQuery(key, before: nil, most: Self.maximumEvents)).events
             where archived.view.kind == .bus && events.count < Self.maximumEvents && !meter.isExhausted {
-                guard held.insert(Name(archived.view.id.text)).inserted,
-                    let event = TrackedEvent(FoundEvent(archived), tx),
-                    event.isShown(to: tenancy)
+                guard let event = TrackedEvent(FoundEvent(archived), tx),
+                    event.isShown(to: tenancy), held.insert([event.id, event.source]).inserted
                 else { continue }
                 events.append(event)
             }

@@ -1,0 +1,69 @@
+import Engine
+import JSON
+import Soorma
+
+/// The tenant and the user to whom an event belongs. All tenants share Soorma's topics, so this decides which streams get it.
+///
+/// An agent that serves many tenants or users may respond without naming one. Such an event belongs to the publishers of
+/// the other events with its correlation id. Anybody can use a correlation id, so an ambiguous event reaches nobody.
+struct Attribution {
+    /// The newest events with a correlation id that are considered, in memory and again in the archive.
+    static let maximumRelated = 256
+
+    var topic: SoormaTopic?
+    /// The tenant whose token published the event.
+    var tenant: Name?
+    var user: Name?
+    /// The agent that a workflow's step names, by its name in the cluster.
+    var addressee: Name?
+    var isCorrelated = false
+
+    /// Whether `isVisible` depends on the related events.
+    func needsRelated(in scope: TenantScope) -> Bool {
+        guard scope.tenant != nil, isCorrelated else { return false }
+        return tenant == nil || tenant == scope.tenant && scope.endUser != nil && user == nil
+    }
+
+    /// `related` are the events with the same correlation id.
+    func isVisible(in scope: TenantScope, related: [Attribution]) -> Bool {
+        guard let own = scope.tenant else { return true }
+        if let addressee, TenantScope.tenant(of: addressee) != own { return false }
+        let tenants = Set(tenant.map { [$0] } ?? related.compactMap(\.tenant))
+        guard scope.endUser != nil else {
+            // An event without a tenant is for all tenants, unless it is a response.
+            return tenants == [own] || tenants.isEmpty && !(topic == .actionResults && isCorrelated)
+        }
+        guard tenants == [own] else { return false }
+        if user != nil || topic == .actionRequests { return scope.isUser(user) }
+        // A user could push another's request out of the related events with many of its own.
+        guard related.count < Self.maximumRelated else { return false }
+        let claims = related.filter { ($0.tenant ?? own) == own && ($0.user != nil || $0.topic == .actionRequests) }
+        return !claims.isEmpty && claims.allSatisfy { scope.isUser($0.user) }
+    }
+}
+
+extension Attribution {
+    /// Nil if the JSON is not a bus event.
+    init?(_ json: RawSpan) {
+        guard let fields = try? BusFields(json, isStored: true), let address = fields[.topic] else { return nil }
+        func extra(_ name: StaticString) -> Name? {
+            let value = fields.extras.first { JSONText.matches($0.key, name, json) }?.value
+            return value.flatMap { $0.kind == .string ? Name(JSONText.text($0, json)) : nil }
+        }
+        let publisher = fields[.source].flatMap { TenantScope.tenant(of: Name(JSONText.text($0, json))) }
+        self.init(
+            topic: SoormaTopic(json.extracting(address.inner)), tenant: publisher ?? extra("platform_tenant_id"),
+            user: extra("user_id"), addressee: extra("addressed_to"), isCorrelated: fields[.correlationID]?.kind == .string)
+    }
+
+    /// The events with a correlation id, which is canonical text.
+    static func related(to correlation: [UInt8], archived: [ArchivedEvent], _ tx: borrowing Transaction) -> [Attribution] {
+        let held = tx.events.index.candidates(trace: correlation.span.bytes, most: maximumRelated)
+        return (held.map { FoundEvent(at: $0, tx.events) } + archived.map { FoundEvent($0) }).map { event in
+            tx.events.read(event, for: .node) { json -> Attribution? in
+                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation) else { return nil }
+                return Attribution(json)
+            } ?? Attribution()
+        }
+    }
+}
