@@ -115,7 +115,8 @@ package struct LogEntry: Sendable {
     package func redacted(_ bytes: RawSpan, keeping rest: [UInt8]) -> [UInt8] {
         var out: [UInt8] = []
         Self.encodeHeader(
-            kind: .redacted, joinsPrevious: joinsPrevious, time: time, dependencies: dependencies(in: bytes), into: &out)
+            kind: .redacted, joinsPrevious: joinsPrevious, time: time, dependencies: dependencies(in: bytes), into: &out
+        )
         out.append(littleEndian: Self.digest(bytes))
         return out + rest
     }

@@ -141,7 +141,8 @@ extension Engine {
         }
         for (id, time) in history.rules.erased where old.erased[id] != time {
             deleted += index.positions(withID: id).filter { cluster.log.record(at: $0).time <= time }
-            deleted += index.candidates(trace: Array(id.text.utf8).span.bytes).flatMap { [$0] + copies(of: $0) }.filter { enclosesErased($0) }
+            deleted += index.candidates(trace: Array(id.text.utf8).span.bytes).flatMap { [$0] + copies(of: $0) }.filter
+            { enclosesErased($0) }
         }
         if history.rules.purged != old.purged { deleted += index.positions(of: .bus).filter { enclosesErased($0) } }
         guard history.rules.purged != old.purged || history.rules.erased != old.erased else { return }
@@ -154,7 +155,8 @@ extension Engine {
     /// Whether the entry at a position is the dead letter of a purged or erased event. It parses no other event.
     private func enclosesErased(_ position: Int) -> Bool {
         guard index.isDeadLetter(position), holds(position) else { return false }
-        return readEvent(at: position) { json in EventView(json).map { history.rules.enclosesErased($0, json) } ?? false }
+        return readEvent(at: position) { json in EventView(json).map { history.rules.enclosesErased($0, json) } ?? false
+        }
     }
 
     // MARK: - Backpressure

@@ -40,7 +40,9 @@ package enum DataExport {
             let archived = try archive.next(&files)
             while let next = inLog.last, archived.map({ next.stamp <= $0.stamp }) ?? true {
                 inLog.removeLast()
-                guard let key = engine.index.key(at: next.position), recent.insert(key, at: next.stamp) else { continue }
+                guard let key = engine.index.key(at: next.position), recent.insert(key, at: next.stamp) else {
+                    continue
+                }
                 let json = engine.readEvent(at: next.position) { $0.array }
                 try emit(engine.index.kind(at: next.position), json)
             }

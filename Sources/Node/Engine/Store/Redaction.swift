@@ -97,12 +97,17 @@ package struct Redaction {
     /// A SEMP event that changes the same signals by the same amounts, and has no other content.
     private static func signalEffect(of json: RawSpan) -> [UInt8] {
         guard let event = try? SEMPFields(json) else { return [] }
-        func value(_ found: JSONScanner.Value?) -> JSONValue? { found.flatMap { try? JSONValue(json.extracting($0.range)) } }
+        func value(_ found: JSONScanner.Value?) -> JSONValue? {
+            found.flatMap { try? JSONValue(json.extracting($0.range)) }
+        }
         func number(_ found: JSONScanner.Value?) -> JSONValue? { found?.kind == .number ? value(found) : nil }
         let payload = event.payload
         return JSONValue.members([
-            "id": value(event[.id]), "type": value(event[.type]), "scope": value(event[.scope]), "trace_id": "", "agent_id": "",
-            "payload": .members(["value": number(payload.value), "alpha": number(payload.alpha), "lambda": number(payload.lambda)]),
+            "id": value(event[.id]), "type": value(event[.type]), "scope": value(event[.scope]), "trace_id": "",
+            "agent_id": "",
+            "payload": .members([
+                "value": number(payload.value), "alpha": number(payload.alpha), "lambda": number(payload.lambda),
+            ]),
             "timestamp": value(event[.timestamp]), "signals": value(event[.signals]), "alpha": number(event[.alpha]),
         ]).encoded()
     }

@@ -52,7 +52,7 @@ private struct SecretScanner {
 
     /// Hypha's tokens and keys, and the start of a JSON object in base64, as in JSON Web Tokens and tickets. These count
     /// anywhere in a word.
-    private static let ownPrefixes = Patterns("hyt_ hyo_ hym_ hyk1_ eyJ", by: \.first)
+    private static let ownPrefixes = Patterns("hyt_ hyo_ hyk1_ eyJ", by: \.first)
     /// These count only after a boundary, because `task-…` also contains `sk-`.
     private static let vendorPrefixes = Patterns(
         "sk- pk- sk_ rk_ gsk_ xai- pplx- nvapi- csk- r8_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- "

@@ -16,7 +16,9 @@ enum DirectoryCopy {
         // Each step removes one path that the copy has created.
         var undo: [() -> Void] = []
         do {
-            let secrets = try KeyStore(directory: source).secrets ?? (purpose == .backup ? KeyStore(directory: source).secretsForReading(keyFile: "") : nil)
+            let secrets =
+                try KeyStore(directory: source).secrets
+                ?? (purpose == .backup ? KeyStore(directory: source).secretsForReading(keyFile: "") : nil)
             var report = try copyFiles(of: source, to: target, as: purpose, secrets, undo: &undo)
             var copies = [target]
             let realms = try TenantDirectories.realms(in: source)
@@ -45,7 +47,8 @@ enum DirectoryCopy {
 
     /// Copies the data files and the archive of one directory, and reports on the copy. It stays marked as unfinished.
     private static func copyFiles(
-        of source: String, to target: String, as purpose: LockMark.State, _ secrets: Cluster.Secrets?, undo: inout [() -> Void]
+        of source: String, to target: String, as purpose: LockMark.State, _ secrets: Cluster.Secrets?,
+        undo: inout [() -> Void]
     ) throws -> DataReport {
         let from = try DirectoryPath.open(source)
         defer { close(from) }
@@ -56,7 +59,8 @@ enum DirectoryCopy {
         let files = try reader.files()
         guard !files.isEmpty else { throw Problem("\(source) is not a data directory") }
         // A backup has no keys, and is redacted already.
-        var redaction = purpose == .backup && DirectoryLock.state(from) != .backup ? try Redaction(of: &reader, secrets) : nil
+        var redaction =
+            purpose == .backup && DirectoryLock.state(from) != .backup ? try Redaction(of: &reader, secrets) : nil
 
         if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)
@@ -130,7 +134,9 @@ enum DirectoryCopy {
                 + "\(purpose == .found ? "--new-cluster " : "")\(shellQuoted(source)) \(shellQuoted(target))")
     }
 
-    private static func copy(_ file: DataFile, of reader: inout DirectoryReader, _ redaction: inout Redaction?, _ to: Int32, _ target: String) throws {
+    private static func copy(
+        _ file: DataFile, of reader: inout DirectoryReader, _ redaction: inout Redaction?, _ to: Int32, _ target: String
+    ) throws {
         let path = "\(target)/\(file.name)"
         let descriptor = openat(to, file.name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
         guard descriptor >= 0 else { throw DirectoryPath.refusal("make", path, errno) }
@@ -150,7 +156,9 @@ enum DirectoryCopy {
         if redaction != nil {
             try redaction?.copy(file, of: &reader, write: append)
         } else {
-            while case let bytes = try reader.read(file, from: offset, count: chunk), !bytes.isEmpty { try append(bytes) }
+            while case let bytes = try reader.read(file, from: offset, count: chunk), !bytes.isEmpty {
+                try append(bytes)
+            }
         }
         guard ftruncate(descriptor, off_t(offset)) == 0 else { throw DirectoryPath.refusal("write", path, errno) }
         guard fsync(descriptor) == 0 else { throw DirectoryPath.refusal("sync", path, errno) }

@@ -189,7 +189,8 @@ extension Queues {
         var uses = tx.events.uses(of: id)
         if uses.count > 1, let filter = groups[name]?.filter {
             uses.removeAll { position in
-                tx.events.read(at: position, for: .node) { json in EventView(json).map { filter.matches($0, json) } } == false
+                tx.events.read(at: position, for: .node) { json in EventView(json).map { filter.matches($0, json) } }
+                    == false
             }
         }
         return uses.count == 1 ? tx.events.entryKey(at: uses[0]) : nil

@@ -252,7 +252,8 @@ extension Queues {
         guard groups[name]?.decider.paged.entries.isEmpty == false else { return [:] }
         let rest = Set(ids.filter { groups[name]?.consumers.key(of: $0) == nil && tx.events.uses(of: $0).isEmpty })
         guard !rest.isEmpty else { return [:] }
-        let found = try tx.archived(ArchiveQuery(.ids(rest), before: nil, most: 2 * rest.count)).events.filter { event in
+        let found = try tx.archived(ArchiveQuery(.ids(rest), before: nil, most: 2 * rest.count)).events.filter {
+            event in
             let json = event.json
             return groups[name]?.filter.matches(event.view, json.span.bytes) == true
         }

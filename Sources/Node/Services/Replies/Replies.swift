@@ -182,7 +182,8 @@ package struct Replies: Service {
     private static func usesTopic(of request: Pending, _ event: FoundEvent, _ tx: borrowing Transaction) -> Bool {
         let wanted = request.topic.canonical
         return tx.events.read(event, for: .node) { json -> Bool? in
-            guard let view = EventView(json), EventKey(view, json) != request.event, let fields = try? BusFields(json, isStored: true)
+            guard let view = EventView(json), EventKey(view, json) != request.event,
+                let fields = try? BusFields(json, isStored: true)
             else { return false }
             if json.extracting(view.address).isEqual(to: wanted) { return true }
             guard let topic = fields[.responseTopic], topic.kind == .string else { return false }
@@ -233,7 +234,11 @@ package struct Replies: Service {
     private static func answer(
         _ request: Pending, from event: AppliedEvent, _ tx: borrowing Transaction
     ) throws(NodeError) -> Answer? {
-        if tx.events.index.key(at: event.position) != request.event, let answer = answer(request, at: event.position, tx) { return answer }
+        if tx.events.index.key(at: event.position) != request.event,
+            let answer = answer(request, at: event.position, tx)
+        {
+            return answer
+        }
         let later = tx.events.index.positions(
             from: event.position + 1, .bus, address: request.topic.canonical.span.bytes)
         return try replies(to: request, among: later, tx).min().flatMap { answer(request, at: $0, tx) }
@@ -281,7 +286,9 @@ package struct Replies: Service {
         for position in positions {
             try tx.meter.require(for: "searching the events with this correlation_id for a reply")
             let isReply = tx.events.read(at: position, for: reader) { json in
-                EventView(json).map { $0.kind == .bus && EventKey($0, json) != request.event && keys(of: $0, json).contains(key) }
+                EventView(json).map {
+                    $0.kind == .bus && EventKey($0, json) != request.event && keys(of: $0, json).contains(key)
+                }
             }
             if isReply == true { found.append(position) }
         }

@@ -62,7 +62,9 @@ extension Execution {
         Set(
             results.keys.compactMap { name in
                 guard let part = part(name), case .event = work(part) else { return nil }
-                guard let event = result(name)?.value, let id = event["id"]?.string.flatMap({ UUID($0) }) else { return nil }
+                guard let event = result(name)?.value, let id = event["id"]?.string.flatMap({ UUID($0) }) else {
+                    return nil
+                }
                 return EventKey(id, .bus, Name(event["topic"]?.string ?? "")).digest
             })
     }

@@ -32,7 +32,8 @@ extension Workflows {
     ]
 
     /// Whether a request repeats an earlier one. Throws 409 if another event has its id, and throws to wait for the archive.
-    private static func isLogged(_ line: LogLine, under key: EventKey, _ tx: borrowing Transaction) throws(NodeError) -> Bool
+    private static func isLogged(_ line: LogLine, under key: EventKey, _ tx: borrowing Transaction) throws(NodeError)
+        -> Bool
     {
         guard let position = tx.events.original(of: key) else { return false }
         var found: FoundEvent? = FoundEvent(at: position, tx.events)

@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Soorma
@@ -53,15 +54,20 @@ extension Attribution {
         let publisher = fields[.source].flatMap { TenantScope.tenant(of: Name(JSONText.text($0, json))) }
         self.init(
             topic: SoormaTopic(json.extracting(address.inner)), tenant: publisher ?? extra("platform_tenant_id"),
-            user: extra("user_id"), addressee: extra("addressed_to"), isCorrelated: fields[.correlationID]?.kind == .string)
+            user: extra("user_id"), addressee: extra("addressed_to"),
+            isCorrelated: fields[.correlationID]?.kind == .string)
     }
 
     /// The events with a correlation id, which is canonical text.
-    static func related(to correlation: [UInt8], archived: [ArchivedEvent], _ tx: borrowing Transaction) -> [Attribution] {
+    static func related(to correlation: [UInt8], archived: [ArchivedEvent], _ tx: borrowing Transaction)
+        -> [Attribution]
+    {
         let held = tx.events.index.candidates(trace: correlation.span.bytes, most: maximumRelated)
         return (held.map { FoundEvent(at: $0, tx.events) } + archived.map { FoundEvent($0) }).map { event in
             tx.events.read(event, for: .node) { json -> Attribution? in
-                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation) else { return nil }
+                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation) else {
+                    return nil
+                }
                 return Attribution(json)
             } ?? Attribution()
         }

@@ -64,11 +64,13 @@ struct Envelope: JSONRecord {
     }
 
     /// Sets the user and the tenant of an end user's event, because agents choose the memory that they use by these fields.
-    private static func bind(_ fields: inout [(key: String, value: JSONValue)], to scope: TenantScope) throws(NodeError) {
+    private static func bind(_ fields: inout [(key: String, value: JSONValue)], to scope: TenantScope) throws(NodeError)
+    {
         for (key, own) in [("user_id", scope.user ?? ""), ("tenant_id", scope.tenant ?? "")] {
             let given = fields.filter { $0.key == key }.map { Name($0.value.plain) }
             guard given.allSatisfy({ key == "user_id" ? scope.isUser($0) : $0 == own }) else {
-                throw .forbidden("event.\(key): this user's token can publish only as \(own.shown); send that or omit the field")
+                throw .forbidden(
+                    "event.\(key): this user's token can publish only as \(own.shown); send that or omit the field")
             }
             if given.isEmpty { fields.append((key, .name(own))) }
         }

@@ -196,7 +196,8 @@ extension SoormaEvents {
         if stream.scope.tenant != nil {
             guard let event = Attribution(json) else { return true }
             let correlation = json.extracting(view.correlation).array
-            let related = event.needsRelated(in: stream.scope) ? Attribution.related(to: correlation, archived: archived, tx) : []
+            let related =
+                event.needsRelated(in: stream.scope) ? Attribution.related(to: correlation, archived: archived, tx) : []
             guard event.isVisible(in: stream.scope, related: related) else { return true }
         }
         // An agent's process has its name and a suffix as its id, and may connect before it registers.
@@ -212,7 +213,9 @@ extension SoormaEvents {
     /// Starts the search of the archive that `skips` needs for an event without a tenant or user. Returns false if it needs none.
     private mutating func searchTenants(of stored: FoundEvent, for session: SessionID, _ tx: inout Transaction) -> Bool
     {
-        guard let scope = streams[session]?.scope, scope.tenant != nil, tx.retention.mayFind(from: 0) else { return false }
+        guard let scope = streams[session]?.scope, scope.tenant != nil, tx.retention.mayFind(from: 0) else {
+            return false
+        }
         let correlation = tx.events.read(stored, for: .node) { json -> [UInt8]? in
             guard let view = EventView(json), Attribution(json)?.needsRelated(in: scope) == true
             else { return nil }

@@ -153,7 +153,9 @@ extension Archive {
                 let others = try events(inBlock: block, of: at, &files)
                 for other in others {
                     for place in places[other.view.id] ?? [] where other.name.log != found[place].name.log {
-                        guard lookups[place].times.contains(other.time), other.key == found[place].key, !isDeleted(other) else { continue }
+                        guard lookups[place].times.contains(other.time), other.key == found[place].key,
+                            !isDeleted(other)
+                        else { continue }
                         copies.append((place: place, event: other))
                     }
                 }

@@ -210,7 +210,10 @@ package struct Archive: Sendable {
         let erased = new.rules.erased.filter { old.erased[$0.key] != $0.value }.keys.sorted()
         for at in segments.indices {
             if new.rules.policyVersion != old.policyVersion { segments[at].tallies = nil }
-            if new.rules.purged != old.purged || !erased.isEmpty && segments[at].mayContain(ArchiveSegment.deadLetters) { segments[at].mayHavePurged = true }
+            if new.rules.purged != old.purged || !erased.isEmpty && segments[at].mayContain(ArchiveSegment.deadLetters)
+            {
+                segments[at].mayHavePurged = true
+            }
             segments[at].mayHaveErased += erased.filter { segments[at].mayContain(ArchiveSegment.hash($0)) }
         }
     }

@@ -33,7 +33,8 @@ extension EventView {
     private static let deadLetterType = Array("dead_letter".utf8)
 
     @inline(__always) package func isDeadLetter(_ json: RawSpan) -> Bool {
-        kind == .bus && typeText.count == "dead_letter".utf8.count && json.extracting(typeText).isEqual(to: Self.deadLetterType)
+        kind == .bus && typeText.count == "dead_letter".utf8.count
+            && json.extracting(typeText).isEqual(to: Self.deadLetterType)
     }
 }
 

@@ -323,7 +323,9 @@ extension Engine {
                 guard let id else { return [] }
                 guard seen.insert(id).inserted else { continue }
                 guard seen.count <= Self.maximumAncestors, readBytes < Self.maximumAncestorBytes else { return found }
-                let readable = index.uses(of: id, log: cluster.log).filter { isReadable($0, for: currentRequest.caller) }
+                let readable = index.uses(of: id, log: cluster.log).filter {
+                    isReadable($0, for: currentRequest.caller)
+                }
                 guard let position = readable.first(where: { index.kind(at: $0) == .semp }) ?? readable.first
                 else { return [] }
                 readEvent(at: position) { json in
@@ -411,7 +413,9 @@ extension Engine {
             let deleted =
                 rules.lastDeletion == 0 ? 0 : rules.deletionTime(view.id, view.kind, json.extracting(view.address))
 
-            if deleted > 0, stamp.time > deleted { index.forgetCopies(of: EventKey(view, json), through: deleted, log: log) }
+            if deleted > 0, stamp.time > deleted {
+                index.forgetCopies(of: EventKey(view, json), through: deleted, log: log)
+            }
             let outcome = index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log)
             if stamp.time <= deleted || rules.lastDeletion > 0 && rules.enclosesErased(view, json) {
                 index.delete(position, freesID: true)

@@ -56,7 +56,9 @@ package struct EventIndex: Sendable {
         }
 
         /// Whether `eventCount` includes the event while it is held.
-        var isCounted: Bool { flags.subtracting(.system).subtracting(.deadLetter) == .canonical && json != EventIndex.notHeld }
+        var isCounted: Bool {
+            flags.subtracting(.system).subtracting(.deadLetter) == .canonical && json != EventIndex.notHeld
+        }
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
         var key: EventKey { EventKey(id, addressHash: addressHash) }
@@ -189,7 +191,9 @@ package struct EventIndex: Sendable {
 
     /// The positions of the other copies of an event. If a peer's snapshot has left a placeholder for the arriving
     /// entry (same id and timestamp), the placeholder is cleared and not returned.
-    private mutating func copies(of event: EventView, _ json: RawSpan, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog) -> [Int] {
+    private mutating func copies(
+        of event: EventView, _ json: RawSpan, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog
+    ) -> [Int] {
         link()
         guard !positions(withID: event.id).isEmpty else { return [] }
         var others: [Int] = []
