@@ -29,6 +29,8 @@ extension NodeCore.Input {
         case .hosts: 48
         case .signers: 44
         case .authenticationFailed: 45
+        case .processorTime: 61
+        case .backgroundWork: 62
         case .leave: 12
         case .requestAbandoned(let id): 13 ^ id.rawValue << 32
         case .requestClosing(let id): 41 ^ id.rawValue << 32
@@ -67,6 +69,8 @@ extension NodeCore.Input {
         case .keys(let ring): "\(ring.live.count) keys"
         case .signers(_, let signers): "\(signers.count) signers"
         case .authenticationFailed: "failed authentication"
+        case .processorTime: "processor time"
+        case .backgroundWork: "background work"
         case .leave: "leave"
         case .requestAbandoned(let id): "request \(id.rawValue) is abandoned"
         case .requestClosing(let id): "the client of request \(id.rawValue) may be gone"

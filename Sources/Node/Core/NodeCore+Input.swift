@@ -72,6 +72,10 @@ extension NodeCore {
         case signers(SignerSource, Set<String>)
         /// The server has refused an invalid credential from this host.
         case authenticationFailed(host: String, reason: String)
+        /// The server has spent this much processor time on an owner's requests. It affects only rate limits.
+        case processorTime(Owner, microseconds: Int)
+        /// Runs only the work that follows every input. Unlike `tick`, it does not run the timers of the membership.
+        case backgroundWork
         /// Leave the cluster gracefully, then emit `Effect.left`.
         case leave
         /// This iteration of the event loop has no more inputs, so their writes can be committed together. Only a

@@ -103,6 +103,10 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// The core's entry point. `bytes` belong to the input and are borrowed; effects are appended to `effects`.
     package mutating func handle(_ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout Effects) {
+        if case .processorTime(let owner, let microseconds) = input {
+            return services.access.rates.charge(
+                microseconds: microseconds, to: owner, inTenant: engine.settings.tenant != nil, now: now)
+        }
         var reaction = Reaction(now: now, taking: &effects)
         if engine.isDurable { handleDurably(input, bytes, &reaction) } else { react(input, bytes, &reaction) }
         reaction.finish(into: &effects)
@@ -193,6 +197,7 @@ package struct NodeCore: ~Copyable, Sendable {
             services.due = nil
         // Only a durable node has a disk.
         case .turnEnded, .disk: break
+        case .processorTime, .backgroundWork: break
         }
     }
 

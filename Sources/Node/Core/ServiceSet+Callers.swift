@@ -68,12 +68,9 @@ extension ServiceSet {
         }
     }
 
-    /// Charges the work of a request to its caller, and resets the current caller.
+    /// Ends the work allowance of a request, and resets the current caller.
     mutating func endRequest(_ work: Meter.Mark, _ engine: inout Engine) {
-        let steps = engine.meter.endRequest(work)
-        if !engine.currentRequest.caller.isOperator {
-            access.rates.charge(steps: steps, to: engine.currentRequest.caller.rights)
-        }
+        engine.meter.endRequest(work)
         engine.currentRequest.caller = .nobody
     }
 
@@ -123,11 +120,12 @@ extension ServiceSet {
     mutating func charge(
         requests: Int = 1, bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        guard !engine.currentRequest.caller.isOperator else { return }
+        let isOperator = engine.currentRequest.caller.isOperator
+        guard !isOperator || engine.settings.tenant != nil else { return }
         try access.rates.charge(
             requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
         // Charge for parsing the body.
-        engine.meter.charge(bytes: 4 * bytes)
+        if !isOperator { engine.meter.charge(bytes: 4 * bytes) }
     }
 
     /// Records an error in the audit if it denies the current caller access, and returns it.

@@ -9,7 +9,7 @@ import Transport
 /// The gateway's own endpoint: a reverse proxy to the model routes of the first node that accepts the call.
 ///
 /// It gives clients one address that outlives any node. The node authorizes and routes the call like any other, with
-/// the client's own credential.
+/// the client's own credential. Before the gateway buffers a large body, it has a node check that credential.
 final class GatewayListener: ClientHandler {
     /// A part of a node's response.
     private enum Output: Sendable {
@@ -17,6 +17,8 @@ final class GatewayListener: ClientHandler {
         case head([(name: String, value: String)])
         case chunk([UInt8])
         case end(isComplete: Bool)
+        /// The response to the request that checks a credential.
+        case verdict(ModelKey, ModelEndpoint, status: Int, body: [UInt8])
     }
 
     /// Passes outputs from the calls' tasks to the event loop.
@@ -42,16 +44,14 @@ final class GatewayListener: ClientHandler {
         "hypha-route",
         "hypha-gateway", "hypha-attempts", "hypha-replayed",
     ]
-    /// The limit on the bodies of requests that have no response yet.
-    private static let maximumBytes = 256 << 20
 
     private let loop: EventLoop
     private let gateway: ModelGateway
     private let outbox: Outbox
     private let pool = ConnectionPool(trust: Login.trust, connectTimeout: .seconds(2))
     private var server: ClientServer!
-    private var calls: [ConnectionID: (task: Task<Void, Never>, bytes: Int)] = [:]
-    private var byteCount = 0
+    private var calls: [ConnectionID: (task: Task<Void, Never>, key: ModelKey, bytes: Int)] = [:]
+    private var accepted = AcceptedKeys()
     private(set) var port: UInt16 = 0, url = ""
 
     init(_ gateway: ModelGateway, _ options: GatewayOptions) throws {
@@ -62,7 +62,10 @@ final class GatewayListener: ClientHandler {
         loop.onWake = { [unowned self] in flush() }
         var settings = ClientSettings()
         settings.request = HTTPParser.Limits(head: 32 << 10, body: ModelEndpoint.maximumBodyBytes)
-        settings.connections = 10_000
+        // A call also needs a descriptor for its node and one for its provider.
+        settings.connections = min(10_000, max(64, ResourceLimits.raiseOpenDescriptors() / 3))
+        // This includes the bodies of open calls, which are kept for a retry at another node.
+        settings.totalInputBytes = 256 << 20
         server = ClientServer(loop, handler: self, settings: settings)
         let address = try options.address.resolve()[0]
         guard options.tlsKey.isEmpty == options.tlsCertificate.isEmpty else {
@@ -95,6 +98,59 @@ final class GatewayListener: ClientHandler {
 
     // MARK: - Requests
 
+    func admit(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> BodyPlan? {
+        let path = bytes.text(head.path.range)
+        let endpoint = ModelEndpoint.allCases.first { $0.path == path }
+        do throws(NodeError) {
+            guard head.method == .post, let endpoint else { throw Self.unknownRoute(path) }
+            let key = try check(connection, head, bytes)
+            if accepted.contains(key, now: loop.now) { return .collect }
+            // The list of models needs the same grant as a call.
+            let probe = Forwarded(
+                line: "GET \(ModelEndpoint.listPath)", headers: headers(connection, head, bytes), body: [],
+                endpoint: endpoint)
+            let (nodes, pool, outbox) = (gateway.nodes, pool, outbox)
+            Task.detached {
+                await probe.relay(nodes, pool) { output in
+                    guard case .response(let status, _, let body) = output else { return }
+                    outbox.put(.verdict(key, endpoint, status: status, body: body), for: connection)
+                }
+            }
+            return nil
+        } catch {
+            return Self.refusal(error, endpoint ?? .chat)
+        }
+    }
+
+    private static func unknownRoute(_ path: String) -> NodeError {
+        NodeError(.unknownRoute, "\(path.shown) is not a path for models, such as POST /v1/chat/completions")
+    }
+
+    private static func refusal(_ error: NodeError, _ endpoint: ModelEndpoint) -> BodyPlan {
+        let headers = HTTPHeaderLines(error.status == 401 ? [("WWW-Authenticate", "Bearer")] : [])
+        return .refuse(status: error.status, headers: headers, body: endpoint.errorBody(error).encoded())
+    }
+
+    /// The error in a node's response, which has OpenAI's shape.
+    private static func error(in body: [UInt8]) -> NodeError {
+        let error = (try? JSONValue(body))?["error"]
+        return NodeError(
+            error?["code"]?.string.flatMap { ErrorCode(rawValue: $0) } ?? .unavailable,
+            error?["message"]?.string ?? "no node has checked the API key; retry later")
+    }
+
+    private func note(_ key: ModelKey, status: Int, of connection: ConnectionID) {
+        accepted.note(key, status: status, now: loop.now)
+        if status == 200 { server.assign(connection, to: ClientAccount(key)) }
+    }
+
+    private func headers(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> [Name: String] {
+        var headers: [Name: String] = [:]
+        for name in Self.requestHeaders { headers[Name(name)] = head.values(of: name, in: bytes) }
+        headers["x-forwarded-for"] = remoteHost(connection, head, bytes).map { "\($0)" }
+        return headers
+    }
+
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         let path = bytes.text(head.path.range)
         if head.method == .get, path == "/metrics" {
@@ -113,24 +169,18 @@ final class GatewayListener: ClientHandler {
             }
             let isList = path == ModelEndpoint.listPath || path.hasPrefix(ModelEndpoint.listPath + "/")
             guard head.method == .post && endpoint != nil || head.method == .get && isList else {
-                throw NodeError(
-                    .unknownRoute, "\(path.shown) is not a path for models, such as POST /v1/chat/completions")
+                throw Self.unknownRoute(path)
             }
-            try check(connection, head, bytes)
-            guard byteCount + body.byteCount <= Self.maximumBytes else {
-                throw .unavailable("the gateway's limit of open calls is reached; retry later")
-            }
-            var headers: [Name: String] = [:]
-            for name in Self.requestHeaders { headers[Name(name)] = head.values(of: name, in: bytes) }
-            headers["x-forwarded-for"] = remoteHost(connection, head, bytes).map { "\($0)" }
+            let key = try check(connection, head, bytes)
+            var headers = headers(connection, head, bytes)
             if endpoint != nil { headers["content-length"] = "\(body.byteCount)" }
             let request = Forwarded(
                 line: "\(endpoint == nil ? "GET" : "POST") \(path)", headers: headers, body: body.array,
                 endpoint: endpoint ?? .chat)
             let (nodes, pool, outbox) = (gateway.nodes, pool, outbox)
             let task = Task.detached { await request.relay(nodes, pool) { outbox.put($0, for: connection) } }
-            calls[connection] = (task, body.byteCount)
-            byteCount += body.byteCount
+            calls[connection] = (task, key, body.byteCount)
+            server.retainInput(body.byteCount, for: connection)
         } catch {
             server.respond(
                 connection, status: error.status, body: (endpoint ?? .chat).errorBody(error).encoded().span.bytes)
@@ -143,8 +193,11 @@ final class GatewayListener: ClientHandler {
         return host.isLoopback ? head.forwardedHost(in: bytes) : host
     }
 
-    /// Refuses the clients that a node would mistake for a program on its own machine.
-    private func check(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(NodeError) {
+    /// Refuses the clients that a node would mistake for a program on its own machine. Returns the API key, and
+    /// charges the connection to it if a node has accepted it.
+    private func check(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(NodeError)
+        -> ModelKey
+    {
         guard head.header("origin", in: bytes) == nil else {
             throw .forbidden("web pages cannot call the gateway; call a node")
         }
@@ -155,6 +208,8 @@ final class GatewayListener: ClientHandler {
                 .unauthenticated,
                 "clients on other machines or behind a proxy need a token of the cluster as their API key")
         }
+        server.assign(connection, to: accepted.contains(key, now: loop.now) ? ClientAccount(key) : .unverified)
+        return key
     }
 
     private struct Forwarded: Sendable {
@@ -212,13 +267,19 @@ final class GatewayListener: ClientHandler {
     private func flush() {
         for (connection, output) in outbox.take() {
             switch output {
+            case .verdict(let key, let endpoint, let status, let body):
+                note(key, status: status, of: connection)
+                server.decide(connection, status == 200 ? .collect : Self.refusal(Self.error(in: body), endpoint))
             case .response(let status, let headers, let body):
+                if let key = calls[connection]?.key { note(key, status: status, of: connection) }
                 forget(connection)
                 let lines = HTTPHeaderLines(headers).bytes
                 server.respond(
                     connection, status: UInt16(status), contentType: nil, headers: lines.span.bytes,
                     body: body.span.bytes)
-            case .head(let headers): _ = server.stream(connection, relaying: HTTPHeaderLines(headers))
+            case .head(let headers):
+                if let key = calls[connection]?.key { note(key, status: 200, of: connection) }
+                _ = server.stream(connection, relaying: HTTPHeaderLines(headers))
             case .chunk(let bytes): server.send(connection, .text, bytes.span.bytes)
             case .end(let isComplete): server.close(connection, code: 1_000, reason: "", abruptly: !isComplete)
             }
@@ -227,9 +288,9 @@ final class GatewayListener: ClientHandler {
 
     /// Ends a call. Closing the connection to the node stops the provider too.
     private func forget(_ connection: ConnectionID) {
-        guard let (task, bytes) = calls.removeValue(forKey: connection) else { return }
+        guard let (task, _, bytes) = calls.removeValue(forKey: connection) else { return }
         task.cancel()
-        byteCount -= bytes
+        server.retainInput(-bytes, for: connection)
     }
 
     func closing(_ connection: ConnectionID) {

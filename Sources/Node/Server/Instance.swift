@@ -22,6 +22,8 @@ final class Instance {
     var effects = Effects()
     /// When the core wants to be woken, in microseconds.
     var wake = UInt64.max
+    /// The last loop iteration in which the core got `Input.backgroundWork` before the input of a client.
+    var backgroundTurn: UInt64 = 0
     var hasLeft = false
     /// The last value of `NodeCore.Input.neighbours` that the core has received.
     var neighbourBytes = 0

@@ -346,7 +346,7 @@ final class Shell {
         }
         let node = ClientSide.NodeProperties(
             hasEcho: options.testEcho, descriptors: descriptors, gossip: datagrams.address, log: log)
-        clients = ClientSide(loop, settings, gate: Self.gate(options), node)
+        clients = ClientSide(loop, settings, gate: Self.gate(options), ClientAccounts(self), node)
         var urls: [String] = []
         for place in options.http {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()

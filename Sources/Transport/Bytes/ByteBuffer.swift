@@ -17,7 +17,7 @@ struct ByteBuffer: ~Copyable {
 
     var count: Int { end - start }
     var isEmpty: Bool { end == start }
-    /// The allocated capacity, exposed for tests.
+    /// The allocated capacity.
     var reserved: Int { capacity }
 
     /// The buffered bytes. The pointer is valid until the next mutation.
@@ -27,13 +27,16 @@ struct ByteBuffer: ~Copyable {
 
     @inline(__always) mutating func reserve(_ extra: Int) { if capacity &- end < extra { grow(by: extra) } }
 
-    private mutating func grow(by extra: Int) {
+    /// Like `reserve`, for a buffer that is not expected to grow any further.
+    mutating func reserve(exactly extra: Int) { if capacity - end < extra { grow(by: extra, isFinal: true) } }
+
+    private mutating func grow(by extra: Int, isFinal: Bool = false) {
         if start > 0, capacity - count >= extra, start >= count {
             memmove(base!, base! + start, count)
         } else {
             // Allocate the exact size at first, because most buffers are filled only once. Add 50 % when a buffer grows
             // again.
-            let wanted = max(256, count + extra + (capacity == 0 ? 0 : (count + extra) / 2))
+            let wanted = max(256, count + extra + (capacity == 0 || isFinal ? 0 : (count + extra) / 2))
             guard let fresh = malloc(wanted) else { fatalError("out of memory: \(wanted) bytes for a buffer") }
             if let base { memcpy(fresh, base + start, count) }
             free(base)

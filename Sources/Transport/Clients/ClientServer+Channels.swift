@@ -6,6 +6,7 @@ extension ClientServer {
     /// Sends one message to a WebSocket or an event stream. An event stream ignores `kind` and empty messages. Does
     /// nothing if the connection is closing or closed, or was cut off for reading too slowly.
     package func send(_ id: ConnectionID, _ kind: WebSocketMessage = .text, _ bytes: RawSpan) {
+        limitOutput()
         guard let connection = connection(id), connection.isOpen, !connection.hasOverrun, !connection.isCutOff else {
             return
         }
@@ -38,11 +39,13 @@ extension ClientServer {
     package func close(_ id: ConnectionID, code: UInt16, reason: String, abruptly: Bool = false) {
         guard let connection = connection(id), connection.isOpen else { return }
         setChannel(id, nil)
+        guard connection.isOpen else { return }
         if connection.phase == .webSocket, !abruptly { return sendClose(connection, code, reason) }
         if connection.framing == .chunks, !abruptly { connection.output.append("0\r\n\r\n") }
         if connection.isLineProtocol { connection.output.append(Array(reason.utf8).span.bytes) }
         connection.closeCode = code
-        connection.input.clear()
+        // The handler may still be reading the input.
+        if !connection.isProcessing { connection.input.clear() }
         finish(connection)
     }
 
@@ -60,8 +63,11 @@ extension ClientServer {
     /// Handles a slow subscriber: drops its unsent broadcasts and queues a call of `ClientHandler.overran`.
     private func overrun(_ connection: ClientConnection) {
         count { $0.slowSubscribers += 1 }
+        // Each subscriber would get its own copy of a partly sent frame.
+        guard !hasTooMuchOutput else { return evict(connection) }
         let mark = connection.fanout?.mark(connection.member, behind: connection.joinedAt)
         leaveChannel(connection)
+        chargeOutput(connection)
         connection.isCutOff = true
         notices.append(.overran(connection.id, mark: mark))
     }
@@ -74,7 +80,7 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Stops reading from a line-protocol (NATS) connection, as backpressure. The caller must call `release` soon.
+    /// Stops reading a streamed body or a line-protocol connection, as backpressure, until `release`.
     package func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
 
     /// Resumes reading from a connection after `hold`.
@@ -105,6 +111,7 @@ extension ClientServer {
     /// Returns a line-protocol connection if it can take more output. If it has too much pending, reports it as a slow
     /// subscriber and returns nil.
     private func lineConnection(_ id: ConnectionID) -> ClientConnection? {
+        limitOutput()
         guard let connection = connection(id), connection.phase == .lines, !connection.hasOverrun else { return nil }
         guard connection.output.count > settings.subscriberBytes else { return connection }
         connection.hasOverrun = true
@@ -142,11 +149,12 @@ extension ClientServer {
     /// nil. Pending messages of the old channel are delivered first. A channel must not mix WebSockets and event
     /// streams.
     package func setChannel(_ id: ConnectionID, _ channel: BroadcastChannel?) {
+        limitOutput()
         guard let connection = connection(id), connection.isOpen, !connection.isCutOff, let framing = connection.framing
         else { return }
         let wanted = channel.map { Int32($0.rawValue) } ?? -1
         if connection.channel == wanted { return }
-        if let old = connection.fanout, old.hasPendingFrames(connection.member) {
+        if let old = connection.fanout, old.pendingBytes(connection.member) > 0 {
             old.takeRest(connection.member, into: &connection.output)
             markDirty(connection)
         }
@@ -187,6 +195,7 @@ extension ClientServer {
         connection.fanout = nil
         connection.channel = -1
         connection.member = -1
+        if channel.count == 0 { shrink(channel) }
     }
 
     /// Sends one message to every member of a channel. It is written at the end of the loop iteration, or earlier if
@@ -195,6 +204,7 @@ extension ClientServer {
     /// - Parameter mark: An opaque tag for the message, such as its log position. If a member is dropped for being
     ///   slow, `ClientHandler.overran` reports the mark of the last message that it receives.
     package func broadcast(_ channel: BroadcastChannel, _ bytes: RawSpan, mark: UInt64 = 0) {
+        limitOutput()
         guard let fanout = channels[channel.rawValue] else { return }
         broadcast(fanout, bytes, mark)
         if let bare = fanout.bare { broadcast(bare, bytes, mark) }
@@ -202,7 +212,8 @@ extension ClientServer {
 
     private func broadcast(_ fanout: Fanout, _ bytes: RawSpan, _ mark: UInt64) {
         guard fanout.count > 0, bytes.byteCount > 0 || !fanout.ring.framing.isStream else { return }
-        if !fanout.hasCapacity(forMessage: bytes.byteCount) {
+        let isFull = !fanout.hasCapacity(forMessage: bytes.byteCount)
+        if isFull, fanout.ring.held + bytes.byteCount > Fanout.batchBytes || fanout.ring.capacity >= Fanout.batchBytes {
             // The channel's ring buffer is full, so try to free space by writing to the sockets. Flush all output and
             // not only the broadcasts: a subscriber is sent no broadcasts while other output is queued for it.
             flushAll()
@@ -211,8 +222,10 @@ extension ClientServer {
                 handleFlushReport()
                 fanout.release()
             }
+            guard fanout.count > 0 else { return }
         }
         fanout.append(bytes, mark: mark)
+        if isFull { chargeOutput(fanout) }
         if !fanout.isDirty {
             fanout.isDirty = true
             dirtyChannels.append(fanout)

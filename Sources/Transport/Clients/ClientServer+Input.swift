@@ -8,7 +8,8 @@ extension ClientServer {
     private static let maximumWaiting = 256
 
     func read(_ connection: ClientConnection) {
-        switch Socket.receive(connection.descriptor, into: readBuffer) {
+        let size = connection.isVerified || connection.phase == .lingering ? readBuffer.count : Self.unverifiedBytes
+        switch Socket.receive(connection.descriptor, into: .init(start: readBuffer.baseAddress, count: size)) {
         case .nothing: return
         case .failed: markDead(connection)
         case .end:
@@ -39,10 +40,9 @@ extension ClientServer {
 
     /// Reserves memory for the whole body at once, so that the buffer does not grow with each read.
     private func reserveBody(_ connection: ClientConnection) {
-        if connection.phase == .http, let expected = connection.parser.expectedBytes, expected > connection.input.count
-        {
-            connection.input.reserve(expected - connection.input.count)
-        }
+        guard connection.parser.isAdmitted, connection.phase == .http, let expected = connection.parser.expectedBytes
+        else { return }
+        connection.input.reserve(exactly: expected - connection.input.count)
     }
 
     private func processInput(_ connection: ClientConnection) {
@@ -91,13 +91,14 @@ extension ClientServer {
         }
     }
 
-    /// Discards input that will never be processed, and updates the socket's epoll interest.
+    /// Discards input that will never be processed, charges the rest, and updates the socket's epoll interest.
     private func settle(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         switch connection.phase {
-        case .finishing, .lingering, .eventStream: connection.input.clear()
+        case .finishing, .lingering, .eventStream: connection.discardInput()
         case .http, .webSocket, .lines, .closing: break
         }
+        chargeInput(connection)
         updateInterest(connection)
     }
 
@@ -105,10 +106,11 @@ extension ClientServer {
     private func ended(_ connection: ClientConnection) {
         guard !connection.isYielding else { return }
         switch connection.phase {
+        case .http where connection.upload != nil: if !connection.isHeld { markDead(connection) }
         case .http:
             if connection.isWaiting, !connection.isResuming { handler.closing(connection.id) }
             if connection.isWaiting || connection.isResuming { return }
-            if !connection.input.isEmpty, connection.output.count > settings.unsentBytes { return }
+            if !connection.input.isEmpty, connection.output.count > connection.unsentLimit { return }
             if connection.output.isEmpty { markDead(connection) } else { finish(connection) }
         case .finishing: markDirty(connection)
         case .webSocket, .lines, .eventStream, .closing, .lingering: markDead(connection)
@@ -152,7 +154,11 @@ extension ClientServer {
     ) -> Range<Int> {
         let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
-            if connection.output.count > settings.unsentBytes { break }
+            if connection.upload != nil {
+                used += continueUpload(connection, UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes)
+                if connection.upload == nil { continue } else { break }
+            }
+            if connection.output.count > connection.unsentLimit || connection.isHeld { break }
             // Defer the connection if this loop iteration has run too long. A request that is pipelined after an
             // unanswered one is exempt: the handler only queues it, which is cheap.
             if !connection.isWaiting, mustYield(connection) { break }
@@ -174,16 +180,14 @@ extension ClientServer {
                 if let remote = SocketAddress.remote(of: connection.descriptor) { handler.receivedPeerFrame(remote) }
                 refuse(connection, .badMethod)
                 used = bytes.count
+            case .needMore where needsPlan(connection), .refused(.bodyTooLong) where needsPlan(connection):
+                used += planBody(connection, rest)
             case .needMore(let drop):
                 if connection.requestStart == 0 {
                     connection.requestStart = max(1, seconds)
                     connection.creditedBytes = 0
                 }
-                if connection.parser.awaitsContinue {
-                    connection.parser.sentContinue()
-                    connection.output.append("HTTP/1.1 100 Continue\r\n\r\n")
-                    markDirty(connection)
-                }
+                sendContinue(connection)
                 return drop.isEmpty ? used..<used : used + drop.lowerBound..<used + drop.upperBound
             case .request where connection.isWaiting && !heads.contains(connection.parser.head.serial):
                 // Pipelining was allowed for a cached request head, but that head was evicted from the cache while the
@@ -193,16 +197,8 @@ extension ClientServer {
                 break reading
             case .request(let size):
                 connection.requestStart = 0
-                count { $0.requests += 1 }
-                connection.waiting += 1
-                connection.route = 0
-                // The handler must call `allowPipelining` again for each request.
-                connection.orderedHead = 0
-                connection.requestedAt = loop.now
-                connection.isHead = connection.parser.head.method == .head
-                connection.closesAfterResponse = !connection.parser.head.keepsAlive || isDraining || connection.isSpare
-                connection.isHTTP10 = connection.parser.head.flags.contains(.http10)
                 let head = connection.parser.head
+                begin(connection, head)
                 if known == nil { heads.note(head, rest) }
                 if connection.parser.isChunked {
                     let body = connection.parser.decoded
@@ -225,6 +221,19 @@ extension ClientServer {
             }
         }
         return used..<used
+    }
+
+    /// Records that the handler owes a response to this request.
+    @inline(__always) func begin(_ connection: ClientConnection, _ head: HTTPRequestHead) {
+        count { $0.requests += 1 }
+        connection.waiting += 1
+        connection.route = 0
+        // The handler must call `allowPipelining` again for each request.
+        connection.orderedHead = 0
+        connection.requestedAt = loop.now
+        connection.isHead = head.method == .head
+        connection.closesAfterResponse = !head.keepsAlive || isDraining || connection.isSpare
+        connection.isHTTP10 = head.flags.contains(.http10)
     }
 
     private func processFrames(
@@ -250,7 +259,7 @@ extension ClientServer {
             case .ping(let range):
                 guard connection.phase == .webSocket else { continue }
                 // Skip the pong if the client is not reading, so that a flood of pings cannot exhaust memory.
-                if connection.output.count > settings.unsentBytes { continue }
+                if connection.output.count > connection.unsentLimit { continue }
                 appendFrame(connection, .pong, UnsafeRawBufferPointer(rebasing: bytes[range]).bytes)
             case .pong: continue
             case .close(let code, _):

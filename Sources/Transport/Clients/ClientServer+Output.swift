@@ -16,6 +16,7 @@ extension ClientServer {
         _ id: ConnectionID, status: UInt16, contentType: StaticString? = "application/json",
         header: StaticString = "", value: RawSpan = RawSpan(), headers: RawSpan = RawSpan(), body: RawSpan
     ) {
+        limitOutput()
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
         countResponse(connection, status: status)
@@ -33,12 +34,12 @@ extension ClientServer {
     }
 
     /// Returns whether the connection stays open after the next response.
-    private func persistence(_ connection: ClientConnection) -> ResponseHeadWriter.Persistence {
+    func persistence(_ connection: ClientConnection) -> ResponseHeadWriter.Persistence {
         connection.closesAfterResponse && !connection.isWaiting ? .close : connection.isHTTP10 ? .keepHTTP10 : .keep
     }
 
     /// Closes the connection or resumes its input after a complete response has been queued.
-    private func didRespond(_ connection: ClientConnection) {
+    func didRespond(_ connection: ClientConnection) {
         if connection.closesAfterResponse, !connection.isWaiting {
             finish(connection)
         } else {
@@ -56,16 +57,21 @@ extension ClientServer {
     /// Responds to a malformed request with an error, and closes the connection.
     func refuse(_ connection: ClientConnection, _ failure: HTTPRequestError) {
         count { $0.badRequests += 1 }
+        beginRefusal(connection)
+        refuse(connection, failure.status, failure.message)
+    }
+
+    /// Prepares the last response of a connection, for a request that has not arrived in full.
+    func beginRefusal(_ connection: ClientConnection) {
         connection.waiting += 1
         connection.route = 0
         connection.requestedAt = loop.now
         connection.isHead = false
         connection.closesAfterResponse = true
-        refuse(connection, failure.status, failure.message)
     }
 
     /// Responds with an error in the API's format, a JSON object with `code` and `message`. Always returns false.
-    @discardableResult private func refuse(
+    @discardableResult func refuse(
         _ connection: ClientConnection, _ status: UInt16, _ message: StaticString, _ headers: StaticString = ""
     ) -> Bool {
         var text = "{\"code\":\"\(Self.errorCodes[status] ?? "invalid_request")\",\"message\":\"\(message)\"}"
@@ -160,6 +166,10 @@ extension ClientServer {
     // MARK: Sending
 
     func markDirty(_ connection: ClientConnection) {
+        // Most output leaves in the same loop iteration, so a small buffer is charged only if the socket is full.
+        if connection.output.reserved > connection.chargedOutput &+ (connection.isFull ? 0 : 16 << 10) {
+            chargeOutput(connection)
+        }
         guard !connection.isDirty else { return }
         connection.isDirty = true
         dirty.append(Int32(connection.id.slot))
@@ -205,6 +215,7 @@ extension ClientServer {
                 }
             }
             if !connection.output.isEmpty { return becomeFull(connection) }
+            if connection.chargedOutput > 0 { chargeOutput(connection) }
         }
         if let channel = connection.fanout {
             var bytes = 0
@@ -218,6 +229,7 @@ extension ClientServer {
             channel.setHeld(connection.member, !isDone)
             if !isDone { return becomeFull(connection) }
         }
+        if connection.isFull, connection.unwrittenBytes > 0 { notices.append(.writable(connection.id)) }
         connection.isFull = false
         if connection.wantsNotice {
             connection.wantsNotice = false
@@ -236,12 +248,13 @@ extension ClientServer {
         updateInterest(connection)
     }
 
-    private func becomeFull(_ connection: ClientConnection) {
+    func becomeFull(_ connection: ClientConnection) {
         connection.isFull = true
+        chargeOutput(connection)
         updateInterest(connection)
     }
 
-    private func sendFailed(_ connection: ClientConnection) {
+    func sendFailed(_ connection: ClientConnection) {
         count { $0.sendErrors += 1 }
         markDead(connection)
     }
@@ -252,8 +265,9 @@ extension ClientServer {
         var wanted: Readiness = []
         let isPaused =
             connection.hasEnded || connection.isHeld || connection.isYielding
-            || connection.output.count > settings.unsentBytes
-            || (connection.isWaiting && connection.input.count > Self.waitingBytes)
+            || connection.output.count > connection.unsentLimit
+            || (connection.isWaiting
+                && connection.input.count > (connection.isVerified ? Self.waitingBytes : Self.unverifiedBytes))
         if !isPaused { wanted.insert(.read) }
         if connection.isFull { wanted.insert(.write) }
         if wanted != connection.watched {

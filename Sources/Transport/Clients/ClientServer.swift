@@ -31,6 +31,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     enum Notice {
         case overran(ConnectionID, mark: UInt64?)
         case emptied(ConnectionID)
+        case writable(ConnectionID)
     }
     var notices: [Notice] = []
     var resuming: [Int32] = []
@@ -44,6 +45,9 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// one request even if the loop iteration has used up its time, so that the queue always advances.
     var continuing: (id: ConnectionID, isFirst: Bool)?
     private var counts = TransportCounters()
+    let ledger = ClientLedger()
+    /// Set when the output has exceeded its total limit, until `limitOutput` has run.
+    var hasTooMuchOutput = false
 
     /// A metrics callback for a batch of `count` responses with the same route label (see `setMetricsLabel`; 0 for
     /// none) and status. `since` is the start of the loop iteration in which their requests arrived. It must not call
@@ -67,6 +71,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     package var counters: TransportCounters {
         var now = counts
         now.refusedConnections += listeners.reduce(0) { $0 + $1.socket.errors }
+        (now.inputBytes, now.outputBytes) = (ledger.total[.input], ledger.total[.output])
         return now
     }
 
@@ -94,11 +99,12 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Allows further requests with the same request line and headers to reach the handler before this one has its
     /// response. The handler must then respond to them in order. Also sets the metrics label.
     ///
-    /// Returns false and does nothing if the connection uses TLS, was accepted beyond the connection limit, or differs
+    /// Returns false and does nothing if the connection uses TLS, has no account, is beyond the limit, or differs
     /// from `isLocal` in whether it comes from loopback. Handling such a request depends on the connection and not only
     /// on the headers.
     package func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
-        guard let connection = connection(id), !connection.isSpare, !connection.isSecured, connection.isLocal == isLocal
+        guard let connection = connection(id), connection.isVerified, !connection.isSpare, !connection.isSecured,
+            connection.isLocal == isLocal
         else { return false }
         // Do not pipeline chunked requests, because an error in their body is detected too late.
         connection.orderedHead = head.flags.contains(.chunked) ? 0 : head.serial
@@ -149,11 +155,17 @@ package final class ClientServer: EventHandler, LoopObserver {
             return
         }
         func makeProxy(isLineProtocol: Bool) -> TLSProxy {
-            TLSProxy(loop, identity) { [unowned self] descriptor, remote, peer in
-                let id = adopt(descriptor, from: remote, isLineProtocol: isLineProtocol)
-                if let id, let connection = connection(id) { (connection.isSecured, connection.peer) = (true, peer) }
-                return id != nil
+            let proxy = TLSProxy(loop, identity, ledger) { [unowned self] descriptor, remote, peer in
+                guard let id = adopt(descriptor, from: remote, isLineProtocol: isLineProtocol),
+                    let connection = connection(id)
+                else { return nil }
+                (connection.isSecured, connection.peer) = (true, peer)
+                return connection.holding
             }
+            proxy.onFull = { [unowned self] in
+                counts.evictions += TLSProxy.shed([self.proxy, lineProxy].compactMap(\.self), ledger)
+            }
+            return proxy
         }
         (proxy, lineProxy) = (makeProxy(isLineProtocol: false), makeProxy(isLineProtocol: true))
     }
@@ -169,9 +181,8 @@ package final class ClientServer: EventHandler, LoopObserver {
             adopt(descriptor, from: remote, isLineProtocol: isLineProtocol)
             return
         }
-        // A TLS connection needs three descriptors. It may not use `spareConnections`, which are for local health
-        // checks.
-        guard taken + 3 <= settings.connections else {
+        // A TLS connection needs three descriptors.
+        guard makeRoom(for: 3) else {
             counts.refusedConnections += 1
             return handler.connectionLimitReached()
         }
@@ -191,11 +202,8 @@ package final class ClientServer: EventHandler, LoopObserver {
         _ descriptor: consuming FileDescriptor, from remote: SocketAddress? = nil, isLineProtocol: Bool = false
     ) -> ConnectionID? {
         let isSpare = taken >= settings.connections
-        if isSpare, !isDraining {
-            handler.connectionLimitReached()
-            evictIdleSpare()
-        }
-        guard taken < settings.connections + settings.spareConnections, !isDraining else {
+        if isSpare, !isDraining { handler.connectionLimitReached() }
+        guard !isDraining, makeRoom(for: 1) else {
             counts.refusedConnections += 1
             return nil
         }
@@ -224,6 +232,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         }
         if isSpare { spares.append(id) }
         connections[slot] = connection
+        ledger.set(.connections, of: connection.holding, to: 1)
         counts.accepted += 1
         counts.open += 1
         if nextSweep == .max { nextSweep = loop.now + 1_000_000 }
@@ -258,16 +267,22 @@ package final class ClientServer: EventHandler, LoopObserver {
         connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.isLoopback ?? false
     }
 
-    /// Makes space for one more connection beyond the connection limit. If all `spareConnections` are in use, closes
-    /// the oldest of them that has not sent a request. They are meant for health checks, which send their request
-    /// immediately and so are unlikely to be closed.
-    private func evictIdleSpare() {
-        spares.removeAll { connection($0) == nil }
-        guard spares.count >= settings.spareConnections else { return }
-        let silent = spares.lazy.compactMap { self.connection($0) }.first {
-            !$0.isWaiting && $0.requestStart == 0 && $0.output.isEmpty
+    /// Frees descriptors for a new connection if all `spareConnections` are in use, and returns whether it fits.
+    ///
+    /// It closes the oldest spare connections that await no response, and then TLS handshakes. A client that sends its
+    /// request immediately is therefore unlikely to be closed.
+    private func makeRoom(for descriptors: Int) -> Bool {
+        spares.removeAll { connection($0)?.isSpare != true }
+        while taken + descriptors > settings.connections + settings.spareConnections {
+            let open = spares.compactMap(connection)
+            if let spare = open.first(where: { $0.isFull || !$0.isWaiting && $0.output.isEmpty }) {
+                destroy(spare)
+                if spare.isSecured { (spare.isLineProtocol ? lineProxy : proxy)?.close(spare.holding) }
+            } else if proxy?.evictUnserved() != true, lineProxy?.evictUnserved() != true {
+                return false
+            }
         }
-        if let silent { destroy(silent) }
+        return true
     }
 
     /// Adds headers to the next response that keep pages of other origins from embedding it or detecting it (Fetch
@@ -327,6 +342,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         // schedules immediately.
         for _ in 0..<8 {
             flushAll()
+            limitOutput()
             resumeAll()
             deliverNotices()
             if !dead.isEmpty {
@@ -367,6 +383,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             switch notice {
             case .overran(let id, let mark): if isOpen(id) { handler.overran(id, mark: mark) }
             case .emptied(let id): if isOpen(id) { handler.emptied(id) }
+            case .writable(let id): if connection(id)?.unwrittenBytes ?? 0 > 0 { handler.writable(id) }
             }
         }
     }
@@ -385,12 +402,13 @@ package final class ClientServer: EventHandler, LoopObserver {
     func destroy(_ connection: ClientConnection) {
         let slot = connection.id.slot
         guard connections[slot] === connection else { return }
+        connection.isDead = true
         leaveChannel(connection)
+        releaseCharges(of: connection)
         loop.deregister(connection.descriptor)
         connections[slot] = nil
         freeSlots.append(Int32(slot))
         counts.open -= 1
-        connection.isDead = true
         if let framing = connection.framing {
             if connection.isLineProtocol {
                 counts.lineClients -= 1
@@ -453,12 +471,18 @@ package final class ClientServer: EventHandler, LoopObserver {
             let silence = now &- connection.lastActivity
             switch connection.phase {
             case .http:
-                if connection.requestStart != 0, !connection.isWaiting {
+                if connection.requestStart != 0, !connection.isWaiting || connection.upload != nil {
+                    // The time for which the handler pauses an upload does not count against the client.
+                    if connection.isHeld, connection.upload != nil { connection.requestStart = max(1, now) }
                     if let failure = timeoutError(of: connection) {
                         counts.timeouts += 1
-                        refuse(connection, failure)
+                        if connection.upload == nil {
+                            refuse(connection, failure)
+                        } else {
+                            failUpload(connection, failure)
+                        }
                     }
-                } else if !connection.isWaiting || !connection.output.isEmpty,
+                } else if !connection.isWaiting || connection.isFull,
                     silence >= (connection.isSpare ? settings.closeSeconds : settings.idleSeconds)
                 {
                     counts.timeouts += 1
@@ -490,10 +514,7 @@ package final class ClientServer: EventHandler, LoopObserver {
                 }
             }
         }
-        for channel in channels.values {
-            channel.releaseUnused()
-            channel.bare?.releaseUnused()
-        }
+        shrinkChannels()
         flushAll()
     }
 
@@ -507,7 +528,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         guard connection.parser.hasHead else {
             return seconds &- connection.requestStart >= settings.headSeconds ? .slowHead : nil
         }
-        let received = connection.input.count + connection.parser.decoded.count
+        let received = connection.upload?.received ?? connection.input.count + connection.parser.decoded.count
         let earned = max(0, received - connection.creditedBytes) / settings.bodyBytesPerSecond
         connection.creditedBytes += earned * settings.bodyBytesPerSecond
         connection.requestStart += min(UInt32(clamping: earned), seconds &- connection.requestStart)

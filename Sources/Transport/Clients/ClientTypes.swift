@@ -22,6 +22,17 @@ package struct BroadcastChannel: Hashable, Sendable {
 /// The application side of a `ClientServer`. Methods are called on the event loop's thread and, except where noted,
 /// never from within a call to the server.
 package protocol ClientHandler: AnyObject {
+    /// The head of a request has arrived without all of its body, which is chunked, longer than 4 KiB, or waits for
+    /// `100 Continue`. Check the credential here, and `assign` the connection. Other requests go directly to `request`.
+    ///
+    /// Return nil to `decide` later. Nothing is read from the connection until then.
+    func admit(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> BodyPlan?
+    /// The next piece of a body with `BodyPlan.stream`, valid only during this call. Use `hold` and `release` for
+    /// backpressure. A response before the last piece closes the connection. If the body is cut off, malformed, too
+    /// long or too slow, `abandoned` is called instead of the last piece.
+    func body(_ connection: ConnectionID, _ piece: RawSpan, isLast: Bool)
+    /// The socket accepts more of the body that `ClientServer.write` is sending.
+    func writable(_ connection: ConnectionID)
     /// A complete request has arrived. Complete it with `respond` or `stream`, now or later, or with `upgrade` during
     /// this call.
     ///
@@ -65,6 +76,8 @@ package protocol ClientHandler: AnyObject {
 }
 
 extension ClientHandler {
+    package func body(_ connection: ConnectionID, _ piece: RawSpan, isLast: Bool) {}
+    package func writable(_ connection: ConnectionID) {}
     package func closing(_ connection: ConnectionID) {}
     package func passedWaitingRequests() {}
     package func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
@@ -97,10 +110,14 @@ package struct ClientSettings: Sendable {
     package var unsentBytes = 1 << 20
     /// How far a subscriber may lag behind its channel. The same limit applies to its pending direct messages.
     package var subscriberBytes = 8 << 20
+    /// The memory for the unfinished requests and messages of all connections.
+    package var totalInputBytes = 128 << 20
+    /// The memory for the unsent responses, messages and broadcasts of all connections.
+    package var totalOutputBytes = 128 << 20
     /// The maximum number of open connections.
     package var connections = 100_000
     /// The extra connections accepted beyond `connections`, for one request each, so that a full server still responds
-    /// to health checks. When these run out, the oldest one that has not sent a request is closed.
+    /// to health checks. When these run out, the oldest one is closed. See also `ClientServer.assign`.
     package var spareConnections = 16
     /// Header lines added to every response, each ending with CR LF.
     package var standardHeaders = "X-Content-Type-Options: nosniff\r\n"
@@ -139,6 +156,11 @@ package struct TransportCounters: Equatable, Sendable {
     package var sendErrors = 0
     /// Connections closed for being idle or too slow.
     package var timeouts = 0
+    /// Connections of the largest user that were closed at a shared limit.
+    package var evictions = 0
+    /// The memory that currently counts against `ClientSettings.totalInputBytes` and `totalOutputBytes`.
+    package var inputBytes = 0
+    package var outputBytes = 0
 
     package init() {}
 }
@@ -170,6 +192,20 @@ final class ClientConnection {
     var output = ByteBuffer()
     var parser = HTTPParser()
     var receiver: WebSocketReceiver?
+    let holding = ClientLedger.Holding()
+    /// Whether the connection has an account other than `ClientAccount.unverified`.
+    var isVerified = false
+    /// Reading pauses while the pending output exceeds this.
+    var unsentLimit = ClientServer.unverifiedBytes
+    /// The size of `output` when it was last charged.
+    var chargedOutput = 0
+    /// The input that the handler holds (`ClientServer.retainInput`).
+    var retainedBytes = 0
+    /// The result of `ClientServer.decide`, until the request is processed again.
+    var plan: BodyPlan?
+    var upload: Upload?
+    /// The bytes of a streamed response that the handler has yet to write.
+    var unwrittenBytes = 0
     /// The events currently registered with epoll.
     var watched: Readiness = .read
     /// The number of requests that await a response from the handler. This exceeds 1 only after `allowPipelining`.
@@ -255,6 +291,17 @@ final class ClientConnection {
         self.id = id
         self.descriptor = descriptor
         lastActivity = now
+    }
+
+    /// The memory that the connection's input takes.
+    var inputBytes: Int {
+        input.reserved + parser.decoded.capacity + (receiver?.assembly.capacity ?? 0) + retainedBytes
+    }
+
+    func discardInput() {
+        input.clear()
+        parser.reset()
+        (receiver, upload, isHeld) = (nil, nil, false)
     }
 
     /// Shifts all timers by the seconds for which the process was not running.

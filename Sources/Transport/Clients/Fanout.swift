@@ -28,6 +28,10 @@ final class Fanout {
         var isEmpty: Bool { full.isEmpty && failed.isEmpty && slow.isEmpty }
     }
 
+    /// A ring grows to this size before it is flushed in the middle of a loop iteration.
+    static var batchBytes: Int { 64 << 10 }
+
+    let holding = ClientLedger.Holding()
     private(set) var ring: FrameRing
     private(set) var count = 0
     private var members: UnsafeMutablePointer<Member>
@@ -42,7 +46,7 @@ final class Fanout {
 
     init(_ framing: Framing, budget: Int) {
         self.budget = budget
-        ring = FrameRing(framing)
+        ring = FrameRing(framing, smallest: 1 << 10)
         members = .allocate(capacity: capacity)
     }
 
@@ -82,7 +86,12 @@ final class Fanout {
 
     func slot(_ index: Int) -> Int32 { members[checked(Int32(index))].slot }
     func setHeld(_ index: Int32, _ isHeld: Bool) { members[checked(index)].isHeld = isHeld }
-    func hasPendingFrames(_ index: Int32) -> Bool { members[checked(index)].reader.position < ring.head }
+    func pendingBytes(_ index: Int32) -> Int { Int(ring.head - members[checked(index)].reader.position) }
+
+    /// The connection slot of the member that is furthest behind.
+    var slowest: Int32? {
+        UnsafeBufferPointer(start: members, count: count).min { $0.reader.position < $1.reader.position }?.slot
+    }
 
     /// Moves the rest of a partly sent broadcast frame to the subscriber's own output `buffer`, so that anything
     /// appended to that buffer does not land in the middle of the frame.

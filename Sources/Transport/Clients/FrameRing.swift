@@ -98,10 +98,15 @@ struct FrameRing: ~Copyable {
         ends.release(upTo: position)
     }
 
-    /// Returns to the initial capacity if the ring is empty.
+    /// The bytes allocated beyond the initial capacity.
+    var growth: Int { capacity - smallest }
+
+    /// Returns to the smallest capacity that holds the remaining frames.
     mutating func shrink() {
-        guard tail == head, capacity > smallest else { return }
-        resize(to: smallest)
+        var size = smallest
+        while size < held { size *= 2 }
+        guard size < capacity else { return }
+        resize(to: size)
         ends.shrink()
     }
 

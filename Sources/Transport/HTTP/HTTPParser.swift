@@ -49,6 +49,8 @@ public struct HTTPParser: Sendable {
     public private(set) var hasHead = false
     /// The body decoded so far, if ``isChunked`` is true.
     public private(set) var decoded: [UInt8] = []
+    /// Set by a server that has agreed to buffer the body of the current request.
+    var isAdmitted = false
     private var chunks = ChunkReader()
     /// The offset up to which line ends have been searched, so that no byte is scanned twice.
     private var scanned = 0
@@ -84,6 +86,7 @@ public struct HTTPParser: Sendable {
     /// Prepares for the next request on the same connection.
     public mutating func reset() {
         hasHead = false
+        isAdmitted = false
         scanned = 0
         lineStart = 0
         if isChunked {

@@ -15,12 +15,17 @@ public enum MonotonicClock {
     }
 }
 
-/// The CPU time used by all threads of this process.
+/// The CPU time used so far, in microseconds.
 package enum ProcessorClock {
-    /// Returns the CPU time in microseconds.
-    package static func now() -> UInt64 {
+    /// Returns the time of all threads of this process.
+    package static func now() -> UInt64 { read(CLOCK_PROCESS_CPUTIME_ID) }
+
+    /// Returns the time of the calling thread.
+    package static func thread() -> UInt64 { read(CLOCK_THREAD_CPUTIME_ID) }
+
+    private static func read(_ clock: clockid_t) -> UInt64 {
         var time = timespec()
-        clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &time)
+        clock_gettime(clock, &time)
         return UInt64(time.tv_sec) * 1_000_000 + UInt64(time.tv_nsec) / 1_000
     }
 }

@@ -11,6 +11,8 @@ final class TLSProxy: EventHandler, LoopObserver {
     private static let lingerMicroseconds: UInt64 = 2_000_000
     /// How long a client may go without reading after the server has closed its end.
     private static let silenceMicroseconds: UInt64 = 30_000_000
+    /// The limit on the buffers of all clients. Each has up to about 150 KiB, and only while one side is not reading.
+    private static let maximumBytes = 64 << 20
 
     private final class Client {
         let slot: Int
@@ -21,6 +23,8 @@ final class TLSProxy: EventHandler, LoopObserver {
         var authorities: [String] = []
         /// The proxy's end of the socket pair, or -1 until the handshake is complete.
         var inner: Int32 = -1
+        /// Shared with the server's connection once the handshake is complete.
+        var holding: ClientLedger.Holding?
         var toServer = ByteBuffer()
         var toClient = ByteBuffer()
         var watched: (outer: Readiness, inner: Readiness) = (.read, [])
@@ -46,8 +50,11 @@ final class TLSProxy: EventHandler, LoopObserver {
 
     /// The certificate presented to new clients.
     var identity: TLSIdentity
+    /// Called when the buffers exceed their limit. It must call `shed` with all proxies that share the ledger.
+    var onFull: () -> Void = {}
+    private let ledger: ClientLedger
     private let loop: EventLoop
-    private let adopt: (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> Bool
+    private let adopt: (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> ClientLedger.Holding?
     private var clients: [Client?] = []
     private var freeSlots: [Int] = []
     /// The indices in `clients` of those with a handshake in progress, oldest first.
@@ -55,12 +62,12 @@ final class TLSProxy: EventHandler, LoopObserver {
     private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private let plain = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
 
-    /// `adopt` hands the server its end of a new socket pair, and returns false if the server rejects it.
+    /// `adopt` hands the server its end of a new socket pair, and returns nil if the server rejects it.
     init(
-        _ loop: EventLoop, _ identity: TLSIdentity,
-        adopt: @escaping (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> Bool
+        _ loop: EventLoop, _ identity: TLSIdentity, _ ledger: ClientLedger,
+        adopt: @escaping (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> ClientLedger.Holding?
     ) {
-        (self.loop, self.identity, self.adopt) = (loop, identity, adopt)
+        (self.loop, self.identity, self.ledger, self.adopt) = (loop, identity, ledger, adopt)
         loop.add(self)
     }
 
@@ -77,6 +84,37 @@ final class TLSProxy: EventHandler, LoopObserver {
         let waiting = handshakes.compactMap { clients[$0] }
         let hosts = Dictionary(grouping: waiting, by: \.host)
         if let oldest = hosts.values.max(by: { $0.count < $1.count })?.first { destroy(oldest) }
+    }
+
+    /// Closes one client that the server has finished with, or else one in its handshake. Returns false if there is none.
+    func evictUnserved() -> Bool {
+        if let client = clients.lazy.compactMap(\.self).first(where: \.serverIsGone) {
+            destroy(client)
+            return true
+        }
+        defer { evictHandshake() }
+        return !handshakes.isEmpty
+    }
+
+    /// Closes the client that shares this holding with a connection of the server.
+    func close(_ holding: ClientLedger.Holding) {
+        for case let client? in clients where client.holding === holding { destroy(client) }
+    }
+
+    /// Closes clients of the largest users until the buffers are within their limit, and returns their number.
+    static func shed(_ proxies: [TLSProxy], _ ledger: ClientLedger) -> Int {
+        var (holders, count) = ([(proxy: TLSProxy, client: Client, account: ClientAccount)](), 0)
+        for proxy in proxies {
+            for case let client? in proxy.clients {
+                guard let holding = client.holding, holding.amounts[.proxied] > 0 else { continue }
+                holders.append((proxy, client, holding.account))
+            }
+        }
+        ledger.shed(.proxied, limit: maximumBytes, among: holders, account: \.account) {
+            $0.proxy.destroy($0.client)
+            count += 1
+        }
+        return count
     }
 
     /// Starts the handshake with a newly accepted client.
@@ -109,6 +147,7 @@ final class TLSProxy: EventHandler, LoopObserver {
         loop.deregister(client.outer)
         if client.inner >= 0, !client.serverIsGone { loop.deregister(client.inner) }
         handshakes.removeAll { $0 == client.slot }
+        if let holding = client.holding { ledger.set(.proxied, of: holding, to: 0) }
         clients[client.slot] = nil
         freeSlots.append(client.slot)
     }
@@ -179,12 +218,12 @@ final class TLSProxy: EventHandler, LoopObserver {
         client.inner = pair.0
         handshakes.removeAll { $0 == client.slot }
         client.deadline = .max
-        let isTaken = adopt(
+        client.holding = adopt(
             FileDescriptor(adopting: pair.1), client.remote, client.tls.peer(trusting: client.authorities))
         let isWatched =
             (try? loop.register(pair.0, for: .read, handler: self, token: UInt32(client.slot) << 1 | 1)) != nil
         client.watched.inner = .read
-        if !isTaken || !isWatched { destroy(client) }
+        if client.holding == nil || !isWatched { destroy(client) }
     }
 
     // MARK: - Relaying
@@ -251,5 +290,10 @@ final class TLSProxy: EventHandler, LoopObserver {
             loop.watch(client.inner, for: inner)
         }
         client.watched = (outer, client.inner >= 0 ? inner : [])
+        guard let holding = client.holding else { return }
+        ledger.set(
+            .proxied, of: holding,
+            to: client.toServer.reserved + client.toClient.reserved + client.tls.wire.reservedBytes)
+        if ledger.total[.proxied] > Self.maximumBytes { onFull() }
     }
 }

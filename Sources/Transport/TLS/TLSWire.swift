@@ -25,6 +25,8 @@ final class TLSWire {
 
     /// Received bytes that OpenSSL has not read yet.
     var waitingBytes: Int { kept.count + lent.count }
+    /// The memory allocated for them.
+    var reservedBytes: Int { kept.reserved }
 
     /// Lets OpenSSL read `bytes` in place during `body`, then copies the unread rest. Returns false without calling
     /// `body` if too much input is buffered.

@@ -95,9 +95,35 @@ struct RateLimiterTests {
     func work() {
         var limiter = RateLimiter()
         #expect(admits(&limiter, rights("ada"), atMs: 0))
-        limiter.charge(steps: Meter.stepsPerUnit + 500_000, to: rights("ada"))
+        limiter.charge(microseconds: 550_001, to: rights("ada").owner, inTenant: false, now: Instant(milliseconds: 0))
+        #expect(admits(&limiter, rights("bob"), atMs: 0))
         #expect(!admits(&limiter, rights("ada"), atMs: 100))
         #expect(admits(&limiter, rights("ada"), atMs: 101))
+    }
+
+    @Test("At a tenant's limit, its largest callers are refused first, and its operator is not")
+    func tenant() {
+        var limiter = RateLimiter()
+        func use(ms: Int, _ name: String) {
+            limiter.charge(
+                microseconds: ms * 1_000, to: rights(name).owner, inTenant: true, now: Instant(milliseconds: 0))
+        }
+        use(ms: 1, "small")
+        use(ms: 400, "a")
+        #expect(admits(&limiter, rights("a"), atMs: 0))
+        use(ms: 400, "b")
+        #expect(!admits(&limiter, rights("a"), atMs: 0) && admits(&limiter, rights("small"), atMs: 0))
+        for name in ["c", "d"] { use(ms: 400, name) }
+        #expect(!admits(&limiter, rights("new"), atMs: 0) && admits(&limiter, .unrestricted, atMs: 0))
+        #expect(admits(&limiter, rights("a"), atMs: 1_200))
+    }
+
+    @Test("A debt of any size ends after ten seconds, and does not stop the others in the tenant")
+    func longestDebt() {
+        var limiter = RateLimiter()
+        limiter.charge(microseconds: 1 << 40, to: rights("ada").owner, inTenant: true, now: Instant(milliseconds: 0))
+        #expect(admits(&limiter, rights("bob"), atMs: 0))
+        #expect(!admits(&limiter, rights("ada"), atMs: 9_999) && admits(&limiter, rights("ada"), atMs: 10_000))
     }
 
     @Test("A flood of refusals from any number of hosts yields a limited number of events, which count all of them")

@@ -125,10 +125,36 @@ final class RecordingHandler: ClientHandler {
     var onOverrun: ((ConnectionID) -> Void)?
     var bodies: [Int] = []
     var isEcho = false
+    var plan: BodyPlan? = .collect
+    /// The connections for which `admit` was called.
+    var admitted: [ConnectionID] = []
+    /// The pieces of streamed bodies.
+    var uploaded: [UInt8] = []
+    var onWritable: () -> Void = {}
+
+    /// Charges a connection to the caller that `Host` names.
+    private func assign(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) {
+        let name = bytes.text(head.host.range)
+        server.assign(connection, to: name == "nobody" ? .unverified : ClientAccount(.caller, name: name))
+    }
+
+    func admit(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> BodyPlan? {
+        assign(connection, head, bytes)
+        admitted.append(connection)
+        return plan
+    }
+
+    func body(_ connection: ConnectionID, _ piece: RawSpan, isLast: Bool) {
+        piece.withUnsafeBytes { uploaded += $0 }
+        if isLast { respond(connection, "<stored>") } else if holds { server.hold(connection) }
+    }
+
+    func writable(_ connection: ConnectionID) { onWritable() }
 
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         let path = bytes.text(head.path.range)
         requests.append(bytes.text(head.methodName.range) + " " + path)
+        assign(connection, head, bytes)
         if isOrdered { _ = server.allowPipelining(connection, head, label: 0, isLocal: true) }
         bodies.append(body.byteCount)
         if path == "/ws" {

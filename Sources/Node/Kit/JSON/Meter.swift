@@ -34,21 +34,16 @@ package final class Meter: @unchecked Sendable {
 
     /// The state of the meter before a request.
     package struct Mark: Sendable {
-        fileprivate let total: Int
         fileprivate let yieldAt: Int
     }
 
     /// Gives a request its own allowance. `endRequest` restores the previous one.
     package func beginRequest() -> Mark {
         defer { begin(allowing: Self.stepsPerUnit) }
-        return Mark(total: total, yieldAt: yieldAt)
+        return Mark(yieldAt: yieldAt)
     }
 
-    /// Returns the steps that the request took.
-    package func endRequest(_ mark: Mark) -> Int {
-        (unitStart, yieldAt) = (total, mark.yieldAt)
-        return total &- mark.total
-    }
+    package func endRequest(_ mark: Mark) { (unitStart, yieldAt) = (total, mark.yieldAt) }
 
     /// Runs work that must not affect the node, such as a check of its invariants, and forgets its steps.
     package func unmetered(_ work: () -> Void) {

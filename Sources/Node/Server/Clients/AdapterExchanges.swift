@@ -27,6 +27,10 @@ final class AdapterExchanges: LoopObserver {
         var next: ExchangeStep?
 
         var isStream = false
+        /// The size of the request that began the exchange. It counts as input of `socket` until the exchange ends.
+        var bytes = 0
+
+        var socket: ConnectionID { inbox?.client ?? connection }
 
         init(_ connection: ConnectionID, _ claim: Claim, _ client: Client) {
             (self.connection, self.claim, self.client) = (connection, claim, client)
@@ -90,11 +94,13 @@ final class AdapterExchanges: LoopObserver {
 
     /// Begins an exchange for a request that a client waits for.
     func begin(
-        _ exchange: Exchange, _ connection: ConnectionID, _ credential: Credential, after clock: CompactVector?,
+        _ exchange: Exchange, _ connection: ConnectionID, _ credential: Credential, bytes: Int,
+        after clock: CompactVector?,
         ack: AckLevel
     ) {
         let new = Running(connection, Claim(exchange.agent.map { Name($0) }, credential), Client(clock))
-        new.ack = ack
+        (new.ack, new.bytes) = (ack, bytes)
+        side.server.retainInput(bytes, for: connection)
         running[connection] = new
         go(on: new, exchange.first.guarded)
     }
@@ -103,16 +109,20 @@ final class AdapterExchanges: LoopObserver {
     func begin(_ exchange: Exchange, besideStream client: ConnectionID, _ credential: Credential) {
         var claim = Claim(exchange.agent.map { Name($0) }, credential)
         claim.isForStream = true
-        begin(exchange, for: client, claim, subject: "", reply: "")
+        begin(exchange, for: client, claim, subject: "", reply: "", bytes: 0)
     }
 
     /// Begins an exchange for a NATS client's message.
     func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, call: SubjectCall) {
         let claim = Claim(exchange.agent.map { Name($0) }, credential)
-        begin(exchange, for: client, claim, subject: call.subject, reply: call.reply)
+        begin(
+            exchange, for: client, claim, subject: call.subject, reply: call.reply,
+            bytes: call.headers.count + call.payload.count)
     }
 
-    private func begin(_ exchange: Exchange, for client: ConnectionID, _ claim: Claim, subject: String, reply: String) {
+    private func begin(
+        _ exchange: Exchange, for client: ConnectionID, _ claim: Claim, subject: String, reply: String, bytes: Int
+    ) {
         let asking = clients[client] ?? Client()
         clients[client] = asking
         // Refuse the request if the client has too many open ones. Exchanges that run in order are exempt: they finish
@@ -126,7 +136,8 @@ final class AdapterExchanges: LoopObserver {
                 ExchangeStep.Publication(subject: reply, payload: refusal.encoded()), to: client)
         }
         let new = Running(side.server.makeConnectionID(), claim, asking)
-        (new.inbox, new.subject) = ((client, reply), subject)
+        (new.inbox, new.subject, new.bytes) = ((client, reply), subject, bytes)
+        side.server.retainInput(bytes, for: client)
         running[new.connection] = new
         asking.exchanges += 1
         guard exchange.isInOrder else { return go(on: new, exchange.first) }
@@ -160,6 +171,8 @@ final class AdapterExchanges: LoopObserver {
     private func forget(_ exchange: Running) {
         running[exchange.connection] = nil
         exchange.next = nil
+        side.server.retainInput(-exchange.bytes, for: exchange.socket)
+        exchange.bytes = 0
 
         guard exchange.inbox != nil else { return }
         exchange.client.exchanges -= 1
@@ -305,7 +318,7 @@ final class AdapterExchanges: LoopObserver {
         takenBytes = 0
         for (index, exchange) in exchanges.enumerated() {
             guard takenBytes < Self.maximumBytes else { return ready.insert(contentsOf: exchanges[index...], at: 0) }
-            run(exchange)
+            side.accounts.measure(for: side.server.account(of: exchange.socket)) { run(exchange) }
         }
     }
 

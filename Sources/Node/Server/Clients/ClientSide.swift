@@ -23,6 +23,7 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     private(set) var server: ClientServer!
     let loop: EventLoop
+    let accounts: ClientAccounts
     /// Passes an input to the core. The bytes are valid only during the call.
     var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
     /// The maximum number of posts that are batched into one input.
@@ -39,7 +40,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private(set) var credentials = Credentials()
     /// The connections that carry the chunked response of a model call.
     var relays: Set<ConnectionID> = []
-    private var failures = FailedCredentials()
+    var failures = FailedCredentials()
     /// The hosts of the WebSocket clients that have connected through a proxy.
     private var forwardedSockets: [ConnectionID: SocketAddress] = [:]
     /// The JSON Web Token keys last reported to the core, and when to check their file again, in microseconds.
@@ -52,12 +53,14 @@ final class ClientSide: ClientHandler, LoopObserver {
     private(set) var exchanges: AdapterExchanges!
     private(set) var nats: NATSClients!
     private let node: NodeProperties
-    private let router: Router
+    let router: Router
     private var posts = PlainPosts()
     /// The exchanges that run beside open streams, or are about to (`Operation.companion`).
     private var companions: [ConnectionID: (exchange: Exchange, credential: Credential)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
+    /// The rest of each static file that is being sent. Clients need no credential for these, so they share one copy.
+    private var downloads: [ConnectionID: ArraySlice<UInt8>] = [:]
     /// The header lines of the response being written.
     private var lines = HTTPHeaderLines()
     private var http: HTTPMetrics
@@ -65,8 +68,11 @@ final class ClientSide: ClientHandler, LoopObserver {
     private var nextWarningAt: UInt64 = 0
 
     /// Creates the server without starting to listen.
-    init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: NodeProperties) {
-        (self.loop, self.gate, self.node) = (loop, gate, node)
+    init(
+        _ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ accounts: ClientAccounts,
+        _ node: NodeProperties
+    ) {
+        (self.loop, self.gate, self.accounts, self.node) = (loop, gate, accounts, node)
         router = node.hasEcho ? .withEcho : .standard
         http = HTTPMetrics(labels: router.labels)
         loop.add(self)
@@ -98,7 +104,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
-    private func authenticatedCredential(
+    func authenticatedCredential(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
     ) throws(Refusal) -> Credential {
         try check(connection, forwardedFor: head.forwardedHost(in: bytes)) { () throws(Refusal) in
@@ -204,30 +210,52 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// Passes the batched `POST /api/events` requests to the core as one input. Call it after all ready sockets have
     /// been read.
     func passPosts() {
-        guard let (input, bodies) = posts.take() else { return }
-        feed(input, bodies.span.bytes)
+        guard let (input, bodies, route) = posts.take() else { return }
+        // A token that was unknown when its head was cached may have arrived since.
+        accounts.measure(
+            for: route.account.kind == .unverified ? accounts.account(of: route.claim.credential) : route.account
+        ) { feed(input, bodies.span.bytes) }
         posts.reuse(bodies)
     }
 
     func passedWaitingRequests() { passPosts() }
 
     /// The port is that of the `Host` header, as with virtual hosts. All routes have the same guards on every port.
-    private func mount(of head: HTTPRequestHead, _ bytes: RawSpan) -> String {
+    func mount(of head: HTTPRequestHead, _ bytes: RawSpan) -> String {
         guard !mounts.isEmpty, let host = HostPort(bytes.text(head.host.range)) else { return "" }
         return mounts[host.port] ?? ""
+    }
+
+    /// Refuses a request that a foreign web page has caused, and sets the cross-origin headers of the response.
+    func passGate(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal)
+        -> BrowserGate.Cause
+    {
+        let cause = try gate.admit(head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
+        switch cause {
+        case .own: break
+        case .page(let origin): server.allowOrigin(connection, bytes.extracting(origin))
+        case .unnamed: server.forbidEmbedding(connection)
+        }
+        return cause
+    }
+
+    /// Like `assign`, but refuses the request if the connection remains beyond the connection limit.
+    private func assign(_ connection: ConnectionID, to credential: Credential, for request: Request) throws(Refusal)
+        -> ClientAccount
+    {
+        // A spare connection is enough for the node's status, so a health check closes nobody's connection.
+        if request.isForCore, server.isSpare(connection) { return accounts.account(of: credential) }
+        let account = assign(connection, to: credential)
+        guard server.isSpare(connection) else { return account }
+        failures.abandoned(connection)
+        throw Self.connectionLimit
     }
 
     @inline(never) private func route(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
     ) {
         do throws(Refusal) {
-            let cause = try gate.admit(
-                head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
-            switch cause {
-            case .own: break
-            case .page(let origin): server.allowOrigin(connection, bytes.extracting(origin))
-            case .unnamed: server.forbidEmbedding(connection)
-            }
+            let cause = try passGate(connection, head, bytes)
             guard head.method != .options else {
                 server.setMetricsLabel(connection, Router.preflightLabel)
                 if server.isSpare(connection) { throw Self.connectionLimit }
@@ -235,15 +263,15 @@ final class ClientSide: ClientHandler, LoopObserver {
             }
             let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
             server.setMetricsLabel(connection, endpoint.label)
-            if server.isSpare(connection), !request.isForCore { throw Self.connectionLimit }
             switch endpoint.target {
             case .service where endpoint.operation.tag.dialect.readsModelKey:
                 let (claim, task) = try modelCaller(
                     connection, head, bytes, named: agent)
                 let request = task.map(request.attaching) ?? request
-                feed(
-                    .request(RequestID(connection.rawValue), request, by: claim, after: try head.causalToken(bytes)),
-                    body)
+                let token = try head.causalToken(bytes)
+                accounts.measure(for: try assign(connection, to: claim.credential, for: request)) {
+                    feed(.request(RequestID(connection.rawValue), request, by: claim, after: token), body)
+                }
             case .service, .node:
                 let isStream = request.traits.kind == .stream
                 let claim = Claim(agent, try authenticatedCredential(connection, head, bytes, isStream: isStream))
@@ -254,12 +282,13 @@ final class ClientSide: ClientHandler, LoopObserver {
                             + "client")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
+                let account = try assign(connection, to: claim.credential, for: request)
                 if head.serial != 0, cause == .own, token == nil,
                     request === Request.postEvent || (request.isEventPost && head.parameter("ack", bytes) != nil),
                     !server.isSecured(connection), !credentials.mayChange(claim.credential)
                 {
                     posts.remember(
-                        head: head.serial, request, by: claim, ack: ack, label: endpoint.label,
+                        head: head.serial, request, by: claim, account, ack: ack, label: endpoint.label,
                         isLocal: server.isLocal(connection))
                     if ack != .local {
                         // Earlier posts of this connection may still be waiting, if another client has replaced the
@@ -271,23 +300,24 @@ final class ClientSide: ClientHandler, LoopObserver {
                 if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
                     companions[connection] = (exchange, claim.credential)
                 }
-                feed(.request(RequestID(connection.rawValue), request, by: claim, after: token, ack: ack), body)
+                accounts.measure(for: account) {
+                    feed(.request(RequestID(connection.rawValue), request, by: claim, after: token, ack: ack), body)
+                }
             case .exchange(let route):
                 let claim = Claim(agent, try authenticatedCredential(connection, head, bytes, isStream: false))
-                let exchange = route.begin(
-                    call(of: route, connection, head, bytes, body: body, claim), request.parameters)
-                exchanges.begin(
-                    exchange, connection, claim.credential, after: try head.causalToken(bytes),
-                    ack: try head.ackLevel(bytes))
+                let (token, ack) = (try head.causalToken(bytes), try head.ackLevel(bytes))
+                accounts.measure(for: try assign(connection, to: claim.credential, for: request)) {
+                    let exchange = route.begin(
+                        call(of: route, connection, head, bytes, body: body, claim), request.parameters)
+                    exchanges.begin(
+                        exchange, connection, claim.credential, bytes: body.byteCount, after: token, ack: ack)
+                }
             case .server(let route): try serve(route, request, connection, head, bytes)
             }
         } catch var error {
             error.dialect = router.modelDialect(head, bytes) ?? error.dialect
-            var lines = HTTPHeaderLines()
-            if let (name, value) = error.header { lines.add(name, value) }
-            if error.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
             let (status, body) = error.response
-            respond(connection, status, "application/json", lines, body)
+            respond(connection, status, "application/json", error.headers, body)
         }
     }
 
@@ -300,6 +330,7 @@ final class ClientSide: ClientHandler, LoopObserver {
             let query: ServerRoute.SocketQuery = try request.query()
             let credential = try authenticatedCredential(connection, head, bytes, query: query.token, isStream: true)
             failures.abandoned(connection)
+            _ = try assign(connection, to: credential, for: request)
             guard server.upgrade(connection, head, bytes) else { return }
             forwardedSockets[connection] = head.forwardedHost(in: bytes)
             feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(query.agent, credential)), RawSpan())
@@ -307,6 +338,7 @@ final class ClientSide: ClientHandler, LoopObserver {
             return feed(.sessionText(SessionID(connection.rawValue)), Array(command.utf8).span.bytes)
         case .echo:
             // Conformance tests send messages of 16 MiB.
+            server.assign(connection, to: ClientAccount(.operator, name: ""))
             if server.upgrade(connection, head, bytes, messageBytes: 32 << 20) { echoes.insert(connection) }
             return
         case .resourceMetadata:
@@ -339,6 +371,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         case .javaScriptClient: document = .javaScript
         case .typeDeclarations: document = .typeDeclarations
         }
+        if server.isSpare(connection) { throw Self.connectionLimit }
         // Redirect a path with a trailing slash, because it would break the document's relative links.
         let path = bytes.text(head.path.range)
         guard path == "/" || !path.hasSuffix("/") else {
@@ -346,12 +379,22 @@ final class ClientSide: ClientHandler, LoopObserver {
             lines.add("Location", "../\(path.split(separator: "/").last ?? "")")
             return respond(connection, 308, nil, lines, [])
         }
-        respond(connection, 200, document.contentType, document.headers, document.body)
+        var lines = document.headers
+        lines.add("Content-Type", "\(document.contentType)")
+        guard server.beginResponse(connection, status: 200, headers: lines, length: document.body.count) else { return }
+        downloads[connection] = document.body[...]
+        writable(connection)
+    }
+
+    func writable(_ connection: ConnectionID) {
+        guard let rest = downloads[connection] else { return }
+        let sent = server.write(connection, rest.span.bytes)
+        downloads[connection] = sent < rest.count ? rest.dropFirst(sent) : nil
     }
 
     /// The error for a request on one of the few extra connections that are accepted beyond the connection limit. They
     /// serve only the routes that the core itself handles, such as `/health`.
-    private static let connectionLimit = Refusal(
+    static let connectionLimit = Refusal(
         .unavailable, "this node has reached its connection limit; close some connections, or connect to another node")
 
     func connectionLimitReached() {
@@ -383,6 +426,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     func abandoned(_ connection: ConnectionID) {
+        downloads[connection] = nil
         failures.abandoned(connection)
         companions[connection] = nil
         guard !exchanges.has(connection) else { return exchanges.end(connection) }
@@ -397,8 +441,10 @@ final class ClientSide: ClientHandler, LoopObserver {
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan) {
         if echoes.contains(connection) { return server.send(connection, kind, bytes) }
         guard kind == .text else { return feed(.sessionBinary(SessionID(connection.rawValue)), bytes) }
-        if bytes.contains("authenticate"), authenticate(connection, bytes) { return }
-        feed(.sessionText(SessionID(connection.rawValue)), bytes)
+        accounts.measure(for: server.account(of: connection)) {
+            if bytes.contains("authenticate"), authenticate(connection, bytes) { return }
+            feed(.sessionText(SessionID(connection.rawValue)), bytes)
+        }
     }
 
     /// Handles the command `authenticate`, so that its secret never reaches the core. False for any other message.
@@ -413,6 +459,8 @@ final class ClientSide: ClientHandler, LoopObserver {
             }
             let credential = try authenticatedCredential(connection, token: token)
             failures.abandoned(connection)
+            // The session keeps its old credential if the new one is refused.
+            if accounts.account(of: credential).kind != .unverified { assign(connection, to: credential) }
             feed(.sessionAuthenticated(SessionID(connection.rawValue), credential, ref: ref?.encoded()), RawSpan())
         } catch {
             var text = Array(#"{"type":"error""#.utf8) + (ref.map { Array(#","ref":"#.utf8) + $0.encoded() } ?? [])
@@ -452,7 +500,9 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { nats.greeting(remote, isSecured: isSecured) }
 
-    func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int { nats.received(connection, bytes) }
+    func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int {
+        accounts.measure(for: server.account(of: connection)) { nats.received(connection, bytes) }
+    }
 
     // MARK: - Out
 

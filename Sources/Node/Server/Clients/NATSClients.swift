@@ -153,6 +153,7 @@ final class NATSClients {
     func has(_ connection: ConnectionID) -> Bool { clients[connection] != nil }
 
     func closed(_ connection: ConnectionID) {
+        side.failures.abandoned(connection)
         guard clients.removeValue(forKey: connection) != nil else { return }
         side.exchanges.end(for: connection)
         side.feed(.subjects(.closed(SessionID(connection.rawValue))), RawSpan())
@@ -173,7 +174,10 @@ final class NATSClients {
         }
         reading: while used < bytes.byteCount, !side.exchanges.isFull(connection) {
             switch NATSParser.read(bytes, from: used) {
-            case .needMore: break reading
+            case .needMore:
+                // A client without `CONNECT` is authenticated before the rest of a long payload is read.
+                guard !isOpen, bytes.byteCount - used > NATSParser.maximumLine else { break reading }
+                return open(connection, ["verbose": .bool(false)]) ? used : bytes.byteCount
             case .failed(let failure):
                 flush()
                 refuse(connection, failure.rawValue)
@@ -258,6 +262,11 @@ final class NATSClients {
             refuse(connection, "Authorization Violation")
             return false
         case let credential?:
+            side.assign(connection, to: credential)
+            guard !side.server.isSpare(connection) else {
+                refuse(connection, "maximum connections exceeded")
+                return false
+            }
             clients[connection]?.credential = credential
             if let name = settings.name { clients[connection]?.name = name }
             clients[connection]?.isOpen = true

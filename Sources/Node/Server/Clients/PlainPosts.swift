@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import NodeCore
+import Transport
 
 /// The fast path for `POST /api/events`. A request whose head (its request line and headers) is identical to an earlier
 /// one reuses that request's route, caller and ack level. Such posts are collected during one event loop iteration, and
@@ -10,9 +11,10 @@ struct PlainPosts {
     private static let maximumBytes = 64 << 10
 
     /// The cached routing result for a request head.
-    private struct Known {
+    struct Known {
         let request: Request
         let claim: Claim
+        let account: ClientAccount
         let ack: AckLevel
     }
 
@@ -30,10 +32,11 @@ struct PlainPosts {
     /// Caches the routing of a head. Later requests with this head have the same route, and the same caller if
     /// `isLocal` matches. `label` names the route in metrics.
     mutating func remember(
-        head serial: UInt64, _ request: Request, by claim: Claim, ack: AckLevel, label: UInt8, isLocal: Bool
+        head serial: UInt64, _ request: Request, by claim: Claim, _ account: ClientAccount, ack: AckLevel, label: UInt8,
+        isLocal: Bool
     ) {
         heads[Int(serial & 3)] = (serial, label, isLocal)
-        known[Int(serial & 3)] = Known(request: request, claim: claim, ack: ack)
+        known[Int(serial & 3)] = Known(request: request, claim: claim, account: account, ack: ack)
     }
 
     /// Clears the cache, so that later requests are routed again. Posts that are already collected are unaffected.
@@ -60,12 +63,12 @@ struct PlainPosts {
         items.append((id, start..<bodies.count))
     }
 
-    /// The input for the posts that were collected, and its bytes; nil if there are none.
-    mutating func take() -> (NodeCore.Input, [UInt8])? {
+    /// The input for the posts that were collected, its bytes and its route; nil if there are none.
+    mutating func take() -> (NodeCore.Input, [UInt8], Known)? {
         guard let route = route.take() else { return nil }
         let items = exchange(&self.items, with: [])
         self.items.reserveCapacity(items.count)
-        return (.burst(route.request, by: route.claim, items, ack: route.ack), exchange(&bodies, with: []))
+        return (.burst(route.request, by: route.claim, items, ack: route.ack), exchange(&bodies, with: []), route)
     }
 
     /// Takes back the buffer of the last burst for reuse.

@@ -18,6 +18,13 @@ struct ClientMetrics: Sendable {
         out.counter("client_send_errors_total", "Client connections that failed during a write.", counters.sendErrors)
         out.counter(
             "client_timeouts_total", "Client connections closed because they were idle or too slow.", counters.timeouts)
+        out.gauge(
+            "client_input_bytes", "Memory for the unfinished requests and messages of clients.", counters.inputBytes)
+        out.gauge(
+            "client_output_bytes", "Memory for responses and events that clients have not read.", counters.outputBytes)
+        out.counter(
+            "client_evictions_total", "Connections of the largest user that were closed at a shared limit.",
+            counters.evictions)
         http.writeMetrics(into: &out)
         out.counter(
             "http_bad_requests_total", "Requests that were malformed or arrived too slowly.", counters.badRequests)

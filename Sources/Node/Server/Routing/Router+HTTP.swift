@@ -14,6 +14,14 @@ struct Refusal: Error {
     var status: UInt16 { error.status }
     var message: String { error.message }
 
+    var headers: HTTPHeaderLines {
+        var lines = HTTPHeaderLines()
+        if let (name, value) = header { lines.add(name, value) }
+        if status == 401 { lines.add("WWW-Authenticate", "Bearer") }
+        if let seconds = error.retrySeconds { lines.add("Retry-After", "\(seconds)") }
+        return lines
+    }
+
     /// The status and the body of the response.
     var response: (status: UInt16, body: [UInt8]) {
         let (head, body) = dialect.response(to: error)

@@ -88,6 +88,14 @@ package struct Access: Service {
         return caller
     }
 
+    /// The owner of a valid credential that has any grant. A refusal is not counted, because the request's own follows.
+    package mutating func owner(of credential: Credential, _ tx: borrowing Transaction) -> Owner? {
+        let before = counters
+        defer { counters = before }
+        guard let rights = try? rights(of: Claim(nil, credential), tx) else { return nil }
+        return rights.grants?.all.isEmpty == true ? nil : rights.owner
+    }
+
     private mutating func rights(of claim: Claim, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
         let (credential, now) = (claim.credential, tx.nowMs)
         if let found = known[credential], found.untilMs > now { return found }
@@ -303,6 +311,9 @@ package struct Access: Service {
             "access_ended_total", "Streams and waiting requests closed because their token became invalid.",
             counters.ended)
         out.counter("access_limited_total", "Requests refused by a caller's rate limit.", rates.refused)
+        out.counter(
+            "access_processor_ms_total", "Processor time charged to the rate limits of callers.",
+            rates.chargedMicroseconds / 1_000)
     }
 
     /// Returns the sorted names of the access documents with a prefix: all tokens, all roles or all tenants.

@@ -2,55 +2,74 @@ import Engine
 import Gossip
 import JSON
 
-/// Limits the requests, bytes and work of each caller at this node, over all protocols. Operators are exempt.
+/// Limits the requests, bytes and processor time of each owner at this node, over all protocols.
 ///
-/// Requests and bytes are counted in fixed windows, whose length and limits a role can set. Work, in steps of the
-/// `Meter`, is drawn from a token bucket. The cost is known only after a request, so a caller can go into debt by one
-/// request and is refused until the debt is paid. The bucket also limits how long one caller can occupy a loop
-/// iteration by pipelining expensive requests.
+/// Requests and bytes are counted in fixed windows, whose length and limits a role can set. Processor time, which the
+/// server measures, is drawn from a token bucket. The cost is known only after a request, so an owner can go into debt
+/// and is refused until the debt is paid. Operators are exempt from these limits.
+///
+/// In a tenant's core, all owners also draw from one common bucket, operators included. While that is in debt, those
+/// who have recently used at least the average are refused. If the debt still grows, so are all others but operators.
 package struct RateLimiter: Sendable {
     /// The default limits per millisecond of window length. For a 10 s window, they are 100,000 requests and 1 GiB.
     private static let requestsPerMs = 10
     private static let bytesPerMs = (1 << 30) / 10_000
-    /// The refill rate of the token bucket, equivalent to about half of a CPU core.
-    private static let stepsPerMs = 5_000
-    private static let bucketSteps = Meter.stepsPerUnit
-    /// The maximum number of callers counted separately. Additional callers share one account until others go idle.
+    /// The maximum number of owners counted separately. Additional ones share one account until others go idle.
     private static let maximumAccounts = 65_536
+    /// The period over which the owners of a tenant are compared.
+    private static let comparisonMs: UInt64 = 10_000
 
-    private struct Account: Sendable {
-        var windowEnd: Instant
-        var requests = 0
-        var bytes = 0
-        var steps = bucketSteps
-        var refilled: Instant
+    /// A token bucket of microseconds that holds one second's refill, as in the generic cell rate algorithm (ITU-T I.371).
+    private struct Bucket: Sendable {
+        private static let burstMs: UInt64 = 1_000
+        /// Limits the harm of a wrong measurement, such as a pause of a virtual machine that looks like work.
+        private static let longestDebtMs: UInt64 = 10_000
+
+        let percentOfCore: UInt64
+        var fullAt = Instant(microseconds: 0)
+
+        mutating func draw(_ microseconds: Int, now: Instant) {
+            let later = max(fullAt, now).microseconds + UInt64(microseconds) * 100 / percentOfCore
+            fullAt = min(Instant(microseconds: later), now.advanced(milliseconds: Self.burstMs + Self.longestDebtMs))
+        }
+
+        /// The time until the debt is paid; nil without a debt.
+        func debtMs(_ now: Instant) -> UInt64? {
+            let limit = now.advanced(milliseconds: Self.burstMs)
+            return fullAt > limit ? fullAt.milliseconds(since: limit) : nil
+        }
     }
 
-    private var accounts: [Name: Account] = [:]
+    private struct Account: Sendable {
+        var windowEnd = Instant(microseconds: 0)
+        var requests = 0
+        var bytes = 0
+        var time = Bucket(percentOfCore: 50)
+    }
+
+    private var accounts: [Owner: Account] = [:]
     private var nextSweep = Instant(microseconds: 0)
-    /// The number of requests refused since the node started.
+    private var tenantTime = Bucket(percentOfCore: 75)
+    /// The microseconds that a tenant's owners have used in the period that ends at `comparisonEnd`.
+    private var recentTime = SharedPool()
+    private var comparisonEnd = Instant(microseconds: 0)
+    /// The number of requests refused, and the processor time charged, since the node started.
     private(set) var refused = 0
+    private(set) var chargedMicroseconds = 0
 
     /// Counts requests and their bytes against a caller's limits. Refused requests are not counted.
     ///
     /// - Throws: 429, with the seconds until a retry can succeed.
     package mutating func charge(requests: Int, bytes: Int, to rights: Rights, now: Instant) throws(NodeError) {
-        let limits = rights.limits
-        if accounts.count >= Self.maximumAccounts, now >= nextSweep {
-            accounts = accounts.filter { $0.value.windowEnd > now }
-            nextSweep = now.advanced(milliseconds: 1_000)
-        }
-        let key = key(rights)
-        var account = accounts[key] ?? Account(windowEnd: now, refilled: now)
+        let (limits, owner) = (rights.limits, rights.owner)
+        if let error = tenantRefusal(of: owner, now) { throw error }
+        guard !rights.isOperator else { return }
+        let key = key(owner, now)
+        var account = accounts[key] ?? Account()
         let windowEnd = now.advanced(milliseconds: limits.withinMs)
         if now >= account.windowEnd { (account.windowEnd, account.requests, account.bytes) = (windowEnd, 0, 0) }
         // End the current window earlier if the caller's role has been given a shorter one since it began.
         account.windowEnd = min(account.windowEnd, windowEnd)
-        let idleMs = min(now.milliseconds(since: account.refilled), 3_600_000)
-        if idleMs > 0 {
-            account.steps = min(Self.bucketSteps, account.steps + Int(idleMs) * Self.stepsPerMs)
-            account.refilled = now
-        }
         account.requests += requests
         account.bytes += bytes
         let maximumRequests = limits.requests ?? Self.requestsPerMs * Int(limits.withinMs)
@@ -58,31 +77,55 @@ package struct RateLimiter: Sendable {
         guard account.requests <= maximumRequests, account.bytes <= maximumBytes else {
             let limit = account.requests > maximumRequests ? "\(maximumRequests) requests" : "\(maximumBytes) bytes"
             throw refusal(
-                rights, "\(limit) in \(limits.withinMs / 1_000) s", account.windowEnd.milliseconds(since: now))
+                owner.name.shown, "\(limit) in \(limits.withinMs / 1_000) s", account.windowEnd.milliseconds(since: now)
+            )
         }
-        guard account.steps > 0 else {
-            throw refusal(rights, "processor time", UInt64(-account.steps / Self.stepsPerMs))
-        }
+        if let ms = account.time.debtMs(now) { throw refusal(owner.name.shown, "processor time", ms) }
         accounts[key] = account
     }
 
-    /// Deducts the work of a request that `charge(requests:bytes:to:now:)` has counted.
-    package mutating func charge(steps: Int, to rights: Rights) {
-        guard steps > 0 else { return }
-        accounts[key(rights)]?.steps -= steps
+    /// Deducts measured processor time from an owner's bucket and, in a tenant's core, from the common one.
+    package mutating func charge(microseconds: Int, to owner: Owner, inTenant: Bool, now: Instant) {
+        chargedMicroseconds += microseconds
+        let key = owner.isOperator ? owner : key(owner, now)
+        if !owner.isOperator { accounts[key, default: Account()].time.draw(microseconds, now: now) }
+        guard inTenant else { return }
+        if now >= comparisonEnd, tenantTime.debtMs(now) == nil || recentTime.held.count > Self.maximumAccounts {
+            (recentTime, comparisonEnd) = (SharedPool(), now.advanced(milliseconds: Self.comparisonMs))
+        }
+        recentTime.add(microseconds, to: key)
+        tenantTime.draw(microseconds, now: now)
     }
 
-    private func key(_ rights: Rights) -> Name {
-        let name = Name(rights.account)
-        return accounts.count < Self.maximumAccounts || accounts[name] != nil ? name : ""
+    /// The error for an owner who has no processor time left.
+    package mutating func timeRefusal(of owner: Owner, now: Instant) -> NodeError? {
+        guard let ms = accounts[owner]?.time.debtMs(now) else { return tenantRefusal(of: owner, now) }
+        return refusal(owner.name.shown, "processor time", ms)
     }
 
-    private mutating func refusal(_ rights: Rights, _ limit: String, _ waitMs: UInt64) -> NodeError {
+    private mutating func tenantRefusal(of owner: Owner, _ now: Instant) -> NodeError? {
+        guard let ms = tenantTime.debtMs(now) else { return nil }
+        let isLarge = recentTime[owner] * recentTime.held.count >= recentTime.total
+        // One owner's debt must not stop the others, so they are refused only if they have caused most of it.
+        let others = recentTime.total - (recentTime.held.values.max() ?? 0)
+        guard isLarge || !owner.isOperator && ms > 1_000 && 2 * others > recentTime.total else { return nil }
+        return refusal("the tenant of \(owner.name.shown)", "processor time", ms)
+    }
+
+    /// The key of an owner's account. Idle accounts are removed every ten seconds.
+    private mutating func key(_ owner: Owner, _ now: Instant) -> Owner {
+        if now >= nextSweep {
+            accounts = accounts.filter { max($0.value.windowEnd, $0.value.time.fullAt) > now }
+            nextSweep = now.advanced(milliseconds: 10_000)
+        }
+        return accounts.count < Self.maximumAccounts || accounts[owner] != nil ? owner : .anonymous
+    }
+
+    private mutating func refusal(_ subject: String, _ limit: String, _ waitMs: UInt64) -> NodeError {
         refused += 1
         let seconds = Int(waitMs / 1_000) + 1
         return NodeError(
-            .rateLimited,
-            "\(rights.subject.shown) has reached its limit of \(limit) at this node; retry in \(seconds) s",
+            .rateLimited, "\(subject) has reached its limit of \(limit) at this node; retry in \(seconds) s",
             retrySeconds: seconds)
     }
 }

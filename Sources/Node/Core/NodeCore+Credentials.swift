@@ -1,0 +1,31 @@
+import Engine
+import Gossip
+import JSON
+
+/// Checks that the server makes before it spends memory or time on a client. They grant no access, and write nothing.
+extension NodeCore {
+    /// The owner to charge for a client with this credential; nil if the credential is invalid or has no grants.
+    package mutating func owner(of credential: Credential, now: Instant) -> Owner? {
+        var none = Effects()
+        var silent = Reaction(now: now, taking: &none)
+        let access = services.accessEntry
+        return engine.withTransaction(services.directory, &silent) { access.service.owner(of: credential, $0) }
+    }
+
+    /// Returns the error for a credential without an owner. The next input records it in the audit log.
+    package mutating func refuse(_ credential: Credential, now: Instant) -> NodeError {
+        engine.counters.refused += 1
+        // During a merge, a valid token may be missing.
+        guard !engine.postponesClients else { return .catchingUp }
+        var none = Effects()
+        let silent = Reaction(now: now, taking: &none)
+        defer { engine.currentRequest.caller = .nobody }
+        do throws(NodeError) { try services.admit(Claim(nil, credential), &engine, silent) } catch { return error }
+        return .catchingUp
+    }
+
+    /// The error for an owner who has used up its processor time, or that of its tenant.
+    package mutating func rateRefusal(of owner: Owner, now: Instant) -> NodeError? {
+        services.access.rates.timeRefusal(of: owner, now: now)
+    }
+}

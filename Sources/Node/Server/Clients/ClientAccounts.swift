@@ -1,0 +1,79 @@
+import Engine
+import Gossip
+import JSON
+import NodeCore
+import Transport
+
+/// Maps credentials to the accounts of the `ClientServer`, and reports the processor time of each account to the core
+/// of its tenant.
+///
+/// The time is measured around all work for a client, including parsing and sending, so it does not depend on any
+/// handler's use of the `Meter`.
+final class ClientAccounts {
+    /// Consecutive measurements of one account are added up to this many microseconds before they are reported.
+    private static let reportMicroseconds = 1_000
+
+    private unowned let shell: Shell
+    private var stopwatch = ProcessorStopwatch()
+    private var unreported = (account: ClientAccount.unverified, microseconds: 0)
+
+    init(_ shell: Shell) { self.shell = shell }
+
+    private var now: Instant { Instant(microseconds: shell.loop.now) }
+
+    /// The account of a credential; `unverified` if it is invalid or has no grants.
+    func account(of credential: Credential) -> ClientAccount {
+        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own, credential)
+        guard let owner = instance.core.owner(of: plain, now: now) else { return .unverified }
+        return ClientAccount(owner.isOperator ? .operator : .caller, tenant: instance.realm, name: owner.key.text)
+    }
+
+    /// Records the refusal of a credential that has no account, and returns the error for its client.
+    func refuse(_ credential: Credential) -> NodeError {
+        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own, credential)
+        defer { shell.feed(.backgroundWork, to: instance) }
+        return instance.core.refuse(plain, now: now)
+    }
+
+    /// The error for an account that has used up its processor time.
+    func rateRefusal(of account: ClientAccount) -> NodeError? {
+        instance(of: account)?.core.rateRefusal(of: Owner(key: Name(account.name)), now: now)
+    }
+
+    private func instance(of account: ClientAccount) -> Instance? {
+        account.tenant.isEmpty ? shell.own : shell.tenants.instances[account.tenant]
+    }
+
+    /// Runs work for an account, and charges its time. Calls must not be nested.
+    @inline(__always) func measure<Result>(for account: ClientAccount, _ work: () -> Result) -> Result {
+        guard account.kind == .caller || !account.tenant.isEmpty else { return work() }
+        start(account)
+        defer { stop() }
+        return work()
+    }
+
+    private func start(_ account: ClientAccount) {
+        if account != unreported.account {
+            report()
+            unreported.account = account
+        }
+        // The first input of a loop iteration also runs the background work that is due. No client should pay for that.
+        let turn = shell.loop.now
+        if let instance = instance(of: account), instance.wake <= turn, instance.backgroundTurn != turn {
+            instance.backgroundTurn = turn
+            shell.feed(.backgroundWork, to: instance)
+        }
+        stopwatch.start()
+    }
+
+    private func stop() {
+        unreported.microseconds += stopwatch.stop()
+        if unreported.microseconds >= Self.reportMicroseconds { report() }
+    }
+
+    private func report() {
+        let microseconds = exchange(&unreported.microseconds, with: 0)
+        guard microseconds > 0, let instance = instance(of: unreported.account) else { return }
+        shell.feed(.processorTime(Owner(key: Name(unreported.account.name)), microseconds: microseconds), to: instance)
+    }
+}

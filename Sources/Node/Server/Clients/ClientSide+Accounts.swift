@@ -1,0 +1,46 @@
+import Engine
+import JSON
+import Kit
+import NodeCore
+import Transport
+
+/// Charges connections, buffers and processor time to callers.
+extension ClientSide {
+    /// Charges a connection to the holder of a credential, and returns that account.
+    @discardableResult func assign(_ connection: ConnectionID, to credential: Credential) -> ClientAccount {
+        let account = accounts.account(of: credential)
+        server.assign(connection, to: account)
+        return account
+    }
+
+    /// Refuses a request before its body is read, unless it has a route and a valid credential.
+    /// The core checks the credential again, and the grants, when the request is complete.
+    func admit(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> BodyPlan? {
+        var dialect: Dialect?
+        do throws(Refusal) {
+            _ = try passGate(connection, head, bytes)
+            let (_, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
+            let credential =
+                if endpoint.operation.tag.dialect.readsModelKey {
+                    try modelCaller(connection, head, bytes, named: agent).0.credential
+                } else {
+                    try authenticatedCredential(connection, head, bytes, isStream: false)
+                }
+            dialect = endpoint.operation.tag.dialect
+            let account = assign(connection, to: credential)
+            if account.kind == .unverified { throw Refusal(error: accounts.refuse(credential)) }
+            if server.isSpare(connection) { throw Self.connectionLimit }
+            // An adapter parses its body before the core can refuse the request.
+            if case .exchange = endpoint.target, let error = accounts.rateRefusal(of: account) {
+                throw Refusal(error: error)
+            }
+            failures.abandoned(connection)
+            return .collect
+        } catch var error {
+            if error.status == 401 { recordResponse(connection, status: 401) } else { failures.abandoned(connection) }
+            error.dialect = dialect ?? router.modelDialect(head, bytes) ?? error.dialect
+            let (status, body) = error.response
+            return .refuse(status: status, headers: error.headers, body: body)
+        }
+    }
+}
