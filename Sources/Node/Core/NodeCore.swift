@@ -329,8 +329,8 @@ package struct NodeCore: ~Copyable, Sendable {
             return respond(id, request, traits, claim, ack, Engine.UnmetToken(), .new, bytes, &reaction)
         }
         // Only an authorised request may wait. It is checked again afterwards.
+        defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {
-            defer { engine.currentRequest.caller = .nobody }
             try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
         } catch {
             return refuse(id, request, error, &reaction)

@@ -250,9 +250,11 @@ struct ForwardTests {
         var requests = ForwardedRequests()
         let now = Instant(milliseconds: 0)
         let request = Request.get("/api/tasks/t")
-        let job = try Job(
+        var job = try Job(
             .route(#require(request.endpoint), request.parameters), Call(client: .none, startedAt: now), body: RawSpan()
         )
+        job.owner = .operator
+        func fits(_ bytes: Int) -> Bool { requests.pool.refusal(of: job, bytes: bytes) == nil }
         func add(_ body: [UInt8] = []) -> UInt64 {
             let number = requests.newNumber(random: 0)
             requests[number] = ForwardedRequests.Entry(
@@ -261,12 +263,12 @@ struct ForwardTests {
             return number
         }
         let large = add([UInt8](repeating: 0, count: ForwardedRequests.maximumBytes - 10))
-        #expect(requests.hasCapacity(for: 10, label: job.label) && !requests.hasCapacity(for: 11, label: job.label))
+        #expect(fits(10) && !fits(11))
         requests[large] = nil
-        while requests.hasCapacity(for: 0, label: job.label) { _ = add() }
+        while fits(0) { _ = add() }
         #expect(requests.count == 4_096)
         requests[large + 1] = nil
-        #expect(requests.hasCapacity(for: 10, label: job.label))
+        #expect(fits(10))
         requests.checkInvariants()
     }
 

@@ -152,7 +152,7 @@ struct AckWaitTests {
         #expect(world.responses(0, to: 10_000 + waiting).map(\.status) == [503])
         world.silent = []
         world.deliver()
-        #expect(world.nodes[0].engine.acks.heldBytes == 0)
+        #expect(world.nodes[0].engine.heldReplyBytes == 0)
         #expect(world.write(0, as: 20_000, "mem:2", long) == nil)
     }
 
@@ -189,7 +189,7 @@ struct AckWaitTests {
             }
         }
         world.tick(0, afterMs: 5_000)
-        #expect(world.metric(0, "ack_waiting") == 0 && world.nodes[0].engine.acks.heldBytes == 0)
+        #expect(world.metric(0, "ack_waiting") == 0 && world.nodes[0].engine.heldReplyBytes == 0)
         let answered = world.replies[0].filter { $0.request >= 1_000 }.map(\.request)
         #expect(answered.sorted() == asked.filter { !gone.contains($0) })
         let statuses = Set(world.replies[0].filter { $0.request >= 1_000 }.map(\.response.status))

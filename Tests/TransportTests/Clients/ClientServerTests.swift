@@ -438,7 +438,7 @@ struct ClientServerTests {
         #expect(world.handler.events == ["connectionLimitReached", "connectionLimitReached"])
         peers[2].read()
         #expect(peers[2].hasEnded || peers[2].wasReset)
-        peers[3].send(get("/spare"))
+        peers[3].send("GET /spare HTTP/1.1\r\nHost: nobody\r\n\r\n")
         #expect(
             world.receive(peers[3]) { $0.hasSuffix(">") }.contains("\r\nConnection: close\r\n"),
             "a spare connection gets one response")

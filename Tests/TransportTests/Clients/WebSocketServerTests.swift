@@ -286,7 +286,7 @@ struct FanoutTests {
         #expect(!connection.isFull)
         let channel = try #require(world.server.channels[0])
         channel.releaseUnused()
-        #expect(channel.ring.capacity == 64 << 10)
+        #expect(channel.ring.growth == 0)
     }
 
     @Test("A change of channel loses no message of the old one and keeps the order")

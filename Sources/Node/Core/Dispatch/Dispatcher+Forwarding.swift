@@ -22,12 +22,9 @@ extension Dispatcher {
                 .tooLarge, "the data for \(coordinator.subject) is too large to forward to its coordinator")
         }
         let inputBytes = 12 * Meter.steps(toParse: body)
-        guard forwarded.hasCapacity(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {
+        if let refusal = forwarded.pool.refusal(of: job, bytes: body.byteCount + inputBytes + attachment.count) {
             counters.forwardsRefused += 1
-            throw .unavailable(
-                "too many requests (\(forwarded.count)) are waiting for their coordinators; retry later or at another "
-                    + "node"
-            )
+            throw .poolIsFull("too many requests are waiting for their coordinators", refusal)
         }
         counters.forwards += 1
         let number = forwarded.newNumber(random: engine.rng.next())

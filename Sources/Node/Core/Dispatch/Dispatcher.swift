@@ -62,6 +62,7 @@ struct Dispatcher: Sendable {
         throws(NodeError)
     {
         var job = job
+        job.owner = engine.currentRequest.caller.owner
         guard let outcome = try run(&job, body, &engine, &reaction),
             let decision = try settle(outcome, job, body, &engine, &reaction)
         else { return }
@@ -79,7 +80,7 @@ struct Dispatcher: Sendable {
             let isWrite = job.traits.needsWritable || job.invocation.isCoordinated
             guard isWrite, !job.hasWritten, engine.lastOwnEntry == before else { throw error }
             let hasTime = reaction.now.milliseconds(since: job.call.startedAt) < engine.settings.ackTimeoutMs
-            guard hasTime, job.call.client != .none, parked.hasCapacity(for: job.label, bytes: body.byteCount) else {
+            guard hasTime, job.call.client != .none, parked.pool.refusal(of: job, bytes: body.byteCount) == nil else {
                 throw .catchingUp
             }
             return .restart
@@ -91,7 +92,7 @@ struct Dispatcher: Sendable {
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
         if job.traits.needsWritable { try engine.checkWritable() }
-        job.call.canWait = parked.hasCapacity(for: job.label)
+        job.call.canWait = job.hasWaited || parked.pool.refusal(of: job) == nil
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
             coordinator = try locate(job, &engine, &reaction)
@@ -155,10 +156,12 @@ struct Dispatcher: Sendable {
                 return try settle(last, job, body, &engine, &reaction)
             }
             let kept = wait.next == nil ? body.array : []
-            guard parked.hasCapacity(for: job.label, bytes: kept.count) else {
+            // A request that has waited before keeps its place, even if its owner's share has shrunk since.
+            if !job.hasWaited, let refusal = parked.pool.refusal(of: job, bytes: kept.count) {
                 counters.waitsRefused += 1
-                throw .unavailable("too many requests are waiting at this node; retry later or at another node")
+                throw .poolIsFull("too many requests are waiting at this node", refusal)
             }
+            job.hasWaited = true
             if job.call.startedAt == reaction.now { counters.waits += 1 }
             if let next = wait.next { job.resume(with: next) }
             job.stopped = wait.stopped
@@ -305,7 +308,7 @@ struct Dispatcher: Sendable {
     func measure(into out: inout MetricsWriter) {
         out.family("requests_waiting", .gauge, "Requests waiting for a change, by group of routes.")
         for label in Set(router.endpoints.map(\.operation.tag.label)).sorted() {
-            out.sample(["route": label], parked.countByLabel[label, default: 0])
+            out.sample(["route": label], parked.pool.count(of: label))
         }
         out.counter("waits_total", "Requests that have waited for a change.", counters.waits)
         out.counter("wait_timeouts_total", "Waiting requests that timed out.", counters.waitTimeouts)

@@ -46,16 +46,11 @@ struct ForwardedRequests: Sendable {
     private var entries: [UInt64: Entry] = [:]
     private var deadlines = Deadlines()
     private(set) var answered: Set<UInt64> = []
-    private var byteCount = 0
-    private var countByLabel: [String: Int] = [:]
+    private(set) var pool = JobPool(countPerLabel: maximumCount, bytes: maximumBytes)
     private var nextNumber: UInt64?
 
     var count: Int { entries.count }
     var wake: Instant? { deadlines.first?.at }
-
-    func hasCapacity(for bytes: Int, label: String) -> Bool {
-        countByLabel[label, default: 0] < Self.maximumCount && byteCount + bytes <= Self.maximumBytes
-    }
 
     /// A coordinator recognises a retry by its number. Numbering starts at a random value, so that numbers from before
     /// a restart are not reused.
@@ -71,15 +66,13 @@ struct ForwardedRequests: Sendable {
             if let old = entries[number] {
                 deadlines.remove(number, at: old.due)
                 answered.remove(number)
-                byteCount -= old.byteCount
-                countByLabel[old.job.label]? -= 1
+                pool.count(old.job, bytes: old.byteCount, -1)
             }
             entries[number] = newValue
             guard let newValue else { return }
             deadlines.insert(number, at: newValue.due)
             if newValue.answer != nil { answered.insert(number) }
-            byteCount += newValue.byteCount
-            countByLabel[newValue.job.label, default: 0] += 1
+            pool.count(newValue.job, bytes: newValue.byteCount, 1)
         }
     }
 

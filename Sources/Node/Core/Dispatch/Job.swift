@@ -14,10 +14,13 @@ struct Job: Sendable {
     let source: Source
     private(set) var invocation: any Invocation
     var call: Call
+    /// The owner that is charged while the request waits. `Dispatcher.start` sets it.
+    var owner = Owner.anonymous
     /// Builds the body of the 503 if the node stops while the request waits (`Outcome.Wait.stopped`).
     var stopped: (@Sendable (_ reason: String) -> [UInt8])?
     /// Whether a run of the handler has written to the log. A client must then not repeat the request blindly.
     var hasWritten = false
+    var hasWaited = false
 
     init(_ source: Source, _ call: Call, body: RawSpan) throws(NodeError) {
         var (handler, parameters) = (Handler?.none, RequestParameters())

@@ -29,8 +29,7 @@ struct ParkedRequests: Sendable {
     private var byKey: [WaitKey: Set<UInt64>] = [:]
     private var byRequest: [RequestID: UInt64] = [:]
     private var bySession: [SessionID: Set<UInt64>] = [:]
-    private(set) var countByLabel: [String: Int] = [:]
-    private var byteCount = 0
+    private(set) var pool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
     /// How many of the keys that requests wait for are correlation ids, which match a bus event to an earlier request.
     private var correlations = 0
     private var nextNumber: UInt64 = 0
@@ -38,10 +37,6 @@ struct ParkedRequests: Sendable {
     var isEmpty: Bool { entries.isEmpty }
     var wake: Instant? { woken.isEmpty ? deadlines.first?.at : Instant(microseconds: 0) }
     var awaitsEvents: Bool { correlations > 0 }
-
-    func hasCapacity(for label: String, bytes: Int = 0) -> Bool {
-        countByLabel[label, default: 0] < Self.maximumPerLabel && byteCount + bytes <= Self.maximumBytes
-    }
 
     mutating func add(_ entry: Entry) {
         nextNumber += 1
@@ -69,8 +64,7 @@ struct ParkedRequests: Sendable {
     }
 
     private mutating func count(_ entry: Entry, _ sign: Int) {
-        countByLabel[entry.job.label, default: 0] += sign
-        byteCount += sign * entry.body.count
+        pool.count(entry.job, bytes: entry.body.count, sign)
         for case .correlation in entry.keys { correlations += sign }
     }
 
@@ -106,7 +100,7 @@ struct ParkedRequests: Sendable {
 
     func checkInvariants() {
         precondition(deadlines.count == entries.count, "\(entries.count) parked requests, \(deadlines.count) deadlines")
-        precondition(countByLabel.values.reduce(0, +) == entries.count, "the counts of parked requests have drifted")
+        precondition(pool.count == entries.count, "the counts of parked requests have drifted")
         let indexed = byRequest.count + bySession.values.reduce(0) { $0 + $1.count }
         precondition(indexed == entries.count, "\(entries.count) parked requests, \(indexed) of them with a client")
     }

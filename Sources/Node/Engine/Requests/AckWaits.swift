@@ -37,6 +37,7 @@ package struct AckWaits: Sendable {
 
     package struct Waiter: Sendable {
         package let client: Client
+        let owner: Owner
         /// The response's body and causal tokens.
         package let body: [UInt8]
         package let tokens: [UInt8]
@@ -102,15 +103,15 @@ package struct AckWaits: Sendable {
     }
 
     private var lanes: [Lane] = []
-    package private(set) var count = 0
-    private(set) var heldBytes = 0
+    /// Also counts the bytes of `PipelinedReplies`.
+    var pool = RequestPool(count: maximumWaiters, bytes: maximumBytes)
     /// The count of replication reports and membership changes at the last call of `hasChanged`.
     private var looked: UInt64?
     /// The stored events that the current request has posted again. Only valid if it has a goal.
     var repeats: [RequiredEvents.Repeat] = []
 
     package var isEmpty: Bool { count == 0 }
-    package var hasCapacity: Bool { count < Self.maximumWaiters && heldBytes < Self.maximumBytes }
+    package var count: Int { pool.count }
     /// The earliest deadline.
     package var wake: Instant? {
         var due: Instant?
@@ -121,9 +122,7 @@ package struct AckWaits: Sendable {
     }
 
     package mutating func add(_ waiter: Waiter) {
-        assert(hasCapacity, "a write is refused before it is written if its response could not wait")
-        count += 1
-        heldBytes += waiter.heldBytes
+        pool.add(1, bytes: waiter.heldBytes, to: waiter.owner)
         let isPlain = waiter.entries.entries.count == 1
         let lane = lanes.firstIndex { $0.isNext(waiter) || (!isPlain && $0.log == nil && $0.goal == waiter.goal) }
         if let lane {
@@ -210,8 +209,7 @@ package struct AckWaits: Sendable {
     }
 
     package mutating func takeAll() -> [Waiter] {
-        defer { self = AckWaits() }
-        return lanes.flatMap { $0.waiters[$0.taken...] }
+        remove { _ in true }
     }
 
     @discardableResult
@@ -231,8 +229,7 @@ package struct AckWaits: Sendable {
     /// Subtracts removed waiters from the count and the total size.
     private mutating func forget(_ waiters: [Waiter]) {
         guard !waiters.isEmpty else { return }
-        count -= waiters.count
-        for waiter in waiters { heldBytes -= waiter.heldBytes }
+        for waiter in waiters { pool.add(-1, bytes: -waiter.heldBytes, to: waiter.owner) }
         lanes.removeAll { $0.first == nil }
     }
 }

@@ -52,8 +52,9 @@ extension Engine {
         else { return }
         let reply = reaction.effects.remove(at: at)
         reaction.effects.append(reply)
-        let place = pipelinedReplies.reserve(id)
-        pipelinedReplies.complete(place, &reaction)
+        // The queue exists, and keeps its owner.
+        let place = pipelinedReplies.reserve(id, for: .anonymous)
+        pipelinedReplies.complete(place, &acks.pool, &reaction)
     }
 
     /// Sends the burst's confirmation request and its entries to the peers.
@@ -68,7 +69,7 @@ extension Engine {
     // MARK: - Before the write
 
     /// The size of the responses that wait for their own level or for an earlier response.
-    var heldReplyBytes: Int { acks.heldBytes + pipelinedReplies.heldBytes }
+    var heldReplyBytes: Int { acks.pool.bytes }
 
     /// Resolves a level against the current roster; nil for `.local`. Throws if the level is unreachable or too many
     /// writes are waiting. Call it directly before the write.
@@ -83,13 +84,13 @@ extension Engine {
             goal = try reachableGoal(of: level)
             ackBurst?.goal = goal
         }
-        guard acks.hasCapacity, heldReplyBytes < AckWaits.maximumBytes else {
+        if let refusal = acks.pool.refusal(bytes: 1, to: currentRequest.caller.owner) {
             try checkWritable()
             counters.ackRefused += 1
             throw NodeError(
                 .unavailable,
-                "too many writes (\(acks.count)) are waiting for other nodes, so nothing was written; retry later, at "
-                    + "another node, or without an ack level")
+                "too many writes (\(acks.count)) are waiting for other nodes, so nothing was written: \(refusal); "
+                    + "retry later, at another node, or without an ack level")
         }
         return goal
     }
@@ -147,7 +148,8 @@ extension Engine {
 
     /// Holds back the most recent reply until enough nodes have `entries`.
     mutating func holdReply(
-        _ goal: AckWaits.Goal, _ entries: VersionVector, _ events: RequiredEvents, _ reaction: inout Reaction
+        _ goal: AckWaits.Goal, _ entries: VersionVector, _ events: RequiredEvents, for owner: Owner,
+        _ reaction: inout Reaction
     ) {
         guard case .reply(let id, var reply, let body)? = reaction.effects.last, reply.status < 300 else { return }
         reaction.effects.removeLast()
@@ -157,7 +159,7 @@ extension Engine {
             return reaction.effects.append(.reply(id, reply, body: body))
         }
         let (text, tokens) = (Array(reaction.bytes[body]), Array(reaction.bytes[reply.tokens.range]))
-        hold(.request(id, reply), text, tokens: tokens, goal, entries, events, &reaction)
+        hold(.request(id, reply), text, tokens: tokens, goal, entries, events, for: owner, &reaction)
     }
 
     /// Confirms a publish to its session, immediately or once enough nodes have the event.
@@ -172,7 +174,9 @@ extension Engine {
         guard nodes < goal.needed else {
             return sendPublished(session, ref: ref, event.id, goal.reached(nodes), &reaction)
         }
-        hold(.session(session, ref: ref, event: event.id), [], tokens: [], goal, entries, events, &reaction)
+        hold(
+            .session(session, ref: ref, event: event.id), [], tokens: [], goal, entries, events,
+            for: caller(of: session).owner, &reaction)
     }
 
     private mutating func countCopies(
@@ -186,11 +190,11 @@ extension Engine {
 
     private mutating func hold(
         _ client: AckWaits.Client, _ body: [UInt8], tokens: [UInt8], _ goal: AckWaits.Goal, _ entries: VersionVector,
-        _ events: RequiredEvents, _ reaction: inout Reaction
+        _ events: RequiredEvents, for owner: Owner, _ reaction: inout Reaction
     ) {
         counters.ackWaits += 1
         var place: Int?
-        if ackBurst != nil, case .request(let id, _) = client { place = pipelinedReplies.reserve(id) }
+        if ackBurst != nil, case .request(let id, _) = client { place = pipelinedReplies.reserve(id, for: owner) }
         // The entries of one request share a block, so the position of the last one is enough.
         var position: Int?
         if entries.entries.count == 1, let entry = entries.entries.first {
@@ -198,7 +202,7 @@ extension Engine {
         }
         acks.add(
             AckWaits.Waiter(
-                client: client, body: body, tokens: tokens, entries: entries, events: events, goal: goal,
+                client: client, owner: owner, body: body, tokens: tokens, entries: entries, events: events, goal: goal,
                 since: reaction.now, deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place,
                 position: position))
         guard ackBurst != nil else { return requestConfirmation(for: entries, goal, &reaction) }
@@ -343,7 +347,7 @@ extension Engine {
         case .request(let id, var reply):
             reply.ack = reached
             Self.give(id, reply, tokens: waiter.tokens, &reaction) { $0 += waiter.body }
-            if let place = waiter.place { pipelinedReplies.complete(place, &reaction) }
+            if let place = waiter.place { pipelinedReplies.complete(place, &acks.pool, &reaction) }
         case .session(let session, let ref, let event):
             sendPublished(session, ref: ref, event, reached, &reaction)
         }
@@ -393,7 +397,7 @@ extension Engine {
                 }
                 out.close(into: &bytes)
             }
-            if let place = waiter.place { pipelinedReplies.complete(place, &reaction) }
+            if let place = waiter.place { pipelinedReplies.complete(place, &acks.pool, &reaction) }
         case .session(let session, let ref, let event):
             send("error", to: session, ref: ref, &reaction) { out in
                 out.append(constant: ",\"id\":\"")

@@ -94,19 +94,19 @@ extension Engine {
             return release(id, traits, missing, since: reaction.now, &reaction).map { .respond($0) } ?? .refused
         }
         let waiter = TokenWaits.Waiter(
-            id: id, traits: traits, bodyBytes: bodyBytes, token: missing, since: reaction.now,
+            id: id, owner: currentRequest.caller.owner, traits: traits, bodyBytes: bodyBytes, token: missing,
+            since: reaction.now,
             deadline: reaction.now.advanced(milliseconds: settings.clockWaitMs))
-        guard !waits.add(waiter) else {
+        guard let refusal = waits.pool.refusal(bytes: waiter.heldBytes, to: waiter.owner) else {
+            waits.add(waiter)
             // Called only for its side effect: if entries seem lost, it asks the peers for their version vectors now,
             // so that the responses arrive before the request times out.
             _ = splitLost(missing, since: reaction.now, &reaction)
             return .wait
         }
         counters.clockRefused += 1
-        let error = NodeError(
-            .unavailable,
-            "too many requests (\(waits.count)) are waiting for their Hypha-Clock; retry later or at another node")
-        refuse(id, error, &reaction)
+        refuse(
+            id, .poolIsFull("too many requests (\(waits.count)) are waiting for their Hypha-Clock", refusal), &reaction)
         return .refused
     }
 
@@ -288,7 +288,9 @@ extension Engine {
             entries.advance(written.log, to: written.sequence)
             if head <= before { noteRepeat(written.log, written.sequence) }
         }
-        holdReply(goal, entries, RequiredEvents(isNew: head > before, repeats: acks.repeats), &reaction)
+        holdReply(
+            goal, entries, RequiredEvents(isNew: head > before, repeats: acks.repeats),
+            for: currentRequest.caller.owner, &reaction)
     }
 
     /// The numbers of live and known members, for the `Hypha-Reachable` header.

@@ -99,7 +99,7 @@ extension Engine {
             // A coordinator names its last entry even if it has written nothing for this request.
             if cluster.log.head(of: entry.log, in: deferral.applied) < entry.sequence { events.isNew = true }
         }
-        holdReply(goal, written, events, &reaction)
+        holdReply(goal, written, events, for: deferral.caller.owner, &reaction)
     }
 
     /// Completes the error response to a deferred request. The request has written nothing, so the response carries no

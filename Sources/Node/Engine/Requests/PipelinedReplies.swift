@@ -17,6 +17,7 @@ struct PipelinedReplies: Sendable {
     }
 
     private struct Queue: Sendable {
+        let owner: Owner
         var reserved = 0
         var sent = 0
         /// The replies that are ready early, by place.
@@ -25,21 +26,20 @@ struct PipelinedReplies: Sendable {
 
     /// Has a queue only for connections with an unsent reply.
     private var queues: [RequestID: Queue] = [:]
-    private(set) var heldBytes = 0
 
     func isWaiting(_ id: RequestID) -> Bool { queues[id] != nil }
 
     /// Returns the next place in a connection's queue. Every place must be passed to `complete`, unless the queue is
     /// removed.
-    mutating func reserve(_ id: RequestID) -> Int {
+    mutating func reserve(_ id: RequestID, for owner: Owner) -> Int {
         let place = queues[id]?.reserved ?? 0
-        queues[id, default: Queue()].reserved = place + 1
+        queues[id, default: Queue(owner: owner)].reserved = place + 1
         return place
     }
 
     /// Assigns the last effect, which must be a reply, to its place. If it is next in order, the stored replies that
     /// waited for it are appended. Otherwise it is removed from the effects and stored.
-    mutating func complete(_ place: Int, _ reaction: inout Reaction) {
+    mutating func complete(_ place: Int, _ pool: inout RequestPool, _ reaction: inout Reaction) {
         guard case .reply(let id, let reply, let body)? = reaction.effects.last,
             var queue = queues.removeValue(forKey: id)
         else { return assertionFailure("a place is completed without a reply or without a queue") }
@@ -47,22 +47,22 @@ struct PipelinedReplies: Sendable {
             queue.sent += 1
             while let next = queue.stored.removeValue(forKey: queue.sent) {
                 queue.sent += 1
-                heldBytes -= next.byteCount
+                pool.add(0, bytes: -next.byteCount, to: queue.owner)
                 Engine.give(id, next.reply, tokens: next.tokens, &reaction) { $0 += next.body }
             }
         } else {
             reaction.effects.removeLast()
             let early = Stored(
                 reply: reply, tokens: Array(reaction.bytes[reply.tokens.range]), body: Array(reaction.bytes[body]))
-            heldBytes += early.byteCount
+            pool.add(0, bytes: early.byteCount, to: queue.owner)
             queue.stored[place] = early
         }
         if queue.sent < queue.reserved { queues[id] = queue }
     }
 
     /// Drops the queue of a client that is gone.
-    mutating func remove(_ id: RequestID) {
+    mutating func remove(_ id: RequestID, _ pool: inout RequestPool) {
         guard let queue = queues.removeValue(forKey: id) else { return }
-        for early in queue.stored.values { heldBytes -= early.byteCount }
+        for early in queue.stored.values { pool.add(0, bytes: -early.byteCount, to: queue.owner) }
     }
 }

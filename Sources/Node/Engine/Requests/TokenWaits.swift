@@ -13,6 +13,7 @@ struct TokenWaits: Sendable {
 
     struct Waiter: Sendable {
         let id: RequestID
+        let owner: Owner
         let traits: RequestTraits
         /// The size of its body, which the caller keeps meanwhile.
         let bodyBytes: Int
@@ -30,7 +31,7 @@ struct TokenWaits: Sendable {
     private var due: [Waiter] = []
     /// How many waiters at the front of `due` have already been returned by `next`.
     private var taken = 0
-    private(set) var heldBytes = 0
+    private(set) var pool = RequestPool(count: maximumRequests, bytes: maximumBytes)
     /// The lowest awaited entry of each log, considering only the first entry of each token. No waiter can be ready
     /// until one of these arrives.
     private var marks: [CompactVector.Entry] = []
@@ -39,26 +40,28 @@ struct TokenWaits: Sendable {
 
     /// The number of requests that are waiting or due.
     var count: Int { waiting.count + due.count - taken }
+    var heldBytes: Int { pool.bytes }
     var isEmpty: Bool { waiting.isEmpty && due.isEmpty }
 
     /// The time of the next required check.
     func wake(_ now: Instant) -> Instant? { due.isEmpty ? waiting.first?.deadline : now }
 
-    /// Adds a waiter. Returns false if a limit is reached.
-    mutating func add(_ waiter: Waiter) -> Bool {
-        guard count < Self.maximumRequests, heldBytes + waiter.heldBytes <= Self.maximumBytes else { return false }
-        heldBytes += waiter.heldBytes
+    mutating func add(_ waiter: Waiter) {
+        charge(waiter, 1)
         mark(waiter)
         waiting.append(waiter)
-        return true
+    }
+
+    private mutating func charge(_ waiter: Waiter, _ sign: Int) {
+        pool.add(sign, bytes: sign * waiter.heldBytes, to: waiter.owner)
     }
 
     /// Forgets a request whose client is gone.
     mutating func remove(_ id: RequestID) {
         if let at = waiting.firstIndex(where: { $0.id == id }) {
-            heldBytes -= waiting.remove(at: at).heldBytes
+            charge(waiting.remove(at: at), -1)
         } else if let at = due[taken...].firstIndex(where: { $0.id == id }) {
-            heldBytes -= due.remove(at: at).heldBytes
+            charge(due.remove(at: at), -1)
             clearTaken()
         }
     }
@@ -76,9 +79,9 @@ struct TokenWaits: Sendable {
         for var waiter in waiting {
             if let first = waiter.token.entries.first, first.isRead(in: vector) {
                 let missing = waiter.token.missing(from: vector)
-                heldBytes -= waiter.heldBytes
+                charge(waiter, -1)
                 waiter.token = missing
-                heldBytes += waiter.heldBytes
+                charge(waiter, 1)
             }
             if waiter.token.isEmpty {
                 due.append(waiter)
@@ -103,7 +106,7 @@ struct TokenWaits: Sendable {
         guard taken < due.count else { return nil }
         let waiter = due[taken]
         taken += 1
-        heldBytes -= waiter.heldBytes
+        charge(waiter, -1)
         clearTaken()
         return waiter
     }

@@ -33,7 +33,7 @@ extension Engine {
     package mutating func abandoned(_ id: RequestID, _ reaction: inout Reaction) {
         waits.remove(id)
         acks.remove(id)
-        pipelinedReplies.remove(id)
+        pipelinedReplies.remove(id, &acks.pool)
         deferrals[id] = nil
         notifications.occurrences.append(.abandoned(id))
         closed(SessionID(id.rawValue), &reaction)

@@ -113,11 +113,12 @@ final class AdapterExchanges: LoopObserver {
     }
 
     /// Begins an exchange for a NATS client's message.
-    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, call: SubjectCall) {
+    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, call: SubjectCall, bytes: Int)
+    {
         let claim = Claim(exchange.agent.map { Name($0) }, credential)
         begin(
             exchange, for: client, claim, subject: call.subject, reply: call.reply,
-            bytes: call.headers.count + call.payload.count)
+            bytes: bytes)
     }
 
     private func begin(

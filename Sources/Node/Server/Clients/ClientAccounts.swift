@@ -23,14 +23,14 @@ final class ClientAccounts {
 
     /// The account of a credential; `unverified` if it is invalid or has no grants.
     func account(of credential: Credential) -> ClientAccount {
-        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own, credential)
+        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own!, credential)
         guard let owner = instance.core.owner(of: plain, now: now) else { return .unverified }
         return ClientAccount(owner.isOperator ? .operator : .caller, tenant: instance.realm, name: owner.key.text)
     }
 
     /// Records the refusal of a credential that has no account, and returns the error for its client.
     func refuse(_ credential: Credential) -> NodeError {
-        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own, credential)
+        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own!, credential)
         defer { shell.feed(.backgroundWork, to: instance) }
         return instance.core.refuse(plain, now: now)
     }

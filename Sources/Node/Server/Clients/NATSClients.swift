@@ -346,7 +346,8 @@ final class NATSClients {
             subject: name, reply: bytes.text(reply), headers: bytes.extracting(headers).array,
             payload: bytes.extracting(payload).array, name: client.name,
             isAuthenticated: !client.credential.isAnonymous)
-        side.exchanges.begin(route.begin(call), for: connection, client.credential, call: call)
+        side.exchanges.begin(
+            route.begin(call), for: connection, client.credential, call: call, bytes: headers.count + payload.count)
     }
 
     /// Sends an adapter's message to the client that the adapter works for.

@@ -30,24 +30,24 @@ struct MessagesInProcess: Sendable {
     /// Limits the total size, because all waiting messages may have to be stored in a single loop iteration.
     private static let maximumBytes = 32 << 20
 
-    private var messages: [RequestID: (bytes: Int, due: Instant)] = [:]
-    private var byteCount = 0
+    private var messages: [RequestID: (owner: Owner, bytes: Int, due: Instant)] = [:]
+    private(set) var pool = RequestPool(count: maximum, bytes: maximumBytes)
     /// No message is due before this time.
     private(set) var wake: Instant?
     /// Messages that got no reply in time.
     var silent = 0
 
     var count: Int { messages.count }
-    var isFull: Bool { count >= Self.maximum || byteCount >= Self.maximumBytes }
 
-    mutating func add(_ request: RequestID, bytes: Int, due: Instant) {
-        messages[request] = (bytes, due)
-        byteCount += bytes
+    mutating func add(_ request: RequestID, of owner: Owner, bytes: Int, due: Instant) {
+        remove(request)
+        messages[request] = (owner, bytes, due)
+        pool.add(1, bytes: bytes, to: owner)
         wake = .earliest(wake, due)
     }
 
     mutating func remove(_ request: RequestID) {
-        byteCount -= messages.removeValue(forKey: request)?.bytes ?? 0
+        if let old = messages.removeValue(forKey: request) { pool.add(-1, bytes: -old.bytes, to: old.owner) }
         if messages.isEmpty { wake = nil }
     }
 
@@ -75,10 +75,8 @@ extension Chats {
     mutating func process(
         _ body: [UInt8], from sender: Name, in chat: Name, by processor: ChatProcessor, _ tx: inout Transaction
     ) throws(NodeError) -> Posted {
-        guard !processing.isFull else {
-            throw .unavailable(
-                "too many messages (\(processing.count)) are being processed at this node; retry later or at another "
-                    + "node")
+        if let refusal = processing.pool.refusal(bytes: body.count, to: tx.caller.owner) {
+            throw .poolIsFull("too many messages are being processed at this node", refusal)
         }
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(processor.timeoutMs))
         let message = Pending(event: tx.newID(), chat: chat, body: body, processor: processor, due: due)
@@ -88,7 +86,7 @@ extension Chats {
         try tx.publish(
             topic: processor.topic, "ChatMessage", source: sender, correlation: Name(message.event.text),
             replies: message.replyTopic, id: message.event, data)
-        if let request = tx.call.request { processing.add(request, bytes: body.count, due: due) }
+        if let request = tx.call.request { processing.add(request, of: tx.caller.owner, bytes: body.count, due: due) }
         return Self.awaitReply(to: message)
     }
 

@@ -11,15 +11,14 @@ import Workflows
 extension Models {
     /// How long a call waits for this node to learn of its task, or for a gateway to connect.
     private static let lagMs: UInt64 = 2_000
+    private static let ordinaryResponseBytes = 16 << 10
 
     mutating func begin(
         _ id: RequestID, _ offer: GatewayFrame.Offer, model: Name, body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.clients.checkOpen()
-        guard calls.count < Self.maximumCalls, byteCount + body.byteCount <= Self.maximumBytes else {
-            throw NodeError(
-                .unavailable, "this node's limit of open model calls is reached; retry later or at another node",
-                retrySeconds: 1)
+        if let refusal = openCalls.refusal(bytes: body.byteCount, to: tx.caller.owner) {
+            throw .poolIsFull("this node has too many open model calls", refusal)
         }
         let task = tx.call.attachment as? ModelKey.TaskReference
         lastNumber += 1
@@ -27,7 +26,7 @@ extension Models {
             number: lastNumber, model: model, caller: tx.caller, offer: offer, body: body.array,
             phase: task.map { .identifying($0) } ?? .routing(notBefore: tx.now), since: tx.now,
             agent: tx.caller.agent ?? Name(tx.caller.subject ?? "operator"))
-        byteCount += body.byteCount
+        openCalls.add(1, bytes: body.byteCount, to: tx.caller.owner)
         counters.calls += 1
         // The call continues in `serveCalls`, once the engine has deferred its response.
         waiting.insert(id)
@@ -166,12 +165,12 @@ extension Models {
 
     // MARK: - The response
 
-    /// Changes a call, and keeps `byteCount` up to date.
+    /// Changes a call, and keeps `openCalls` up to date.
     mutating func update(_ id: RequestID, _ change: (inout ModelCall) -> Void) {
         guard let index = calls.index(forKey: id) else { return }
-        byteCount -= calls.values[index].byteCount
+        let before = calls.values[index].byteCount
         change(&calls.values[index])
-        byteCount += calls.values[index].byteCount
+        openCalls.add(0, bytes: calls.values[index].byteCount - before, to: calls.values[index].caller.owner)
     }
 
     mutating func beginStream(_ id: RequestID, _ head: GatewayFrame.Head, _ tx: inout Transaction) {
@@ -184,7 +183,9 @@ extension Models {
         let isStream = calls[id]?.head?.isStream == true
         if isStream { tx.clients.relay(id, chunk: bytes) }
         let size = (calls[id]?.response.count ?? 0) + bytes.count
-        let hasSpace = byteCount + bytes.count <= Self.maximumBytes
+        // The call is paid for, so a response of ordinary size may exceed its caller's share.
+        let owner = size <= Self.ordinaryResponseBytes ? .operator : calls[id]?.caller.owner ?? .anonymous
+        let hasSpace = openCalls.refusal(of: 0, bytes: bytes.count, to: owner) == nil
         if calls[id]?.recordings != nil, size > Recordings.maximumResponseBytes || !hasSpace {
             counters.unrecorded += 1
             update(id) { ($0.recordings, $0.response) = (nil, isStream ? [] : $0.response) }
@@ -246,7 +247,7 @@ extension Models {
     /// Forgets a call, and cancels its attempt.
     mutating func remove(_ id: RequestID, _ tx: inout Transaction) {
         guard let call = calls.removeValue(forKey: id) else { return }
-        byteCount -= call.byteCount
+        openCalls.add(-1, bytes: -call.byteCount, to: call.caller.owner)
         waiting.remove(id)
         if let number = call.attempt { cancel(number, &tx) }
     }

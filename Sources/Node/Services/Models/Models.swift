@@ -46,7 +46,7 @@ package struct Models: Service {
     var waiting: Set<RequestID> = []
     /// Whether something has happened that may let a waiting call continue.
     var isDirty = false
-    var byteCount = 0
+    var openCalls = RequestPool(count: maximumCalls, bytes: maximumBytes)
     var lastNumber: UInt64 = 0
     var counters = Counters()
 
@@ -250,7 +250,8 @@ package struct Models: Service {
         out.gauge("model_gateways", "Model gateways that are connected to this node.", pool.gateways.count)
         out.gauge("model_calls_open", "Model calls that have no complete response yet.", calls.count)
         out.gauge("model_calls_waiting", "Model calls that wait for a provider, a permit or a budget.", waiting.count)
-        out.gauge("model_call_bytes", "The size of the requests and responses that open model calls hold.", byteCount)
+        out.gauge(
+            "model_call_bytes", "The size of the requests and responses that open model calls hold.", openCalls.bytes)
         out.gauge("model_permits", "Permits that count toward limits on model calls.", limits.permitCount)
         out.counter("model_calls_total", "Model calls that this node has accepted.", counters.calls)
         out.counter("model_calls_failed_total", "Model calls that ended with an error of this node.", counters.failed)

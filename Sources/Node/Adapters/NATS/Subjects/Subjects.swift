@@ -14,6 +14,8 @@ import Kit
 /// nats-server also sends.
 package struct Subjects: Service {
     static let maximumSubscriptions = 10_000
+    /// The limit for all clients of this node together.
+    private static let maximumNodeSubscriptions = 500_000
     static let maximumPeerInterests = 65_536
     /// A forwarded message lists its target queue groups. These two limits keep that list to about 1 MiB.
     private static let maximumQueueInterests = 4_096
@@ -37,6 +39,7 @@ package struct Subjects: Service {
     }
 
     struct Subscription: Sendable {
+        let owner: Owner
         let interest: Interest
         let pattern: AddressPattern
     }
@@ -68,13 +71,13 @@ package struct Subjects: Service {
     var local = SubjectTree<Int32>()
     var remote = SubjectTree<PeerInterest>()
     private var remoteInterests: [ReplicaID: Set<Interest>] = [:]
-    /// The number of local subscriptions for each interest.
-    private var interests: [Interest: Int] = [:]
+    /// The number of local subscriptions for each interest, and the owner of the first, who is charged for it.
+    private var interests: [Interest: (count: Int, owner: Owner)] = [:]
     private(set) var inboxes = InboxOwners()
     /// The errors of refused commands, until they are collected for the audit log.
     private var refusals: [NodeError] = []
-    /// The number of entries in `interests` that have a queue group.
-    private var queueInterests = 0
+    /// The entries of `subscriptions`, of `interests`, and of `interests` that have a queue group, by owner.
+    private var held = (subscriptions: SharedPool(), interests: SharedPool(), queues: SharedPool())
     private var changes: [SubjectFrame.Change] = []
     /// Whether this node's client address has been announced to peers.
     private var isKnown = false
@@ -248,7 +251,8 @@ package struct Subjects: Service {
         guard interest.queue.count <= Self.maximumQueueNameBytes else {
             throw NodeError(.invalidRequest, "the name of the queue is longer than \(Self.maximumQueueNameBytes) bytes")
         }
-        guard interest.queue.isEmpty || interests[interest] != nil || queueInterests < Self.maximumQueueInterests,
+        let owner = tx.caller.owner
+        guard hasRoom(for: interest, of: owner),
             clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions
         else {
             throw Self.tooManySubscriptions
@@ -259,16 +263,26 @@ package struct Subjects: Service {
         let wantsHeaders = clients[session]?.settings.wantsHeaders ?? false
         let receiver = Receiver(session: session, number: number, wantsHeaders: wantsHeaders)
         if Int(id) == receivers.count { receivers.append(receiver) } else { receivers[Int(id)] = receiver }
-        subscriptions[id] = Subscription(interest: interest, pattern: pattern)
+        subscriptions[id] = Subscription(owner: owner, interest: interest, pattern: pattern)
         if routes.count > 0 { routes = ByteMap() }
         clients[session]?.subscriptions[number] = id
         local.insert(id, pattern)
         inboxes.count(interest, by: 1)
         if Self.isOwn(pattern) { ownSubjects += 1 }
-        interests[interest, default: 0] += 1
-        guard interests[interest] == 1 else { return }
-        if !interest.queue.isEmpty { queueInterests += 1 }
+        held.subscriptions.add(1, to: owner)
+        interests[interest, default: (0, owner)].count += 1
+        guard interests[interest]?.count == 1 else { return }
+        held.interests.add(1, to: owner)
+        if !interest.queue.isEmpty { held.queues.add(1, to: owner) }
         changes.append(SubjectFrame.Change(isNew: true, interest: interest))
+    }
+
+    private func hasRoom(for interest: Interest, of owner: Owner) -> Bool {
+        func fits(_ pool: SharedPool, _ limit: Int) -> Bool { pool.refusal(to: owner, under: Quota(limit)) == nil }
+        guard fits(held.subscriptions, Self.maximumNodeSubscriptions) else { return false }
+        guard interests[interest] == nil else { return true }
+        return fits(held.interests, Self.maximumPeerInterests)
+            && (interest.queue.isEmpty || fits(held.queues, Self.maximumQueueInterests))
     }
 
     /// Whether a pattern is in the node's own namespace, `$HYPHA`.
@@ -287,10 +301,12 @@ package struct Subjects: Service {
         local.remove(id, old.pattern)
         inboxes.count(old.interest, by: -1)
         if Self.isOwn(old.pattern) { ownSubjects -= 1 }
-        let left = (interests[old.interest] ?? 1) - 1
-        interests[old.interest] = left == 0 ? nil : left
-        guard left == 0 else { return }
-        if !old.interest.queue.isEmpty { queueInterests -= 1 }
+        held.subscriptions.add(-1, to: old.owner)
+        interests[old.interest]?.count -= 1
+        guard let (left, owner) = interests[old.interest], left == 0 else { return }
+        interests[old.interest] = nil
+        held.interests.add(-1, to: owner)
+        if !old.interest.queue.isEmpty { held.queues.add(-1, to: owner) }
         changes.append(SubjectFrame.Change(isNew: false, interest: old.interest))
     }
 

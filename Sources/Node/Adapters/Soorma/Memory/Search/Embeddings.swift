@@ -47,7 +47,7 @@ struct Embeddings: Sendable {
     }
 
     private var gateways: Set<SessionID> = []
-    private var requests: [Int: (purpose: Purpose, gateway: SessionID, expiry: Instant)] = [:]
+    private var requests: [Int: (purpose: Purpose, gateway: SessionID, expiry: Instant, owner: Owner)] = [:]
     private var number = 0
     /// Knowledge that may lack a vector.
     private var stale: Set<Name> = []
@@ -100,7 +100,7 @@ struct Embeddings: Sendable {
     ) {
         number += 1
         counters.asked += 1
-        requests[number] = (purpose, gateway, expiry)
+        requests[number] = (purpose, gateway, expiry, tx.caller.owner)
         tx.clients.send("embed", to: gateway) { [number] out in
             out.append(key: "id")
             out.append(json: number)
@@ -122,7 +122,11 @@ struct Embeddings: Sendable {
     /// Requests the vector of a query. Returns the request number, or nil if no gateway is available, too many requests
     /// are pending, or the call cannot wait.
     mutating func request(_ words: String, _ tx: inout Transaction) -> Int? {
-        guard let gateway = gateway(tx), requests.count < Self.maximumWaiting, tx.call.canWait else { return nil }
+        let owner = tx.caller.owner
+        let held = requests.values.count { $0.owner == owner }
+        guard let gateway = gateway(tx),
+            Quota(Self.maximumWaiting).refusal(to: owner, held: held, total: requests.count) == nil, tx.call.canWait
+        else { return nil }
         let expiry = tx.call.startedAt.advanced(milliseconds: UInt64(Self.queryMs) + Self.graceMs)
         send([words], to: gateway, .search(response: nil), expiry: expiry, &tx)
         return number
