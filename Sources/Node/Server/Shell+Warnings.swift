@@ -47,7 +47,13 @@ extension ClientSide {
             Level(
                 name: "connections", used: connections.used, limit: connections.limit,
                 remedy: "raise the limit on open files (ulimit -n, or LimitNOFILE= of the service), or spread the "
-                    + "clients over more nodes")
+                    + "clients over more nodes"),
+            Level(
+                name: "client_input_bytes", used: server.counters.inputBytes, limit: server.settings.totalInputBytes,
+                remedy: "send fewer large requests at a time, or spread the clients over more nodes"),
+            Level(
+                name: "client_output_bytes", used: server.counters.outputBytes, limit: server.settings.totalOutputBytes,
+                remedy: "stop the clients that do not read, or spread the clients over more nodes"),
         ]
     }
 }

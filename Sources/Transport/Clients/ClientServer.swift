@@ -7,7 +7,7 @@ import Glibc
 /// connection's direct output (responses, `send` and pongs) precedes the broadcasts of the same iteration.
 package final class ClientServer: EventHandler, LoopObserver {
     let loop: EventLoop
-    let settings: ClientSettings
+    package let settings: ClientSettings
     unowned let handler: any ClientHandler
     var connections: [ClientConnection?] = []
     /// The connections accepted beyond the limit, oldest first. See `ClientSettings.spareConnections`.

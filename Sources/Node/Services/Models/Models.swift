@@ -104,7 +104,12 @@ package struct Models: Service {
         case .announce(let announcement):
 
             if pool.gateways[session] == nil {
-                guard pool.gateways.count < Pool.maximumGateways else { throw .invalid("too many gateways") }
+                let owner = tx.clients.caller(of: session).owner
+                let held = pool.gateways.keys.count { tx.clients.caller(of: $0).owner == owner }
+                guard Quota(Pool.maximumGateways).refusal(to: owner, held: held, total: pool.gateways.count) == nil
+                else {
+                    throw .invalid("too many gateways; stop one of them")
+                }
                 try tx.clients.endDefaultSubscription(of: session)
                 // The gateway learns from this that the node has accepted it.
                 send(.keepAlive, 0, to: session, &tx)
