@@ -333,6 +333,7 @@ def groups(walk, ada):
         walk("POST", "/api/groups/{name}/nack", group, body={"id": event, "delay_ms": 10.0}, at=here)
         received("event")
         walk("GET", "/api/groups/{name}", group, at=here)
+        assert walk("PATCH", "/api/groups/{name}", group, body={"when_full": "drop"}, at=here)["when_full"] == "drop"
         walk("POST", "/api/groups/{name}/ack", group, body={"ids": [event]}, at=here)
         walk("GET", "/api/presence", at=here)
         walk("GET", "/api/presence/{agent_id}", ada, at=here)
@@ -508,6 +509,8 @@ def soorma_registry(walk):
     asked = {"eventName": f"{tag}.asked", "topic": "action-requests", "description": "", "payloadSchema": None}
     walk("POST", "/v1/events", body={"event": asked})
     assert walk("GET", "/v1/events", query={"event_name": asked["eventName"]}) == {"events": [asked], "count": 1}
+    walk("DELETE", "/v1/events/{event_name}/topics/{topic}", asked["eventName"], asked["topic"])
+    assert walk("GET", "/v1/events", query={"event_name": asked["eventName"]})["count"] == 0
     capability = {"taskName": tag, "description": "", "consumedEvent": asked, "producedEvents": []}
     agent = {"agentId": f"w/{tag}", "name": f"{tag}:1.0.0", "description": "walks", "capabilities": [capability],
              "consumedEvents": [asked["eventName"]], "producedEvents": []}
@@ -523,6 +526,8 @@ def soorma_registry(walk):
     assert walk("GET", "/v1/schemas", query={"owner_agent_id": tag})["count"] == 3
     assert walk("GET", "/v1/schemas/{schema_name}", tag)["version"] == "1.10.0"
     walk("GET", "/v1/schemas/{schema_name}/versions/{version}", tag, "1.9.0")
+    walk("DELETE", "/v1/schemas/{schema_name}/versions/{version}", tag, "1.10.0")
+    assert walk("GET", "/v1/schemas/{schema_name}", tag)["version"] == "1.9.0"
     for agent_id in (agent["agentId"], f"flat/{tag}"):
         walk("DELETE", "/v1/agents/{agent_id}", agent_id)
 
@@ -570,6 +575,7 @@ def soorma_memory(walk):
     walk("PUT", f"{root}/plans/{{plan_id}}", plan, body={"status": "paused"})
     walk("POST", f"{root}/sessions", body={"sessionId": session, "name": "walk"})
     assert walk("GET", f"{root}/sessions", query={"limit": 1})[0]["sessionId"] == session
+    walk("DELETE", f"{root}/sessions/{{session_id}}", session)
 
     place = f"{root}/working/{{plan_id}}/{{key}}"
     walk("PUT", place, plan, "_soorma:goal:a/b", body={"value": None})

@@ -9,7 +9,10 @@ import pytest
 
 from support.cluster import poll
 from support.exhaustion import CASES, EXEMPT, Caller
+from support.exhaustion.soorma import event_type, schema
 from support.probes import documented_rows, running
+from support.probes.inputs import DELETE, POST
+from support.probes.table import Probe
 
 
 def test_every_row_has_a_case_or_a_reason_why_no_caller_can_exhaust_it():
@@ -53,3 +56,16 @@ def test_one_caller_exhausts_a_limit(case, tmp_path):
         if request := case.back(first):
             first.must(request)
         poll(lambda: target.require(take(first), None) is None, 30, "the first caller succeeds again")
+
+
+def test_a_caller_deletes_only_its_own_definitions_unless_they_are_enforced(tmp_path):
+    with running(Probe(None, ()), tmp_path) as target:
+        owner, other = Caller(target, "owner"), Caller(target, "other")
+        owner.must(event_type("e", "t"), schema("s", "1"))
+        delete_type, delete_schema = DELETE("/v1/events/e/topics/t"), DELETE("/v1/schemas/s/versions/1")
+        assert [other.attempt(request).status for request in (delete_type, delete_schema)] == [403, 403]
+        target.send(POST("/v1/events", {"eventName": "e", "topic": "t", "payloadSchemaName": "s", "enforced": True}))
+        assert [owner.attempt(request).status for request in (delete_type, delete_schema)] == [403, 403]
+        target.send(delete_schema, 409)
+        target.send(delete_type)
+        assert [owner.attempt(delete_schema).status for _ in range(2)] == [204, 404]

@@ -208,14 +208,19 @@ class AsyncClient:
         max_attempts: int | None = None,
         retry_delay: Duration = 1,
         sharing: Literal["nearest", "even", "related"] | None = None,
+        when_full: Literal["refuse", "drop"] | None = None,
     ) -> Subscription:
         """Joins a queue group, which gives each event to one of its consumers.
 
         An event is acknowledged when the handler returns. It is delivered again `retry_delay` after an exception, or
         when `ack_deadline` (30 seconds) has passed. After `max_attempts` (5) it becomes a dead letter.
+
+        A full backlog refuses publishers if the group's creator may publish on the topic. Otherwise it drops its
+        oldest events. Pass `when_full="refuse"` to get an error in that case.
         """
         command = {"type": "subscribe", "group": group, "filter": {"topic": topic}, "max_in_flight": concurrency}
         options = present(ack_deadline_ms=milliseconds(ack_deadline), max_attempts=max_attempts, sharing=sharing)
+        options |= present(when_full=when_full)
         consumer = Consumer(self._transport, command | options, milliseconds(retry_delay))
         await consumer.session.open()
         return Subscription(consumer.run(runner(handler, isolated=self._isolates_handlers)), self._subscriptions)

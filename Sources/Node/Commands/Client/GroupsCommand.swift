@@ -20,7 +20,7 @@ struct GroupsCommand: AsyncCommand {
             "/api/groups", "queue group",
             [
                 "GROUP": "group", "OPEN": "open", "IN FLIGHT": "in_flight", "CONSUMERS": "consumers",
-                "DEAD LETTERS": "dead_lettered",
+                "DEAD LETTERS": "dead_lettered", "WHEN FULL": "when_full", "DROPPED": "dropped",
             ])
     }
 }
