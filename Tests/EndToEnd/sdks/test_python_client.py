@@ -209,3 +209,10 @@ def test_a_gap_is_reported(tmp_path):
             with pytest.raises(errors.EventsMissed):
                 next(stream)
             assert next(stream).data == 1
+
+
+def test_a_consumer_is_warned_if_its_group_drops_unexpectedly(client, caplog):
+    with client.consume("lossy", "lossy", print, when_full="drop"):
+        assert "drops its oldest events" not in caplog.text
+    with client.consume("lossy", "lossy", print):
+        assert "drops its oldest events" in caplog.text

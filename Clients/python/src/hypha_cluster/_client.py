@@ -216,13 +216,13 @@ class AsyncClient:
         when `ack_deadline` (30 seconds) has passed. After `max_attempts` (5) it becomes a dead letter.
 
         A full backlog refuses publishers if the group's creator may publish on the topic. Otherwise it drops its
-        oldest events. Pass `when_full="refuse"` to get an error in that case.
+        oldest events, and a warning is logged. Pass `when_full="refuse"` to get an error in that case.
         """
         command = {"type": "subscribe", "group": group, "filter": {"topic": topic}, "max_in_flight": concurrency}
         options = present(ack_deadline_ms=milliseconds(ack_deadline), max_attempts=max_attempts, sharing=sharing)
         options |= present(when_full=when_full)
         consumer = Consumer(self._transport, command | options, milliseconds(retry_delay))
-        await consumer.session.open()
+        await consumer.join()
         return Subscription(consumer.run(runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
 
     async def queue_group(self, name: str) -> QueueGroup:

@@ -170,6 +170,15 @@ class Consumer:
     async def _handshake(self) -> list[dict[str, Any]]:
         return [{"type": "unsubscribe"}, self._command]
 
+    async def join(self) -> None:
+        reply = await self.session.open()
+        if reply.get("when_full") == "drop" and "when_full" not in self._command:
+            logger.warning(
+                "the queue group %s drops its oldest events when its backlog is full; pass when_full='drop' to accept "
+                "that, or ask an operator to make it refuse publishers",
+                reply["group"],
+            )
+
     async def run(self, handle: Callable[[Event], Awaitable[bool]]) -> None:
         # After a missed deadline or a reconnection, the node sends further events while handlers still run.
         slots = asyncio.Semaphore(self._command["max_in_flight"])
