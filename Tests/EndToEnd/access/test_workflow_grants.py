@@ -327,10 +327,14 @@ def test_executions_traces_logs_and_schedules_of_another_workflow_are_hidden(ope
     ("PUT", "/api/workflows/hidden", {"steps": [{"id": "a", "agent_id": "x"}]}),
     ("POST", "/api/executions/h1/fork", {"from": "a"}),
     ("POST", "/api/executions/h1/cancel", None),
-    ("POST", "/api/tasks/claim", {}),
-], ids=["schedule", "unschedule", "redefine", "fork", "cancel", "claim"])
+], ids=["schedule", "unschedule", "redefine", "fork", "cancel"])
 def test_another_workflow_cannot_be_controlled(mallory, hidden, method, path, body):
     mallory.denied(method, path, body)
+
+
+def test_a_worker_gets_no_step_of_another_workflow(operator, mallory):
+    assert submit(operator, {"id": "a", "agent_id": "mallory"}, name="hidden")
+    assert_no_task(mallory, "mallory")
 
 
 def test_a_template_can_name_only_the_input_and_steps(mallory):

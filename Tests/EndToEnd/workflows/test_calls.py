@@ -107,7 +107,7 @@ def test_a_posted_task_has_no_calls(hypha_node):
 
 
 @pytest.mark.parametrize("lacking", ["ada", "bob"])
-def test_a_call_needs_the_grants_of_the_author_and_of_the_agent(hypha_node, lacking):
+def test_a_call_needs_the_grants_of_its_agent_and_not_of_the_starter(hypha_node, lacking):
     def caller(name: str) -> Client:
         grants = ["read task >", "write task >", f"act agent {name}", "write agent bob"] + ["read topic go"] * (name != lacking)
         token = hypha_node.client.request("POST", "/api/access/tokens", {"subject": name, "grants": grants})["token"]
@@ -117,7 +117,10 @@ def test_a_call_needs_the_grants_of_the_author_and_of_the_agent(hypha_node, lack
         start(ada)
         hypha_node.client.publish("go", "t", "secret")
         [call] = send(bob, "calls", claim(bob), calls=[WAIT], until=["w"], wait_ms=10_000)["calls"]
-    assert call["status"] == "failed" and f"{lacking} lacks the grant `read topic go`" in call["error"]
+    if lacking == "ada":
+        assert call["status"] == "completed"
+    else:
+        assert call["status"] == "failed" and "bob lacks the grant `read topic go`" in call["error"]
 
 
 def test_a_revoked_token_cannot_be_renewed(hypha_node):

@@ -1,0 +1,228 @@
+"""Defining, starting and working are separate grants, and only its owner changes a workflow or schedule.
+
+Mallory has the role `agent`. The operator's workflow pays only after ann has approved.
+"""
+
+import re
+
+import pytest
+
+from support.callers import Client, event, secret
+from support.cluster import poll
+
+PAUSE = {"steps": [{"id": "a", "wait": {"for_ms": 1}}]}
+YEARLY = {"cron": "0 0 1 1 *"}
+
+
+@pytest.fixture(scope="module")
+def operator(shared):
+    return shared.operator
+
+
+@pytest.fixture(scope="module")
+def mallory(shared):
+    return shared.agent("mallory")
+
+
+def payment(payer: str) -> dict:
+    return {"steps": [{"id": "pay", "agent_id": payer, "input": "{{input}}"}]}
+
+
+def guarded(payer: str) -> dict:
+    return {"steps": [{"id": "ok", "approve": {"by": ["ann"]}}, payment(payer)["steps"][0] | {"depends_on": ["ok"]}]}
+
+
+def define(client: Client, definition: dict) -> str:
+    client.ok("PUT", f"/api/workflows/{(name := secret())}", definition)
+    return name
+
+
+def start(client: Client, workflow: str, input=None) -> str:
+    return client.ok("POST", f"/api/workflows/{workflow}/execute?wait_ms=0", {"input": input})["id"]
+
+
+def ended(client: Client, execution: str) -> dict:
+    return client.ok("GET", f"/api/executions/{execution}?wait_ms=8000")
+
+
+def claim(worker: Client, wait_ms: int = 8_000) -> list[dict]:
+    return worker.ok("POST", "/api/tasks/claim", {"wait_ms": wait_ms, "max": 10})
+
+
+@pytest.mark.parametrize("owner", ["operator", "agent"])
+def test_an_agent_changes_neither_the_workflow_nor_the_schedule_of_another(shared, operator, mallory, owner):
+    owner = operator if owner == "operator" else shared.client("olga")
+    name, own, hostile = define(owner, guarded("payer")), define(mallory, PAUSE), payment("payer")
+    owner.ok("PUT", f"/api/schedules/{name}", YEARLY | {"workflow": name})
+    before = [operator.ok("GET", f"/api/{kind}/{name}") for kind in ("workflows", "schedules")]
+    for attacker in (mallory, shared.client("narrow", f"read task {name}", f"write task {name}", "write agent payer")):
+        attacker.denied("PUT", f"/api/workflows/{name}", hostile)
+        for path in ("/api/workflows", "/compat/aethermind/api/workflows", "/api/executions?wait_ms=0"):
+            attacker.denied("POST", path, hostile | {"name": name})
+        for workflow in (name, own):
+            attacker.denied("PUT", f"/api/schedules/{name}", {"workflow": workflow, "every_ms": 1_000})
+        attacker.denied("POST", f"/api/schedules/{name}/pause")
+        attacker.denied("DELETE", f"/api/schedules/{name}")
+        attacker.denied("DELETE", f"/api/workflows/{name}")
+    assert [operator.ok("GET", f"/api/{kind}/{name}") for kind in ("workflows", "schedules")] == before
+    assert f"`manage task {name}`" in mallory.request("PUT", f"/api/workflows/{name}", hostile).text
+    manager = shared.client("manager", f"manage task {name}", role="agent")
+    manager.ok("PUT", f"/api/workflows/{name}", hostile)
+    manager.ok("POST", f"/api/schedules/{name}/pause")
+    schedule = manager.ok("PUT", f"/api/schedules/{name}", YEARLY | {"workflow": name})
+    assert (schedule["author"], schedule["paused"]) == ("manager", True)
+
+
+def test_each_verb_gives_only_its_own_part(shared, operator):
+    name, payer = secret(), secret()
+    definer = shared.client("definer", f"define task {name}", f"read task {name}", f"write agent {payer}", "act agent {me}")
+    starter = shared.client("starter", f"start task {name}", f"read task {name}", "act agent {me}")
+    worker = shared.client(payer, f"work task {name}", "act agent {me}")
+    for client in (starter, worker):
+        client.denied("PUT", f"/api/workflows/{name}", PAUSE)
+        client.denied("POST", "/api/executions", PAUSE | {"name": name})
+    definer.ok("PUT", f"/api/workflows/{name}", payment(payer))
+    for client in (definer, worker):
+        client.denied("POST", f"/api/workflows/{name}/execute?wait_ms=0", {})
+    for client in (definer, starter):
+        client.denied("POST", "/api/tasks/claim", {})
+    # The SDK sends the definition of a code workflow with each start.
+    execution = starter.ok("POST", "/api/executions?wait_ms=0", payment(payer) | {"name": name, "input": 5})["id"]
+    [task] = claim(worker)
+    worker.denied("GET", f"/api/executions/{execution}")
+    stranger = shared.client("stranger", f"work task {name}", "act agent {me}")
+    stranger.denied("GET", f"/api/tasks/{task['id']}/calls")
+    stranger.denied("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"]})
+    worker.ok("POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": task["input"]})
+    assert ended(starter, execution)["output"] == 5
+    starter.ok("POST", f"/api/executions/{start(starter, name)}/cancel")
+    starter.denied("POST", f"/api/executions/{start(operator, name)}/cancel")
+
+
+@pytest.mark.parametrize("topic, status", [("vault", "completed"), ("{{input}}", "failed")])
+def test_only_a_literal_target_is_used_with_the_rights_of_the_definer(shared, operator, topic, status):
+    child = define(operator, {"steps": [{"id": "a", "wait": {"topic": topic, "correlation_id": "c"}}]})
+    name = define(operator, {"steps": [{"id": "a", "workflow": child, "input": "{{input}}"}]})
+    operator.ok("POST", "/api/events", event("vault", mark := secret(), correlation_id="c"))
+    starter = shared.client("shop", f"write task {name}", f"read task {name}")
+    found = ended(starter, start(starter, name, "vault"))
+    assert (found["status"], mark in str(found)) == (status, status == "completed")
+
+
+def test_a_fork_bypasses_no_approval(shared, operator, mallory):
+    name = define(operator, payment("payer"))
+    old = start(operator, name)
+    check = {"id": "risk", "agent_id": "checker"}
+    operator.ok("PUT", f"/api/workflows/{name}", {"steps": [check, {"id": "ok", "approve": {"by": ["ann"]}, "when": "risk.output > 1"}]})
+    path = f"/api/executions/{start(mallory, name, 1)}/fork"
+    mallory.denied("POST", f"/api/executions/{old}/fork", {"from": "pay"})
+    for change in ({"outputs": {"risk": 0}}, {"input": 1_000_000}):
+        mallory.denied("POST", path, {"from": "ok"} | change)
+        operator.ok("POST", path, {"from": "ok"} | change)
+    mallory.ok("POST", path, {"from": "ok"})
+    shared.client("shop", f"write task {name}", f"read task {name}").denied("POST", path, {"from": "risk"})
+
+
+def test_an_agent_cannot_stand_in_for_a_deleted_workflow(operator, mallory):
+    child = define(operator, guarded("payer"))
+    name = define(operator, outer := {"steps": [{"id": "a", "workflow": child}]})
+    operator.ok("PUT", f"/api/schedules/{child}", {"workflow": child, "every_ms": 1_000})
+    operator.ok("POST", f"/api/schedules/{child}/pause")
+    operator.ok("DELETE", f"/api/workflows/{child}")
+    mallory.ok("PUT", f"/api/workflows/{child}", PAUSE)
+    assert "mallory created workflow" in str(ended(operator, start(operator, name))["error"])
+    operator.ok("POST", f"/api/schedules/{child}/resume")
+    poll(lambda: "mallory created" in str(operator.ok("GET", f"/api/schedules/{child}")["stopped"]), 10, "the schedule stops")
+    operator.ok("PUT", f"/api/workflows/{name}", outer)
+    mallory.ok("PUT", f"/api/workflows/{child}", PAUSE | {"description": "a later version"})
+    assert ended(operator, start(operator, name))["status"] == "completed"
+
+
+def test_a_workflow_stays_with_its_owner_after_a_revocation_and_a_restart(secured):
+    cluster = secured(durable=True)
+    first = cluster.client("olga")
+    name = define(first, PAUSE)
+    cluster.revoke(first)
+    cluster.restart()
+    cluster.client("mallory").denied("PUT", f"/api/workflows/{name}", PAUSE)
+    cluster.client("olga").ok("PUT", f"/api/workflows/{name}", PAUSE)
+    assert ended(cluster.operator, start(cluster.operator, name))["status"] == "completed"
+
+
+def test_a_narrow_worker_at_another_node_gets_only_its_own_tasks(secured):
+    cluster = secured(3)
+    operator = cluster.operator
+    other, mine = define(operator, payment("w")), define(operator, payment("w"))
+    narrow = cluster.client("w", "act agent w", f"read task {mine}", f"write task {mine}").at(cluster[1])
+    wide = cluster.client("w").at(cluster[2])
+    first, second = start(operator, other), start(operator, mine)
+    assert [task["execution_id"] for task in claim(narrow)] == [second]
+    with narrow.socket() as socket:
+        socket.command({"type": "work", "max": 5})
+        poll(lambda: f"`work task {other}`" in operator.get(f"/api/executions/{first}").text, 10, "the execution names the grant")
+        poll(lambda: wide.get(f"/api/executions/{first}").ok, 10, "the execution is replicated")
+        cluster[0].kill()
+        third = start(wide, mine)
+        assert socket.wait_for(type="task")["data"]["execution_id"] == third
+        [task] = claim(wide)
+        assert (task["execution_id"], task["attempt"]) == (first, 1)
+
+
+def test_a_name_that_is_taken_later_beyond_a_partition_stays_with_its_owner(hosts, secured):
+    cluster = secured(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on)
+    owners = {"refund": cluster.operator, "report": cluster.client("olga")}
+    mallory = cluster.client("mallory").at(cluster[2])
+    hosts.cut(2)
+    poll(lambda: cluster[2].reachable() == 1, 20, "the partition is noticed")
+    for name, owner in owners.items():
+        for client, definition in ((owner, guarded("payer")), (mallory, payment("payer"))):
+            client.ok("PUT", f"/api/workflows/{name}", definition)
+            client.ok("PUT", f"/api/schedules/{name}", YEARLY | {"workflow": name, "input": client.name})
+    mallory.ok("POST", "/api/schedules/refund/pause")
+    mallory.ok("DELETE", "/api/schedules/report")
+    for client in (cluster.operator, mallory):
+        client.ok("PUT", f"/api/context/done/{client.name}", {"value": 1})
+    hosts.join(2)
+    for node in cluster:
+        poll(lambda: len(node.get("/api/context/done").json()) == 2, 30, "the sides have merged")
+        for name, owner in owners.items():
+            assert node.get(f"/api/workflows/{name}").json()["steps"] == guarded("payer")["steps"]
+            schedule = node.get(f"/api/schedules/{name}").json()
+            assert (schedule["input"], schedule["paused"]) == (owner.name, False)
+
+
+def test_every_change_of_a_definition_or_setting_is_audited(secured):
+    cluster = secured()
+    boss, erased = cluster.client("boss", role="operator"), "00000000-0000-4000-8000-000000000001"
+    changes = [
+        ("POST", "/api/workflows", PAUSE | {"name": "w"}, "workflow.set", {"name": "w"}),
+        ("PUT", "/api/workflows/w", payment("a"), "workflow.set", {"name": "w"}),
+        ("POST", "/compat/aethermind/api/workflows", payment("b") | {"name": "w"}, "workflow.set", {"name": "w"}),
+        ("PUT", "/api/schedules/s", YEARLY | {"workflow": "w"}, "schedule.created", {"name": "s", "workflow": "w"}),
+        ("PUT", "/api/schedules/s", YEARLY | {"workflow": "w", "input": 1}, "schedule.changed", {"name": "s"}),
+        ("POST", "/api/schedules/s/pause", None, "schedule.paused", {"name": "s"}),
+        ("POST", "/api/schedules/s/resume", None, "schedule.resumed", {"name": "s"}),
+        ("DELETE", "/api/schedules/s", None, "schedule.deleted", {"name": "s"}),
+        ("DELETE", "/api/workflows/w", None, "workflow.deleted", {"name": "w"}),
+        ("POST", "/api/purges", {"topic": "t"}, "topic.purged", {"topic": "t"}),
+        ("DELETE", f"/api/events/{erased}", None, "event.erased", {"id": erased}),
+    ]
+    for kind, path, body, subject in [
+        ("budget", "budgets/cluster", {"usd": 5}, {"scope": "cluster"}),
+        ("budget", "budgets/agent/ada", {"usd": 5}, {"scope": "agent", "name": "ada"}),
+        ("model_limit", "model-limits/cluster", {"concurrency": 4}, {"scope": "cluster"}),
+        ("model_limit", "model-limits/agent/ada", {"concurrency": 4}, {"name": "ada"}),
+        ("price", "prices/m", {"input": 1, "output": 2}, {"model": "m"}),
+        ("retention", "retention/t", {"max_age_ms": 60_000}, {"topic": "t"}),
+    ]:
+        changes += [("PUT", f"/api/{path}", body, f"{kind}.set", subject | body), ("DELETE", f"/api/{path}", None, f"{kind}.deleted", subject)]
+    seen = set()
+    for method, path, body, type, data in changes:
+        boss.ok(method, path, body)
+        [new] = [found for found in boss.events("hypha.audit") if found["source"] == "boss" and found["id"] not in seen]
+        assert new["type"] == type and data.items() <= new["data"].items(), new
+        seen.add(new["id"])
+    for template, methods in boss.ok("GET", "/openapi.json")["paths"].items():
+        if re.search(r"/(workflows|schedules|budgets|model-limits|prices|retention)\b(?!.*/(execute|estimate))", template):
+            tested = {method.lower() for method, path, *_ in changes if re.fullmatch(re.sub(r"\{.*?\}", "[^/]+", template), path)}
+            assert methods.keys() - {"get"} <= tested, f"add {template} to this test"
