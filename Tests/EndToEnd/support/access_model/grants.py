@@ -8,6 +8,8 @@ import re
 from dataclasses import dataclass
 
 DATA_KINDS = ("scope", "topic", "context", "chat", "task", "group", "memory", "agent")
+# The parts of `write task`.
+TASK_VERBS = ("define", "start", "work")
 READER = ["read cluster status", "read cluster registry", "read cluster votes", *(f"read {kind} >" for kind in DATA_KINDS)]
 AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster votes", "use model >",
          *(f"write {kind} >" for kind in DATA_KINDS)]
@@ -44,6 +46,7 @@ class Place:
     - `tenant`: the plans and sessions that the users of a Soorma tenant share.
     - `costs`: budgets, prices and limits on model calls. `name` is the part of the cluster that governs them.
     - `model`: the prompts and responses of the model `name`.
+    - `definition`: the operator's workflow `name`, or its schedule.
     - `operator`: data that no restricted caller may read or change.
 
     For a chat, `agents` are its members.
@@ -141,6 +144,11 @@ class Grants:
 
     def _allows_at(self, verb: str, place: Place) -> bool:
         match place.kind:
+            case "definition":
+                return self.allows("read" if verb == "read" else "manage", "task", place.name)
+            case "task":
+                verbs = ("read", "work") if verb == "read" else ("write", *TASK_VERBS)
+                return any(self.allows(one, "task", place.name) for one in verbs) and not self.denies(verb, "task", place.name)
             case "model":
                 return self.allows("use", "model", place.name)
             case "costs" if verb == "read":

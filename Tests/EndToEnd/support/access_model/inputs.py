@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from .connections import FORM_DELIMITER
-from .grants import DATA_KINDS, REPORT_TOPICS, Grants
+from .grants import DATA_KINDS, TASK_VERBS, REPORT_TOPICS, Grants
 from .markers import Names
 from .operator import FIRST_TOKEN, KEYWORD
 
@@ -54,6 +54,8 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
                 has_all = True
                 grants.append(f"{verb} {kind} >")
             grants += some(f"not {verb}", kind, 0.25) if has_all else some(verb, kind, 0.4)
+    for verb in TASK_VERBS:
+        grants += some(verb, "task", 0.15)
     return Grants(names.me, ["reader"] if style == "reader" else [], dict.fromkeys(grants))
 
 

@@ -148,8 +148,8 @@ class Operator:
             add(f"/api/votes/{name}", vote_place)
             add(f"/v1/schemas/{name}", Place("cluster", "registry"))
         for name in names.workflows:
-            add(f"/api/workflows/{name}", Place("task", name))
-            add(f"/api/schedules/{name}", lambda schedule: Place("task", schedule["workflow"]))
+            add(f"/api/workflows/{name}", Place("definition", name))
+            add(f"/api/schedules/{name}", lambda schedule: Place("definition", schedule["workflow"]))
         for agent in names.agents:
             for path in ("/api/agents", "/compat/registry/agents", "/compat/aethermind/api/agents"):
                 add(f"{path}/{agent}", Place("agent", agent))
