@@ -90,7 +90,7 @@ def test_an_agent_has_only_the_grants_that_its_file_declares(shared, run):
 
 
 REFUND = """
-    from hypha_cluster import agent, approval, call, remote, workflow
+    from hypha_cluster import agent, approve, call, remote, workflow
 
     @agent
     def pay(amount):
@@ -104,7 +104,7 @@ REFUND = """
     async def refund(amount):
         if amount is None:
             return await call(remote(agent="shell"), "id")
-        await approval("Pay?", by=["ann"])
+        await approve("Pay?", by=["ann"])
         return await call(transfer, amount)
     """
 

@@ -145,8 +145,9 @@ extension Workflows {
     {
         guard let owner = try Ownership(of: .workflow, name, tx) else { return Author() }
         let stored = parent.terms.call == nil ? try Ownership(of: .workflow, parent.terms.workflow, tx) : nil
-        try owner.checkIsExpected(
-            name, by: parent.terms.definer, at: min(parent.created, stored?.definedAt ?? parent.created))
+        // The stored workflow of the parent's name may be another caller's, if the request contained the definition.
+        let definedAt = stored?.author.account == parent.terms.definer.account ? stored?.definedAt : nil
+        try owner.checkIsExpected(name, by: parent.terms.definer, at: min(parent.created, definedAt ?? parent.created))
         return owner.author
     }
 
