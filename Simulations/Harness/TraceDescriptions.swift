@@ -27,6 +27,7 @@ extension NodeCore.Input {
         case .keys: 22
         case .removed: 46
         case .hosts: 48
+        case .neighbours: 63
         case .signers: 44
         case .authenticationFailed: 45
         case .processorTime: 61
@@ -66,6 +67,7 @@ extension NodeCore.Input {
         case .settings: "new settings"
         case .removed(let node): "the node at \(node.address) is removed"
         case .hosts: "the cluster's roster"
+        case .neighbours: "the memory of other cores"
         case .keys(let ring): "\(ring.live.count) keys"
         case .signers(_, let signers): "\(signers.count) signers"
         case .authenticationFailed: "failed authentication"

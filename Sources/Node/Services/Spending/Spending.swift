@@ -16,7 +16,7 @@ package struct Spending: Service {
         limits: [
             CountLimit("budgets", 10_000, of: [.budget], remedy: "delete some"),
             CountLimit("prices", 10_000, of: [.price], remedy: "delete some with DELETE /api/prices/{model}"),
-        ], managementKinds: [.budget, .price])
+        ], managementKinds: [.budget, .budgetSlots, .ledger, .price])
 
     /// The topic on which nodes publish each model call.
     package static let topic = "hypha.model_calls"
