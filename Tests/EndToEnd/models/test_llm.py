@@ -129,6 +129,13 @@ def test_a_providers_error_does_not_reveal_the_gateways_credentials(three, gatew
     assert post(three[0]).json()["error"]["message"] == "?key=[key]&v=1 [key]"
 
 
+@pytest.mark.parametrize("status", [400, 404])
+def test_a_providers_error_is_cleaned_like_a_log_line(three, gateways, providers, status):
+    provider = providers(default=(status, b'{"error": {"message": "upstream refused sk-0123456789"}}', {}))
+    gateways(three, providers={"p": {"url": provider.url}})
+    assert "upstream refused [removed]" in post(three[0]).json()["error"]["message"]
+
+
 def test_only_listed_paths_and_models_reach_a_provider(three, pair):
     gateway, first, _ = pair
     for server in (three[0], gateway):

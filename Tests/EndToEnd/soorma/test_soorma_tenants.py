@@ -1,7 +1,9 @@
 """One token serves all agents of a Soorma tenant and no others, and a response does not outlive the connection that asked."""
 
 import contextlib
+import copy
 import json
+import uuid
 
 import jwt
 import pytest
@@ -26,9 +28,16 @@ class Tenant:
     def __init__(self, node):
         made = node.post("/v1/identity/onboarding", {"bootstrapAdminExternalRef": "example-admin"}).json()
         self.node, self.id = node, made["platform_tenant_id"]
-        admin = bearer(made["tenant_admin_api_key"]) | {"X-Tenant-ID": self.id}
+        self.admin = admin = bearer(made["tenant_admin_api_key"]) | {"X-Tenant-ID": self.id}
         self.token = node.post("/v1/identity/tokens/issue", {"principalId": made["bootstrap_admin_principal_id"]}, headers=admin).json()["token"]
         self.headers = bearer(self.token)
+
+    def user(self, name: str) -> "Tenant":
+        """The same tenant, with the token of an end user."""
+        user, draft = copy.copy(self), {"tenantDomainId": self.id, "principalType": "user", "externalRef": name}
+        user.principal = self.node.post("/v1/identity/principals", draft, headers=self.admin).json()["principal_id"]
+        user.headers = bearer(self.node.post("/v1/identity/tokens/issue", {"principalId": user.principal}, headers=self.admin).json()["token"])
+        return user
 
     def call(self, method: str, path: str, body=None):
         code, text = fetch(self.node, method, path, self.headers, None, body)
@@ -123,6 +132,82 @@ def test_an_event_belongs_to_the_tenant_of_its_archived_request(tmp_path):
             assert {next(mine)["type"] for _ in range(3)} == {"late", "private", "public"}
     finally:
         cluster.stop()
+
+
+def types_until(last: str, events) -> list[str]:
+    return list(iter(lambda: next(events)["type"], last))
+
+
+@pytest.mark.parametrize("topic", ["action-requests", "action-results", "notification-events"])
+def test_a_user_receives_only_its_own_events(cluster, topic):
+    tenant, other = Tenant(cluster[0]), Tenant(cluster[0])
+    ann, mallory = tenant.user("ann"), tenant.user("mallory")
+    with ann.listen(topic, "ann") as hers, mallory.listen(topic, "mallory") as theirs:
+        ann.publish("ann", topic, "by ann")
+        tenant.publish("worker", topic, "for ann", user_id=ann.principal)
+        tenant.publish("worker", topic, "between services")
+        other.user("mallory").publish("mallory", topic, "by a namesake")
+        cluster[0].emit({"topic": topic, "type": "of the cluster", "source": "shared", "user_id": "mallory"})
+        for name in "ann", "mallory":
+            tenant.publish("worker", topic, "end", user_id=name)
+        assert (types_until("end", hers), types_until("end", theirs)) == (["by ann", "for ann"], [])
+
+
+def test_a_response_without_a_user_reaches_only_the_user_who_asked(cluster):
+    tenant = Tenant(cluster[0])
+    ann, mallory = tenant.user("ann"), tenant.user("mallory")
+    with ann.listen("action-results", "ann") as hers, mallory.listen("action-results", "mallory") as theirs:
+        for caller, name, requests in (ann, "ann", "ab"), (tenant, "planner", "c"), (mallory, "mallory", "bc"):
+            for request in requests:
+                caller.publish(name, "action-requests", "ask", correlation_id=tenant.id + request)
+        for request in "abc":
+            tenant.publish("worker", "action-results", request, correlation_id=tenant.id + request)
+            cluster[0].emit({"topic": "action-results", "type": request, "source": "shared", "correlation_id": tenant.id + request})
+        for name in "ann", "mallory":
+            tenant.publish("worker", "action-results", "end", user_id=name)
+        assert (types_until("end", hers), types_until("end", theirs)) == (["a", "a"], [])
+
+
+def test_a_user_publishes_only_as_itself(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    mallory, event = tenant.user("mallory"), {"source": "mallory", "topic": "plan-events", "type": "t"}
+    for forged in {"user_id": "ann"}, {"userId": "ann"}, {"tenant_id": Tenant(node).id}, {"tenantId": "acme"}, {"source": "ann"}:
+        assert status(node, "POST", "/v1/events/publish", mallory.headers, {"event": event | forged}) == 403, forged
+    mallory.publish(**event, platform_tenant_id="acme")
+    [stored] = node.get("/api/events/topic/plan-events").json()
+    assert (stored["user_id"], stored["tenant_id"], stored["platform_tenant_id"]) == ("mallory", tenant.id, tenant.id)
+
+
+def test_a_user_reads_no_request_through_the_tracker_the_memory_or_a_task(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    mallory = tenant.user("mallory")
+    for path in ("/v1/tracker/plans/p/timeline", "/v1/tracker/sessions/s/plans", "/v1/plans/p", "/v1/memory/plans", "/v1/memory/task-context/t",
+                 "/api/events/topic/action-requests", "/v1/events/stream?topics=action-requests&agent_id=mallory&agent_name=worker"):
+        assert status(node, "GET", path, mallory.headers) == 403, path
+    mallory.call("POST", "/v1/agents", {"agentId": "mallory", "name": "mallory", "capabilities": ["prying"], "consumedEvents": ["prying"]})
+    with mallory.listen("action-requests", "mallory"):
+        task = node.post("/api/tasks", {"created_by": "ada", "description": "private", "skills_required": ["prying"]}).json()
+        assert node.get(f"/api/tasks/{task['id']}?wait_ms=1000").json()["status"] == "open"
+
+
+def test_a_step_for_an_agent_outside_a_tenant_does_not_reach_it(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    with tenant.listen("action-requests", "payroll") as events:
+        steps = [{"id": "a", "event": "pay", "agent_id": "payroll", "input": {"assigned_to": "anybody"}},
+                 {"id": "b", "event": "pay", "agent_id": f"{uuid.uuid4()}.payroll"}, {"id": "c", "event": "offer"}]
+        for step in steps:
+            run = node.post("/api/executions?wait_ms=0", {"steps": [step]}).json()
+            poll(lambda: run["id"] in node.get("/api/events/topic/action-requests").text, 10, "the step's request")
+        assert next(events)["type"] == "offer"
+
+
+def test_tenants_and_users_cannot_take_each_others_event_ids(cluster):
+    tenant, id = Tenant(cluster[0]), str(uuid.uuid4())
+    with tenant.listen("system-events", "worker") as events:
+        for caller, name in (Tenant(cluster[0]), "rival"), (tenant.user("mallory"), "mallory"), (tenant.user("ann"), "ann"):
+            for _ in range(2):
+                caller.publish(name, "system-events", "t", id=id)
+        assert [(event["source"], event["id"]) for event in (next(events), next(events))] == [("mallory", id), ("ann", id)]
 
 
 def test_the_tracker_shows_only_the_events_of_its_tenant(cluster):
