@@ -27,10 +27,10 @@ struct SecretScrubberTests {
     @Test("cleans the keys of an object, and the strings in fields with a secret's name")
     func json() {
         let value: JSONValue = [
-            "a@b.org": true, "c@d.org": true, "Secret": ["x"], "tokens": "7", "": ["hyo_0123456789"],
+            "a@b.org": "x", "c@d.org": "x", "Secret": ["x"], "tokens": "7", "": ["hyo_0123456789"],
         ]
         let expected: JSONValue = [
-            "[removed] 0": true, "[removed] 1": true, "Secret": ["[removed]"], "tokens": "7", "": ["[removed]"],
+            "[removed] 0": "x", "[removed] 1": "x", "Secret": ["[removed]"], "tokens": "7", "": ["[removed]"],
         ]
         #expect(SecretScrubber.clean(value) == expected)
     }
