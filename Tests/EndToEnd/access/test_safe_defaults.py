@@ -28,7 +28,7 @@ def test_a_stored_key_closes_every_listener(secured, gateways, providers, flags)
     nobody.ok("GET", "/health")
     with nobody.socket() as socket:
         assert socket.next_message() is None
-    with Wire(node.host, node.nats) as wire:
+    with Wire(node.host, int(node.nats.rpartition(":")[2])) as wire:
         received = read_until(wire.send(b"CONNECT {}\r\nPUB jobs 1\r\nx\r\n"), "-ERR")
     assert '"auth_required":true' in received and "-ERR" in received
     assert cluster.operator.events("jobs") == []

@@ -57,7 +57,7 @@ def test_a_full_cluster_warns_and_can_still_be_managed(secured):
     node.wait_for_output("is dead", 30)
     at = "--data", str(node.data), "--node", node.url
     succeeded(hypha("members", "remove", "n3", *at))
-    cluster.use_key(re.search(r"hyk1_\S+", succeeded(hypha("key", "rotate", "--evict", "n3", *at)))[0])
+    cluster.use_key(re.search(r"hyk1_\S+", succeeded(hypha("key", "rotate", "--evict", "n2", *at)))[0])
 
     for number in range(60):
         cluster.operator.ok("DELETE", f"/api/context/global/k{number}")
@@ -111,6 +111,14 @@ def test_a_backlog_causes_a_warning_before_publishers_are_refused(secured):
     poll(lambda: operator.request("POST", "/api/events", job).status_code == 507, 10, "publishers are refused", every=0.1)
     await_codes(operator, "at_limit")
     operator.ok("DELETE", "/api/groups/workers")
+    await_codes(operator)
+
+
+def test_subscriptions_of_nats_clients_cause_a_warning(secured):
+    operator = secured().operator
+    with operator.nats() as client:
+        client.exchange("".join(f"SUB jobs queue{number} {number}\r\n" for number in range(3_100)))
+        assert await_codes(operator, "near_limit")["near_limit"]["limit"] == "nats_queues"
     await_codes(operator)
 
 

@@ -10,6 +10,9 @@ struct JobPool: Sendable {
 
     var count: Int { counts.values.reduce(0) { $0 + $1.count } }
 
+    var largestCount: Int { counts.values.map(\.count).max() ?? 0 }
+    var bytes: Int { sizes.bytes }
+
     func count(of label: String) -> Int { counts[label]?.count ?? 0 }
 
     /// Describes the limit that keeps a job from waiting; nil if there is none.

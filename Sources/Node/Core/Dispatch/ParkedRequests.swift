@@ -30,6 +30,14 @@ struct ParkedRequests: Sendable {
     private var byRequest: [RequestID: UInt64] = [:]
     private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var pool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
+
+    var levels: [Level] {
+        let remedy = "let clients use streams instead of long polls, or spread them over more nodes"
+        return [
+            Level(name: "waiting_requests", used: pool.largestCount, limit: Self.maximumPerLabel, remedy: remedy),
+            Level(name: "waiting_request_bytes", used: pool.bytes, limit: Self.maximumBytes, remedy: remedy),
+        ]
+    }
     /// How many of the keys that requests wait for are correlation ids, which match a bus event to an earlier request.
     private var correlations = 0
     private var nextNumber: UInt64 = 0

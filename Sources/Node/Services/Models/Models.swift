@@ -251,6 +251,14 @@ package struct Models: Service {
         }
     }
 
+    package func levels(_ settings: NodeSettings) -> [Level] {
+        let remedy = "add capacity at the providers, or spread the clients over more nodes"
+        return [
+            Level(name: "model_calls", used: openCalls.count, limit: Self.maximumCalls, remedy: remedy),
+            Level(name: "model_call_bytes", used: openCalls.bytes, limit: Self.maximumBytes, remedy: remedy),
+        ]
+    }
+
     package func measure(into out: inout MetricsWriter) {
         out.gauge("model_gateways", "Model gateways that are connected to this node.", pool.gateways.count)
         out.gauge("model_calls_open", "Model calls that have no complete response yet.", calls.count)

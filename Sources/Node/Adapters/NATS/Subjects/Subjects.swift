@@ -435,6 +435,17 @@ package struct Subjects: Service {
 
     // MARK: - Metrics
 
+    package func levels(_ settings: NodeSettings) -> [Level] {
+        let remedy = "end unused subscriptions, or spread the NATS clients over more nodes"
+        return [
+            Level(
+                name: "nats_subscriptions", used: held.subscriptions.total, limit: Self.maximumNodeSubscriptions,
+                remedy: remedy),
+            Level(name: "nats_subjects", used: held.interests.total, limit: Self.maximumPeerInterests, remedy: remedy),
+            Level(name: "nats_queues", used: held.queues.total, limit: Self.maximumQueueInterests, remedy: remedy),
+        ]
+    }
+
     package func measure(into out: inout MetricsWriter) {
         out.gauge("nats_clients", "Connected NATS clients.", clients.count)
         out.gauge("nats_subscriptions", "Subscriptions of connected NATS clients.", subscriptions.count)
