@@ -96,6 +96,7 @@ nav:
       - Monitor and maintain:
           - operations/console.md
           - operations/monitoring.md
+          - operations/sizing.md
           - operations/durability.md
           - operations/backup.md
           - operations/roster.md

@@ -11,6 +11,7 @@ from support.cluster import poll
 from support.events import event
 from support.memory import resident_bytes
 from support.rawsocket import WebSocketWire
+from support.world import call
 
 CLIENTS = 5_000
 BYTES_PER_CLIENT = 6 * 1_024
@@ -70,3 +71,20 @@ def test_an_idle_node_uses_almost_no_cpu(make_cluster):
     shares = [(cpu_seconds(node.pid) - start) / elapsed for node, start in zip(cluster, before)]
     print("shares of a core: " + ", ".join(f"{share:.3%}" for share in shares))
     assert max(shares) < IDLE_SHARE
+
+
+@pytest.mark.soak
+def test_a_restarted_node_becomes_idle_although_its_waiting_executions_exceed_the_cache(make_cluster):
+    node = make_cluster(1, durable=True).start()[0]
+    call(node, "PUT", "/api/workflows/nap", {"steps": [{"id": "a", "for_each": "input.items", "wait": {"for_ms": 86_400_000}}]})
+    for _ in range(48):
+        call(node, "POST", "/api/workflows/nap/execute?wait_ms=0", {"input": {"items": [1] * 200, "document": "x" * 900_000}})
+    node.kill()
+    poll(node.start().alive, 120, "the node has restarted")
+
+    def is_idle():
+        before = cpu_seconds(node.pid)
+        time.sleep(3)
+        return cpu_seconds(node.pid) - before < 3 * IDLE_SHARE
+    poll(is_idle, 180, "the node is idle")
+    assert node.metric('hypha_executions{status="running"}') == 48

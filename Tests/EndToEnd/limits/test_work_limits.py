@@ -59,7 +59,7 @@ def test_a_search_indexes_a_large_namespace_over_several_requests(node):
 def test_large_keys_expire_over_several_turns(node):
     for number in range(6):
         assert send(node, "PUT", f"/api/context/big/k{number}", {"value": ZEROS, "ttl_ms": 1_000}).status_code == 201
-    poll(lambda: node.get("/api/context").json() == [{"namespace": "big", "keys": 0}], 60, "all keys are removed")
+    poll(lambda: node.get("/api/context").json() == [], 60, "all keys are removed")
 
 
 def test_a_batch_that_takes_too_much_work_writes_nothing(node):

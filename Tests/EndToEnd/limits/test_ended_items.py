@@ -1,0 +1,172 @@
+"""Items that have ended stop counting and leave memory, and no cleanup wins over a concurrent write.
+
+benchmarks/check_growth.py checks the sum of these rules over 120 days.
+"""
+
+import time
+
+import pytest
+
+from support.access import bearer
+from support.cluster import poll
+from support.world import DAY, HOUR, call, respond, settle
+
+
+def namespaces(node) -> list[str]:
+    return [one["namespace"] for one in call(node, "GET", "/api/context")]
+
+
+def documents(node) -> float:
+    return node.metric("hypha_documents")
+
+
+def balances(node) -> dict[str, int]:
+    return {one["agent_id"]: one["balance"] for one in call(node, "GET", "/api/accounts")}
+
+
+def register(node, *agents: str):
+    for agent in agents:
+        call(node, "PUT", f"/api/agents/{agent}", {})
+
+
+def test_containers_end_with_their_last_item(world):
+    [node] = world.launch("a")
+    before = documents(node)
+    call(node, "PUT", "/api/context/brief/k", {"value": 1, "ttl_ms": 100})
+    for path in "/api/context/run/k", "/v1/memory/working/plan/k":
+        call(node, "PUT", path, {"value": 1})
+        call(node, "DELETE", path)
+    for included in ["french"], []:
+        call(node, "PUT", "/api/capabilities/translation", {"includes": included})
+    poll(lambda: documents(node) == before and not namespaces(node), 10, "all containers have ended")
+    node.end()
+    settle([node.start()])
+    assert (documents(node), namespaces(node)) == (before, [])
+
+
+def test_an_ended_namespace_makes_room_for_another(world):
+    [node] = world.launch("a", "--limit", "namespaces=16")
+    assert [respond(node, "PUT", f"/api/context/run.{n}/k", {"value": 1}).status_code for n in range(17)] == [201] * 16 + [507]
+    call(node, "DELETE", "/api/context/run.0/k")
+    call(node, "PUT", "/api/context/run.16/k", {"value": 1})
+    assert respond(node, "PUT", "/api/context/run.0/k", {"value": 1}).status_code == 507
+
+
+def test_a_key_from_the_other_side_of_a_partition_survives_the_end_of_its_namespace(world):
+    a, b, c = nodes = world.launch("a b c")
+    call(a, "PUT", "/api/context/run/old?ack=3", {"value": 1})
+    world.cut([a, b], [c])
+    call(c, "PUT", "/api/context/run/new", {"value": 2})
+    call(a, "DELETE", "/api/context/run/old")
+    assert namespaces(a) == []
+    b.kill()
+    world.heal()
+    b.start()
+    settle(nodes)
+    for node in nodes:
+        assert namespaces(node) == ["run"]
+        assert [one["key"] for one in call(node, "GET", "/api/context/run")] == ["new"]
+
+
+def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
+    [node] = world.launch("a")
+    register(node, "ada")
+    for number in range(70):
+        agent = f"agent-{number}"
+        register(node, agent)
+        call(node, "POST", f"/api/bus/mailbox/{agent}/take")
+        call(node, "POST", "/api/chats", {"id": f"chat-{number}", "chat_type": "group", "created_by": "ada", "participants": [agent]})
+        if number % 30 == 5:
+            call(node, "POST", f"/api/chats/chat-{number}/messages", {"content": agent}, agent)
+        else:
+            call(node, "DELETE", f"/api/chats/chat-{number}")
+            call(node, "DELETE", f"/api/agents/{agent}")
+    assert node.metric("hypha_mailboxes") == 3
+    assert node.metric("hypha_mailbox_agents") < 20
+    # The index has renumbered the remaining chats.
+    assert [chat["id"] for chat in call(node, "GET", "/api/chats", agent="ada")] == ["chat-65", "chat-35", "chat-5"]
+    assert [one["content"] for one in call(node, "GET", "/api/chats/chat-35/messages", agent="ada")] == ["agent-35"]
+
+
+def test_revoked_and_expired_tokens_stop_counting(world):
+    [node] = world.launch("a", "--limit", "tokens=16")
+
+    def create(**fields):
+        return respond(node, "POST", "/api/access/tokens", {"subject": "job"} | fields)
+
+    expiring = create(expires_at=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + HOUR))).json()
+    revoked = create().json()
+    assert [create().status_code for _ in range(15)] == [201] * 14 + [507]
+    call(node, "DELETE", f"/api/access/tokens/{revoked['id']}")
+    assert [create().status_code for _ in range(2)] == [201, 507]
+    world.elapse(2 * HOUR)
+    assert [create().status_code for _ in range(2)] == [201, 507]
+    node.end()
+    settle([node.start()])
+    assert respond(node, "PATCH", f"/api/access/tokens/{expiring['id']}", {"expires_at": "2099-01-01T00:00:00Z"}).status_code == 507
+    assert "revoked" in node.get("/api/access/me", headers=bearer(revoked["token"])).text
+
+
+def test_a_reputation_and_an_empty_account_end_a_week_after_their_agent(world):
+    [node] = world.launch("a")
+    register(node, "gone", "rich", "back")
+    for agent in "gone", "back":
+        call(node, "POST", "/api/tasks", {"id": agent, "created_by": "rich", "description": "work"})
+        token = call(node, "POST", f"/api/tasks/{agent}/claim", {"agent_id": agent})["token"]
+        call(node, "POST", f"/api/tasks/{agent}/complete", {"agent_id": agent, "token": token, "result": 1})
+        call(node, "POST", f"/api/accounts/{agent}/grants", {"amount": 5})
+        call(node, "POST", f"/api/accounts/{agent}/transfers", {"to": "rich", "amount": 5})
+    world.elapse(8 * DAY)
+    for agent in "gone", "rich", "back":
+        call(node, "DELETE", f"/api/agents/{agent}")
+    world.elapse(6 * DAY)
+    register(node, "back")
+    world.elapse(2 * DAY, HOUR)
+    poll(lambda: balances(node) == {"rich": 10, "back": 0}, 20, "only the empty account of the retired agent is deleted")
+    register(node, "gone")
+    assert [call(node, "GET", f"/api/agents/{agent}/reputation")["score"] for agent in ("gone", "back")] == [0, 1]
+
+
+def test_old_costs_stay_in_the_totals_without_a_document_for_each_day(world):
+    [node] = world.launch("a")
+    for day in range(2):
+        for number in range(200):
+            call(node, "POST", "/api/costs", {"agent_id": f"agent-{day}-{number}", "model": "m", "prompt_tokens": 1})
+        call(node, "POST", "/api/costs", {"agent_id": "ada", "model": "m", "prompt_tokens": 100})
+        world.elapse(DAY)
+    before = documents(node)
+    world.elapse(36 * DAY, HOUR)
+    poll(lambda: not call(node, "GET", "/api/costs/summary")["by_day"], 20, "the days are added up")
+    summary = call(node, "GET", "/api/costs/summary")
+    assert (summary["total_tokens"], summary["by_agent"]["ada"]["tokens"], set(summary["by_model"])) == (600, 200, {"m", "others"})
+    assert documents(node) == before - 1
+
+
+@pytest.mark.soak
+def test_a_partition_delays_cleanups_and_leaves_nothing_behind(world):
+    a, b, c = nodes = world.launch("a b c")
+    register(a, "ada", "bank")
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 5})
+    call(a, "POST", "/api/accounts/ada/transfers", {"to": "bank", "amount": 5})
+    call(a, "DELETE", "/api/agents/ada")
+    vertex = "/api/graph/nodes/" + call(a, "POST", "/api/graph/nodes", {"type": "t", "data": {}})["id"]
+    settle(nodes)
+    world.cut([a, b], [c])
+    call(a, "DELETE", vertex)
+    call(c, "PATCH", vertex, {"data": {"late": "x" * 500_000}})
+    register(c, "ada")
+    call(c, "POST", "/api/accounts/ada/grants", {"amount": 3})
+    for node in a, c:
+        call(node, "POST", "/api/costs", {"model": "m", "prompt_tokens": 1})
+    world.elapse(40 * DAY, HOUR)
+    world.heal()
+    settle(nodes)
+
+    def is_clean():
+        call(a, "PUT", "/api/context/run/k", {"value": 1, "ttl_ms": 100})
+        world.elapse(DAY)
+        return all(node.metric("hypha_documents_bytes") < 100_000 and not call(node, "GET", "/api/costs/summary")["by_day"] for node in nodes)
+    poll(is_clean, 60, "the late write to the removed graph node, and the old day of costs, are deleted")
+    for node in nodes:
+        assert balances(node) == {"ada": 3, "bank": 5}
+        assert call(node, "GET", "/api/costs/summary")["total_tokens"] == 2
