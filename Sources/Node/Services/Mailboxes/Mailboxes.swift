@@ -228,6 +228,7 @@ package struct Mailboxes: Service {
 
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         index.refresh(tx)
+        out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)
         func samples(_ counts: [(agent: Name, count: Int)], into out: inout MetricsWriter) {
             for (key, count) in counts {
                 guard let agent = Name(canonical: key.bytes.span.bytes), tx.may(.read, .agent, agent) else { continue }
@@ -249,7 +250,6 @@ package struct Mailboxes: Service {
             "Time from the acceptance of a direct message until its delivery here.")
         out.sample(["way": "pushed"], latencies.pushed)
         out.sample(["way": "taken"], latencies.taken)
-        out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)
         out.gauge("mailbox_agents", "Agents that have sent or been sent a message.", index.agentCount)
         out.gauge("messages_waiting", "Messages that may wait in mailboxes.", index.waitingCount)
         out.counter("messages_shown_total", "Messages sent to connected receivers.", counters.shown)

@@ -53,7 +53,7 @@ package struct SoormaMemory: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         index.follow(change)
-        searchable.follow(change)
+        searchable.follow(change, tx)
         embeddings.follow(change)
     }
 

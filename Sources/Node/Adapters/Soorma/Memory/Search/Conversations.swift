@@ -67,32 +67,28 @@ struct Conversations: Sendable {
         }
     }
 
-    /// It has no reader, so it only counts the conversations.
-    private var known = DocumentIndex(.episodes)
     private var open: [Name: Conversation] = [:]
     private var uses = 0
     private var openInteractions = 0
     /// The approximate memory use of the indexes.
     private(set) var indexBytes = 0
 
-    /// The number of conversations as of the last `refresh`.
-    var count: Int { known.count }
+    private(set) var count = 0
     var openCount: Int { open.count }
 
     // MARK: - Following documents
 
-    mutating func follow(_ change: Change) {
-        known.follow(change)
+    mutating func follow(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
+        case .document(.episodes, let key) where !tx.documents.exists(DocumentKind.episodes.name(key)):
+            self.change(key) { $0 = Conversation() }
         case .document(.episodes, let key):
             if open[key]?.ownWrites ?? 0 > 0 { open[key]?.ownWrites -= 1 } else { open[key]?.isStale = true }
         case .everything: (open, openInteractions, indexBytes) = ([:], 0, 0)
-        case .document, .event: break
+        case .document, .event: return
         }
+        count = tx.documents.usage(ofKind: DocumentKind.episodes.rawValue).count
     }
-
-    /// Counts the conversations again.
-    mutating func refresh(_ tx: borrowing Transaction) { known.refresh(tx) }
 
     // MARK: - Writing
 

@@ -98,7 +98,6 @@ extension SearchableMemory {
         let (key, value) = (tenancy.conversation(with: new.agent), new.message.encoded())
         let name = DocumentKind.episodes.name(key)
         let isNew = !tx.documents.exists(name)
-        conversations.refresh(tx)
         // A unique stamp keeps the field name unique when several nodes write concurrently.
         let stamp = tx.cluster.uniqueStamp()
         var fields = FieldChanges()

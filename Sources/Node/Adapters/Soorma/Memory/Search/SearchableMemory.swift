@@ -37,10 +37,10 @@ struct SearchableMemory: Sendable {
 
     // MARK: - Following documents
 
-    mutating func follow(_ change: Change) {
+    mutating func follow(_ change: Change, _ tx: borrowing Transaction) {
         knowledge.follow(change)
         procedures.follow(change)
-        conversations.follow(change)
+        conversations.follow(change, tx)
     }
 
     private var isRefreshDue: Bool { knowledge.isRefreshDue || procedures.isRefreshDue }
