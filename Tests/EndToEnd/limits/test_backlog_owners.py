@@ -45,11 +45,11 @@ def test_the_idle_group_of_a_reader_stops_no_publisher(make_cluster):
     cluster = make_cluster(1, extra=(*SMALL_LOG, "--history-bytes", "4MiB"), durable=True).start()
     node = cluster[0]
     subscribe(node, reader(node), "mine", "orders.>")
-    publish(node, "orders.new", 400, size=30_000)
+    publish(node, "orders.new", 250, size=30_000)
     poll(lambda: dropped(node, "mine") == announced_drops(node, "group", "mine") > 0, 30, "the losses are counted and announced")
     poll(lambda: node.metric("hypha_pinned_bytes") <= 1 << 20, 30, "the backlog is within its limit")
     revoke_all_and_restart(cluster)
-    publish(node, "orders.new", 400, size=30_000)
+    publish(node, "orders.new", 250, size=30_000)
     group = call(node, "GET", "/api/groups/mine")
     assert (group["owner"], group["when_full"], group["archived_bytes"]) == ("reader", "drop", 0)
 
@@ -80,7 +80,7 @@ def test_an_operator_makes_a_readers_group_refuse_and_drop_again(make_cluster):
 
     call(node, "PATCH", "/api/groups/mine", {"when_full": "drop"})
     poll(lambda: node.post("/api/events", bus("orders")).ok, 30, "publishers are accepted again")
-    publish(node, "orders", 300, size=30_000)
+    publish(node, "orders", 200, size=30_000)
     with join_group(node, "mine", "orders") as stream:
         assert [stream.event()["id"] for _ in range(10)] == accepted[:10], "the events that had moved to the disk stay"
 
@@ -141,9 +141,9 @@ def test_the_execution_of_a_reader_stops_no_publisher_and_costs_no_other_executi
         reply = respond(node, "POST", "/api/executions?wait_ms=0", {"id": id, "steps": [{"id": "a", "approve": {}}, wait]}, caller)
         assert reply.ok, reply.text
 
-    start("greedy", "{{a.approved}}", reader(node, "reader", "read task >", "write task >"))
-    start("modest", "order-{{a.approved}}")
-    publish(node, "orders", 1, correlation_id="order-true")
+    start("greedy", "{{a.by}}", reader(node, "reader", "read task >", "write task >"))
+    start("modest", "order-{{a.by}}")
+    publish(node, "orders", 1, correlation_id="order-operator")
     publish(node, "orders", 200, size=30_000, correlation_id="other")
     poll(lambda: announced_drops(node, "execution", "greedy"), 30, "the reader's execution loses events")
     call(node, "POST", "/api/executions/modest/steps/a/answer", {"approved": True})

@@ -124,7 +124,8 @@ package struct Mailboxes: Service {
             .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: time) },
             Self.setCoordinator(tx.cluster.coordinator(of: agent.text, preferred: nil)),
         ]
-        put(agent, changes, &tx)
+        try tx.put(DocumentKind.mailbox.name(agent), changes)
+        index.note(agent)
     }
 
     static func setCoordinator(_ node: ReplicaID) -> DocumentMap.Change {

@@ -24,9 +24,9 @@ case.count("groups", "groups", take=lambda c, n: create_group(c, c.item(n)),
 
 
 def jobs(c, number: int):
-    """Publishes 16 KB on the caller's own topic. The later callers publish enough to have a backlog too."""
-    request = publish(bus("x" * 16_000, topic=f"jobs.{c.name}", source=c.name, correlation_id=c.item(number)))
-    c.must(*[request] * (0 if c.name == "first" else 10))
+    """Publishes 32 KB on the caller's own topic. The later callers publish enough to have a backlog too."""
+    request = publish(bus("x" * 32_000, topic=f"jobs.{c.name}", source=c.name, correlation_id=c.item(number)))
+    c.must(*[request] * (0 if c.name == "first" else 5))
     return request
 
 
@@ -47,12 +47,12 @@ def later_wait(c) -> bytes:
 
 SMALL_LOG = ("--log-bytes", "1MiB")
 # A node measures backlogs in the background, so it accepts some more events than fit.
-BACKLOG = {"take": jobs, "share": range(60, 5_000)}
+BACKLOG = {"take": jobs, "share": range(30, 5_000)}
 DELETE_GROUP = {"says": "DELETE /api/groups/{name}", "back": lambda c: DELETE(f"/api/groups/{c.name}")}
 
 case = Section("Log and replication")
 case("backlog_on_disk", "backlogs of queue groups [on disk](retention.md#backlogs-on-disk)",
-     flags=(*SMALL_LOG, "--history-bytes", "8MiB"), node={"durable": True}, prepare=own_group, **BACKLOG, **DELETE_GROUP)
+     flags=(*SMALL_LOG, "--history-bytes", "4MiB"), node={"durable": True}, prepare=own_group, **BACKLOG, **DELETE_GROUP)
 
 case = Section("Retention")
 case("backlog_of_group", "pinned events", flags=SMALL_LOG, prepare=own_group, **BACKLOG, **DELETE_GROUP)
@@ -84,6 +84,12 @@ case("keys", "keys of a namespace", share=50,
      says="delete some", back=lambda c: c.must(*(DELETE(f"/api/context/global/{c.item(key)}") for key in range(100))))
 
 
+def to_shared_context(remove) -> dict:
+    """The way back from the size limit of a document. `remove` returns the request that takes a large value out of it."""
+    return {"says": "store large data in shared context",
+            "back": lambda c: c.must(*(PUT(f"/api/context/large/{half}", {"value": "x" * 500_000}) for half in "ab"), remove(c))}
+
+
 def graph_node(c) -> str:
     return uid(len(c.name))
 
@@ -99,4 +105,5 @@ case("graph_fields", "fields of a node's data", share=2, status=400,
      says="nest further data", back=lambda c: patch_node(c, {"0": {"0": 0, "1": 0}, "1": None}))
 case("graph_bytes", "a node with its data and edges", share=8, status=413,
      prepare=lambda c: POST("/api/graph/nodes", {"id": graph_node(c), "type": "t"}),
-     take=lambda c, n: patch_node(c, {str(n): "x" * (MIB - KIB)}), says="remove", back=lambda c: patch_node(c, {"0": None}))
+     take=lambda c, n: patch_node(c, {str(n): "x" * (MIB - KIB)}),
+     **to_shared_context(lambda c: patch_node(c, {"0": None})))

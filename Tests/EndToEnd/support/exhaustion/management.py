@@ -67,7 +67,7 @@ case.count("tokens", "valid tokens", grants=("manage cluster access",), take=lam
 case.count("principals", "principals of Soorma's identity service", prepare=onboard,
            take=lambda c, n: identity(c, "principals", {"tenantDomainId": c.place, "principalType": "user", "externalRef": c.item(n)}),
            says="revoke unused ones", back=lambda c: identity(c, f"principals/{first_id(c, 'principal_id')}/revoke", {}))
-case("roles", "roles; tenants", callers=OPERATOR, share=1_000, says="remove one", **setting("/api/access/roles", {"grants": []}))
+case("roles", "roles; tenants", callers=OPERATOR, share=1_000, slow=True, says="remove one", **setting("/api/access/roles", {"grants": []}))
 case("tenants", "roles; tenants", callers=OPERATOR, share=64, node={"keyed": True}, says="remove one", **setting("/api/access/tenants", {}))
 
 case = Section("Nodes and links")

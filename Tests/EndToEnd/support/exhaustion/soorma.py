@@ -61,7 +61,7 @@ def converse(c, number: int) -> bytes:
 case = Section("Soorma: searchable memory")
 case.count("knowledge_entries", "pieces of knowledge and procedures together", take=lambda c, n: knowledge(c.item(n)),
            says="delete unused ones", back=delete_knowledge)
-case.count("conversations", "conversations", grants=("write memory t.>",), take=converse,
+case.count("conversations", "conversations", take=converse,
            says="DELETE /v1/memory/admin/user", back=lambda c: DELETE(f"/v1/memory/admin/user/t/t/{c.name}0"))
 case("vectors", "vectors of all indexes", flags=("--documents-bytes", "8GiB"), share=range(15_000, 16_384), slow=True,
      take=lambda c, n: knowledge(c.item(n), embedding=vector(n)), says="delete some knowledge", back=delete_knowledge)

@@ -14,7 +14,7 @@ LIMIT = 32
 
 
 class Caller:
-    """The operator, or a token with the role `agent` that may also act as the agents `NAME.…`."""
+    """The operator, or a token with the role `agent` that may also act as the agents `NAME.…`, and use all of Soorma's memory."""
 
     def __init__(self, t: Target, name: str, grants: tuple[str, ...] = ()):
         self.t, self.name, self.token = t, name, None
@@ -25,7 +25,7 @@ class Caller:
         if (t.directory / "key").exists():
             self.token = hypha("key", "show", "--token", "--key-file", t.directory / "key")
         if name != "operator":
-            body = {"subject": name, "roles": ["agent"], "grants": [f"act agent {name}.>", *grants]}
+            body = {"subject": name, "roles": ["agent"], "grants": [f"act agent {name}.>", "read memory >", "write memory >", *grants]}
             self.token = t.send(POST("/api/access/tokens", body, headers=self.headers))["token"]
 
     @property

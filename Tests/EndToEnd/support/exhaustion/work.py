@@ -2,6 +2,7 @@
 
 import signal
 
+from support.exhaustion.events import to_shared_context
 from support.exhaustion.table import Section, move
 from support.probes.agents import chat
 from support.probes.inputs import DAY, DELETE, HOUR, PATCH, POST, PUT, WEEK, fields, introduce, names
@@ -14,7 +15,8 @@ def register(c) -> bytes:
 
 def agent(c, number: int, size: int = 0) -> str:
     """Registers another agent of the caller."""
-    c.must(introduce(name := c.item(number).ljust(size, "x")))
+    name = c.item(number).ljust(size, "x")
+    c.must(PUT(f"/api/agents/{name}", {}, by=name))
     return name
 
 
@@ -27,17 +29,17 @@ def drop_dialogue(c) -> bytes:
 
 
 case = Section("Agents")
-case.count("agents", "agents", take=lambda c, n: introduce(c.item(n)),
-           says="DELETE /api/agents/{agent_id}", back=lambda c: DELETE(f"/api/agents/{c.item(0)}"))
+case.count("agents", "agents", take=lambda c, n: PUT(f"/api/agents/{c.item(n)}", {}, by=c.item(n)),
+           says="DELETE /api/agents/{agent_id}", back=lambda c: DELETE(f"/api/agents/{c.item(0)}", by=c.item(0)))
 case.count("prompt_agents", "prompt agents", take=lambda c, n: POST("/compat/aethermind/api/agents", {"name": c.item(n), "model": "m"}),
            says="delete some", back=lambda c: DELETE(f"/compat/aethermind/api/agents/{c.item(0)}"))
 case("profile_fields", "fields of `public_profile`, of `metadata`", share=2, status=400,
      prepare=lambda c: introduce(c.name, public_profile=fields(254)), take=lambda c, n: profile(c, {str(n): 0}),
      says="nest further data", back=lambda c: profile(c, {"0": {"0": 0, "1": 0}, "1": None}))
 case("agent_bytes", "an agent as a whole; its attention queue with all states", share=4, status=413, prepare=register,
-     take=lambda c, n: profile(c, {str(n): "x" * 1_000_000}), says="remove", back=lambda c: profile(c, {"0": None}))
+     take=lambda c, n: profile(c, {str(n): "x" * 1_000_000}), **to_shared_context(lambda c: profile(c, {"0": None})))
 case("attention_bytes", "an agent as a whole; its attention queue with all states", share=2, status=413, prepare=register,
-     take=lambda c, n: PUT(f"/api/agents/{c.name}/attention/{n}", {"state": "x" * 1_000_000}), says="remove", back=drop_dialogue)
+     take=lambda c, n: PUT(f"/api/agents/{c.name}/attention/{n}", {"state": "x" * 1_000_000}), **to_shared_context(drop_dialogue))
 case("dialogues", "dialogues in an attention queue", share=1_000, status=409, slow=True, prepare=register,
      take=lambda c, n: PUT(f"/api/agents/{c.name}/attention/{n}", {}),
      says="DELETE /api/agents/{agent_id}/attention/{dialogue_id}", back=drop_dialogue)
@@ -122,11 +124,11 @@ case.count("running_executions", "running executions of workflows", "running exe
            take=lambda c, n: execute(c.item(n), [WORK]), says="cancel some", back=cancel_execution)
 case("execution_bytes", "memory for all executions", flags=("--documents-bytes", "16MiB"), share=range(19, 23),
      take=lambda c, n: execute(c.item(n), [WORK], "x" * 100_000), says="cancel some", back=cancel_execution)
-case.count("workflows", WORKFLOW_SIZES, take=lambda c, n: define(c.item(n)),
-           says="DELETE /api/workflows/{name}", back=lambda c: DELETE(f"/api/workflows/{c.item(0)}"))
+case.count("workflows", WORKFLOW_SIZES, take=lambda c, n: define(f"{c.name}{n}"),
+           says="DELETE /api/workflows/{name}", back=lambda c: DELETE(f"/api/workflows/{c.name}0"))
 case.count("schedules", "schedules", prepare=lambda c: define(c.name),
-           take=lambda c, n: PUT(f"/api/schedules/{c.item(n)}", {"workflow": c.name, "every_ms": DAY * 1_000}),
-           says="DELETE /api/schedules/{name}", back=lambda c: DELETE(f"/api/schedules/{c.item(0)}"))
+           take=lambda c, n: PUT(f"/api/schedules/{c.name}{n}", {"workflow": c.name, "every_ms": DAY * 1_000}),
+           says="DELETE /api/schedules/{name}", back=lambda c: DELETE(f"/api/schedules/{c.name}0"))
 case("unsettled_versions", "versions of a workflow that may not have reached all members", share=1_000, slow=True,
      node={"peer": True, "durable": True}, prepare=lambda c: c.t.cluster[1].child.send_signal(signal.SIGSTOP),
      take=lambda c, n: define(c.name, n), says="retry later", back=lambda c: c.t.cluster[1].child.send_signal(signal.SIGCONT))
