@@ -26,6 +26,8 @@ struct BacklogShares: Equatable, Sendable {
 
     var total: Int { owners.total }
 
+    func total(of owner: Owner) -> Int { owners[owner] }
+
     subscript(consumer: Consumer) -> Int { consumers[consumer.owner]?[consumer] ?? 0 }
 
     mutating func add(_ count: Int, to consumer: Consumer) {

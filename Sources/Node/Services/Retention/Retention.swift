@@ -273,7 +273,7 @@ package struct Retention: Service {
             tx.retention.recordDeletion(of: done.deletionsToRecord(tx), dropped: done.droppedPositions)
         }
         tx.retention.delete(done.deleted)
-        (ownBacklogs, overflows.own) = (done.backlogs(tx), done.overflows)
+        (ownBacklogs, overflows.own) = (done.backlogs(tx) + done.overdrawnOwners, done.overflows)
         tx.retention.refuse(ownBacklogs + overflows.ofPeers)
         tx.retention.report(done.usage)
         if done.hasRemovals {

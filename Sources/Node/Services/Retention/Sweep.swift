@@ -326,6 +326,24 @@ struct Sweep: Sendable {
         pinning.sorted { ($0.key.consumer, $0.key.rule) < ($1.key.consumer, $1.key.rule) }.map(\.value)
     }
 
+    /// Refusals for the owners who pin more than one backlog can: its share, the tolerance for spilling, and the events
+    /// that were still in the log. Without them, an owner could fill one new group or mailbox after another.
+    var overdrawnOwners: [FullBacklog] {
+        let limit = 3 * min(pinnedLimit, .max / 4) + Self.toleranceBytes
+        let overdrawn = overflows.filter { totals.pinned.total(of: $0.consumer.owner) > limit }
+        return EventKind.allCases.flatMap { kind in
+            var filter = Filter.everySEMPEvent
+            filter.kind = kind
+            return Set(overdrawn.filter { $0.kind == kind }.map(\.consumer.owner)).sorted().map { owner in
+                FullBacklog(
+                    filter, rule: nil, sender: owner,
+                    "the backlogs of \(owner.name.shown) together exceed \(limit) bytes; let their consumers catch up, "
+                        + "or delete its queue groups, cancel its executions and close the mailboxes that it has filled"
+                )
+            }
+        }
+    }
+
     /// The backlogs for which publishers are refused until the next sweep.
     func backlogs(_ tx: borrowing Transaction) -> [FullBacklog] {
         filters.sorted { ($0.key.consumer, $0.key.rule) < ($1.key.consumer, $1.key.rule) }.map { backlog, filter in
