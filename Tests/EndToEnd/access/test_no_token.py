@@ -184,7 +184,7 @@ def test_the_anonymous_role_applies_to_loopback_only(networked, role):
 
 @pytest.mark.parametrize("flags", [["--anonymous", "agent"], ["--network-anonymous", "agent"]], ids=lambda flags: flags[0])
 def test_a_network_client_without_a_token_cannot_take_the_mail_of_an_agent_with_one(networked, flags):
-    cluster, mark = networked(*flags, anonymous="operator"), secret()
+    cluster, mark = networked(*flags), secret()
     ada = cluster.agent("ada")
     cluster.operator.ok("POST", "/api/bus/messages", {"sender": "boss", "receiver": "ada", "message_type": "query", "content": mark})
     with upgrade(cluster.nobody, {"type": "take"}, wire=tls_wire(), path="/ws?agent=ada") as wire:

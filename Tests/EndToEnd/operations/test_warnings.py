@@ -116,7 +116,8 @@ def test_a_backlog_causes_a_warning_before_publishers_are_refused(secured):
 
 def test_subscriptions_of_nats_clients_cause_a_warning(secured):
     operator = secured().operator
-    with operator.nats() as client:
+    client = operator.nats()
+    with client.socket:
         client.exchange("".join(f"SUB jobs queue{number} {number}\r\n" for number in range(3_100)))
         assert await_codes(operator, "near_limit")["near_limit"]["limit"] == "nats_queues"
     await_codes(operator)

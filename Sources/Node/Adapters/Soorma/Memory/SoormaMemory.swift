@@ -70,6 +70,8 @@ package struct SoormaMemory: Service {
     /// Brings the indexes of plans, sessions and contexts up to date for a request.
     package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) { try index.prepare(tx) }
 
+    package func levels(_ settings: NodeSettings) -> [Level] { [searchable.level] }
+
     package func measure(into out: inout MetricsWriter) {
         index.measure(into: &out)
         searchable.measure(into: &out)

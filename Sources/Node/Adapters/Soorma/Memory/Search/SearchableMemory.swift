@@ -56,6 +56,12 @@ struct SearchableMemory: Sendable {
         procedures.refresh(tx, bytes: turnBytes)
     }
 
+    var level: Level {
+        Level(
+            name: "vector_bytes", used: vectorBytes, limit: maximumVectorBytes,
+            remedy: "delete knowledge or procedures that have vectors")
+    }
+
     func measure(into out: inout MetricsWriter) {
         out.family("recall_documents", .gauge, "Searchable documents that are indexed.")
         out.sample(["kind": "knowledge"], knowledge.count)
