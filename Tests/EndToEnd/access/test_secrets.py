@@ -23,7 +23,7 @@ def cluster(tmp_path_factory):
 def secrets(cluster) -> list[str]:
     """A real credential of every kind, and the keys of some providers."""
     return [operator(cluster[0])["Authorization"].split()[1], Path(cluster.key).read_text().strip(), cluster.operate("token", "create", "ada").strip(),
-            call(cluster[0], "POST", "/api/access/tickets", {"path": "/ws"})["ticket"], jwt.encode({"sub": "ada"}, "k" * 32),
+            call(cluster[0], "POST", "/api/access/tickets?path=/ws")["ticket"], jwt.encode({"sub": "ada"}, "k" * 32),
             "sk-ant-api03-" + "a1" * 12, "gsk_" + "b2" * 12, "AIza" + "c3" * 12]
 
 
