@@ -100,7 +100,7 @@ def test_health_checks_work_at_the_connection_limit(tmp_path):
         resource.setrlimit(resource.RLIMIT_NOFILE, (few, few))
 
     with Service(tmp_path, limits=limits) as service:
-        wires = [Wire(LOOPBACK, service.http) for _ in range(few - few // 4)]
+        wires = [Wire(LOOPBACK, service.http).send(request("GET", "/api/events")) for _ in range(few - few // 4)]
         poll(lambda: requests.get(service.url + "/metrics", timeout=5).status_code == 200, 5, "metrics")
         with Wire(LOOPBACK, service.http) as wire:
             wire.send(request("GET", "/api/events"))

@@ -22,6 +22,8 @@ class Caller:
         self.place = "shared"
         # The responses to its accepted requests.
         self.taken: list[Response] = []
+        # The connections that it keeps open.
+        self.wires = []
         if (t.directory / "key").exists():
             self.token = hypha("key", "show", "--token", "--key-file", t.directory / "key")
         if name != "operator":

@@ -190,7 +190,7 @@ def chat_processor(t):
 def chat_processor_bytes(t):
     introduce_all(t, 0)
     t.send(chat(processor={"topic": "probe", "timeout_ms": 60_000}))
-    t.hold(64, lambda _: chat_message("x" * 512 * KIB), "chat_processing")
+    t.hold(64, lambda _: chat_message("x" * 511 * KIB), "chat_processing")
 
 
 probe = Section("Accounts and votes")

@@ -165,15 +165,38 @@ def connections(t):
     while t.exchange(GET("/api/graph/nodes"), t.connect()).status == 200:
         served += 1
     assert 1_024 < served < 2_048
-    # A connection beyond the limit stays open only if it has started a request.
+    # Of the connections beyond the limit, the newest 16 stay open.
     request = GET("/health")
-    spares = []
-    while not t.metric("connections_refused_total"):
-        assert len(spares) < 100
-        spares.append(t.connect().send(request[:-1]))
-        t.read("/health")
-    assert len(spares) >= 16 and spares[-1].ends()
-    t.send(request[-1:], wire=spares[-2])
+    spares = [t.connect().send(request[:-1]) for _ in range(20)]
+    assert spares[3].ends()
+    t.send(request[-1:], wire=spares[4])
+
+
+@probe("a connection without a valid credential")
+def body_without_credential(t):
+    for size, connection in ((4 * KIB, None), (4 * KIB + 1, "close")):
+        request = POST("/api/events", "x" * (size - 2), headers=("Authorization: Bearer hyt_0_x",))
+        wire = t.connect().send(request[:-1])
+        t.read("/health", "/health")
+        response = wire.send(request[-1:]).response()
+        assert (response.status, response.headers.get("connection")) == (401, connection)
+
+
+@probe("unfinished bodies and messages of all clients")
+def unfinished_bodies(t):
+    start = POST("/api/events", "x" * (MIB - KIB))[:KIB]
+    for _ in range(128):
+        t.connect().send(start)
+    poll(lambda: t.metric("client_input_bytes") > 127 * MIB, PATIENCE_S, "the node has admitted all bodies")
+    t.require(t.connect().send(start).response(), 503)
+
+
+@probe("unread responses and events of all clients")
+def unread_output(t):
+    t.fill(15, lambda _: POST("/api/events", bus("x" * 1_000_000)))
+    for count in range(1, 10):
+        t.connect(receive_buffer=4 * KIB).send(GET("/api/events/topic/probe")).response(head=True)
+        assert (t.metric("client_evictions_total") > 0) == (count == 9)
 
 
 @probe("documents and signals together", flags=("--documents-bytes", "16MiB"))
@@ -203,7 +226,7 @@ def caller_rate(t):
     assert t.metric("access_limited_total") == 1
 
 
-@probe("requests of one caller", slow=True)
+@probe("processor time of one caller; of one tenant", slow=True)
 def caller_work(t):
     ada = t.credential("ada")
     t.fill(4, lambda number: PUT(f"/api/context/n/{number}", {"value": numbers(400_000)}))
@@ -397,6 +420,13 @@ def nats_unsent(t):
         assert t.metric("nats_dropped_total") == 0
         sender.exchange(message * 24)
         assert t.metric("nats_dropped_total") > 0
+
+
+@probe("subscriptions of all clients of one node", slow=True)
+def nats_node_subscriptions(t):
+    text = "".join(f"SUB s.{number} {number}\r\n" for number in range(10_000))
+    # The attached subscriber has two.
+    assert [t.nats().exchange(text).count(b"-ERR") for _ in range(50)] == [0] * 49 + [2]
 
 
 @probe("requests of one client to the node's API")

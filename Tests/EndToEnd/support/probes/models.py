@@ -69,10 +69,11 @@ def model_request_body(t):
 def open_model_call_bodies(t):
     port, request = occupy(t).port, large_call(32 * MIB)
     for count in range(1, 9):
-        t.connect(port).send(request)
+        t.connect(port if count < 8 else None).send(request)
         t.await_metric("model_call_bytes", count * 32 * MIB)
-    for server, wire in (("node", t.connect()), ("gateway", t.connect(port))):
-        assert f"{server}'s limit of open" in t.send(complete(prompt()), 503, wire)["error"]["message"]
+    assert "too many open model calls" in t.send(complete(prompt()), 503)["error"]["message"]
+    # The gateway also counts the head of a request that is arriving.
+    assert "unfinished request bodies" in t.send(request, 503, t.connect(port))["message"]
 
 
 @probe("a model request: top-level fields; name of the model; JSON values; completions")
