@@ -143,10 +143,10 @@ def test_the_execution_of_a_reader_stops_no_publisher_and_costs_no_other_executi
 
     start("greedy", "{{a.by}}", reader(node, "reader", "read task >", "write task >"))
     start("modest", "order-{{a.by}}")
-    publish(node, "orders", 1, correlation_id="order-operator")
+    publish(node, "orders", 1, correlation_id="order-ann")
     publish(node, "orders", 200, size=30_000, correlation_id="other")
     poll(lambda: announced_drops(node, "execution", "greedy"), 30, "the reader's execution loses events")
-    call(node, "POST", "/api/executions/modest/steps/a/answer", {"approved": True})
+    call(node, "POST", "/api/executions/modest/steps/a/answer", {"approved": True}, agent="ann")
     eventually(lambda: call(node, "GET", "/api/executions/modest")["status"], "completed", "the other execution finds its event")
 
 
