@@ -267,7 +267,7 @@ def test_a_running_cluster_gets_its_first_key(make_cluster, tmp_path):
         node.child.send_signal(signal.SIGTERM)
         assert node.child.wait(10) == 0
         node.command += ["--config", str(config)]
-        node.session.headers["Authorization"] = f"Bearer {operator_token(key.read_text())}"
+        node.session.headers["Authorization"] = f"Bearer {operator_token(key.read_text().strip())}"
         node.start()
         cluster.wait_ready()
         assert node.get("/api/events", headers={"Authorization": None}).status_code == 401
