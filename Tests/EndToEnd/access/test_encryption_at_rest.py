@@ -23,6 +23,11 @@ def cluster(tmp_path):
     cluster.stop()
 
 
+def test_a_data_directory_is_private(cluster):
+    paths = [cluster[0].data, *cluster[0].data.rglob("*")]
+    assert cluster[0].data / "keys" in paths and [path for path in paths if path.stat().st_mode & 0o077] == []
+
+
 def test_messages_are_encrypted_and_survive_key_rotation(cluster, tmp_path):
     def send(index: int):
         message = {"sender": "ada", "receiver": "bob", "content": WORD, "message_type": "request"}

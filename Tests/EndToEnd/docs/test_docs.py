@@ -115,7 +115,7 @@ def anchors(path: Path) -> set[str]:
 def test_links_from_outside_the_site_resolve():
     """Links in the top-level pages, and every path under docs that a page or a source file mentions."""
     links = [(page, link) for page in PAGES if "/" not in page
-             for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)"]+)', (ROOT / page).read_text())]
+             for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)" ]+)', (ROOT / page).read_text())]
     sources = [path for folder in ["Sources", "Clients", "Simulations", "Tests", "Packaging", ".ci"]
                for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
     for path in [*sources, ROOT / "Package.swift", *(ROOT / page for page in PAGES)]:
@@ -128,6 +128,17 @@ def test_links_from_outside_the_site_resolve():
         if not target.exists() or anchor and anchor not in anchors(target):
             broken.append(f"{source}: {link}")
     assert len(links) > 50 and not broken, "\n".join(broken)
+
+
+def test_every_security_claim_names_tests_that_exist():
+    model = (ROOT / "SECURITY.md").read_text().partition("## Threat model")[2]
+    claims = re.findall(r"^\| (?!protection \|).*", model, re.MULTILINE)
+    assert claims
+    for claim in claims:
+        tests = re.findall(r'\]\((Tests/\S+) "(test_\w+)"\)', claim)
+        assert 0 < len(tests) == claim.count("](Tests/"), f"name a test in each link of: {claim}"
+        for path, name in tests:
+            assert f"\ndef {name}(" in (ROOT / path).read_text(), f"{path} has no {name}"
 
 
 def test_the_readme_is_short():
