@@ -110,9 +110,9 @@ enum FinalStateInvariants {
     static func checkNoLoss(
         _ events: [JSON], ledger: Ledger, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
-        var found: [EventKey: JSON] = [:]
+        var found: [PostedID: JSON] = [:]
         for event in events {
-            if let key = event["id"]?.text.flatMap(EventKey.init(text:)) { found[key] = event }
+            if let key = event["id"]?.text.flatMap(PostedID.init(text:)) { found[key] = event }
         }
         for posting in ledger.postings {
             guard let event = found[posting.key] else {
@@ -354,12 +354,12 @@ extension Cluster {
                 elsewhere += try FinalStateInvariants.events(other) + other.topics.flatMap(\.events)
             }
             let unlisted = elsewhere.filter {
-                $0["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place) != nil
+                $0["id"]?.text.flatMap(PostedID.init(text:)).flatMap(ledger.place) != nil
             }
             try FinalStateInvariants.checkNoLoss(unlisted + all, ledger: ledger, survives: survives)
             // The observer may have subscribed too late for events that its node published during its start.
             let unseen = all.first { event in
-                guard let place = event["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place(of:)) else {
+                guard let place = event["id"]?.text.flatMap(PostedID.init(text:)).flatMap(ledger.place(of:)) else {
                     return true
                 }
                 return first.observer.place[place] == nil && !ledger.traits(of: place).isAnnouncement

@@ -18,7 +18,7 @@ extension Cluster {
 
     /// Throws if no node lists an event. Returns a violation if only some archive lacks one, which copying may repair.
     private func incompleteArchive(_ states: [FinalState]) throws(Violation) -> Violation? {
-        var (all, listed) = ([JSON](), [Int: Set<EventKey>]())
+        var (all, listed) = ([JSON](), [Int: Set<PostedID>]())
         for state in states {
             let events = try FinalStateInvariants.events(state) + state.topics.flatMap(\.events)
             // Add the events that nodes published during their start, which no subscriber has received.
@@ -27,7 +27,7 @@ extension Cluster {
                     _ = announced(observed, event)
                 }
             }
-            listed[state.node] = Set(events.compactMap { $0["id"]?.text.flatMap(EventKey.init(text:)) })
+            listed[state.node] = Set(events.compactMap { $0["id"]?.text.flatMap(PostedID.init(text:)) })
             all += events
         }
         try FinalStateInvariants.checkNoLoss(all, ledger: ledger) { _ in false }

@@ -55,7 +55,7 @@ final class PaymentWorkload: Workload {
             if random.oneIn(8), let order = nextOrder() { payment.orders.append(order) }
             send(payment, to: node)
         } else if let order = nextOrder() {
-            let payment = Payment(id: EventKey(&random).text, jumpedMs: cluster.jumped.ms, order)
+            let payment = Payment(id: PostedID(&random).text, jumpedMs: cluster.jumped.ms, order)
             payments.append(payment)
             send(payment, to: node)
         }

@@ -17,7 +17,7 @@ struct SignalAncestry {
         self.ledger = ledger
         self.origins = origins
         for event in events {
-            guard let key = event["id"]?.text.flatMap(EventKey.init(text:)) else { continue }
+            guard let key = event["id"]?.text.flatMap(PostedID.init(text:)) else { continue }
             if let place = ledger.place(of: key) { stored[place] = event }
         }
     }

@@ -235,7 +235,7 @@ struct Collaboration: Sendable {
     /// Chooses a grant, a transfer or an action on a paid task; often returns nil.
     mutating func nextMarketAction() -> AgentAction.Kind? {
         func roll(_ bound: Int) -> Int { Int(market.below(UInt64(bound))) }
-        let id = EventKey(&market).text
+        let id = PostedID(&market).text
         let (agent, other) = (roll(Collaboration.agents.count), roll(Collaboration.agents.count))
         switch roll(24) {
         case 0: return .grant(agent, id: id)
@@ -325,7 +325,7 @@ struct Collaboration: Sendable {
 
     private mutating func agent() -> Int { roll(Collaboration.agents.count) }
 
-    private mutating func newID() -> String { EventKey(&rng).text }
+    private mutating func newID() -> String { PostedID(&rng).text }
 
     private mutating func task() -> String { "task-\(1 + roll(max(1, posted)))" }
 

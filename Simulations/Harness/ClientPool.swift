@@ -213,7 +213,7 @@ struct ClientPool {
     }
 
     private mutating func newNode(by agent: Int) -> GraphWrite.Kind {
-        .node(id: agents[agent].roll(2) == 0 ? nil : EventKey(&agents[agent].rng).text)
+        .node(id: agents[agent].roll(2) == 0 ? nil : PostedID(&agents[agent].rng).text)
     }
 
     /// Chooses one of an agent's acknowledged writes, preferably one from a node other than `node`.
@@ -241,7 +241,7 @@ extension Agent {
     /// of five cases it generates a bus event instead.
     mutating func compose(number: Int, recent: [Int], ledger: Ledger, filler: Int, twin: Bool) -> PostedEvent {
         if roll(5) == 0 { return busEvent(number: number, filler: filler, twin: twin) }
-        let key = EventKey(&rng)
+        let key = PostedID(&rng)
         let scope = ClientPool.scopes[roll(ClientPool.scopes.count)]
         var parents: [Int] = []
         if !recent.isEmpty {
@@ -267,7 +267,7 @@ extension Agent {
 
     /// Generates a bus event, which has no parents and affects no signal.
     private mutating func busEvent(number: Int, filler: Int, twin: Bool) -> PostedEvent {
-        let key = EventKey(&rng)
+        let key = PostedID(&rng)
         let topic = ClientPool.topics[roll(ClientPool.topics.count)]
         let type = roll(2) == 0 ? "started" : "done"
         let correlation = roll(3) == 0 ? ",\"correlation_id\":\"c\(roll(20))\"" : ""

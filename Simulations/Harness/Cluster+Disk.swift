@@ -303,7 +303,7 @@ extension DiskJob {
 extension ObservedEvent {
     /// Parses a listed event; returns nil if a field is missing.
     init?(_ event: JSON) {
-        guard let key = event["id"]?.text.flatMap(EventKey.init(text:)),
+        guard let key = event["id"]?.text.flatMap(PostedID.init(text:)),
             let replica = event["replica"]?.text.flatMap({ UInt64($0, radix: 16) }),
             let sequence = event["seq"]?.number.flatMap({ UInt64(exactly: $0) }),
             let stamp = event["stamp"]?.text.flatMap({ UInt64($0.prefix(16), radix: 16) })

@@ -112,7 +112,7 @@ extension Cluster {
     /// Publishes an event and returns its id. The request arrives within the next milliseconds.
     @discardableResult
     func publishJob(at node: Int, topic: String = "tasks.build") -> String {
-        let key = EventKey(&workerPool.rng)
+        let key = PostedID(&workerPool.rng)
         publish(key, topic, "started", at: node)
         return key.text
     }
@@ -159,7 +159,7 @@ extension Cluster {
     func sendMail(
         at node: Int, id: String? = nil, from sender: Int = 0, to receiver: Int? = 1, priority: Int? = nil
     ) throws(Violation) -> String {
-        let id = id ?? EventKey(&workerPool.rng).text
+        let id = id ?? PostedID(&workerPool.rng).text
         try act(.send(from: sender, to: receiver, id: id, priority: priority), at: node)
         return id
     }

@@ -142,7 +142,7 @@ extension Cluster {
         if !isListed { clientPool.executionTopics.insert(topic) }
         // A dead-lettered job counts as finished.
         if topic.hasPrefix("hypha.dead_letters."),
-            let failed = event["correlation_id"]?.text.flatMap(EventKey.init(text:))
+            let failed = event["correlation_id"]?.text.flatMap(PostedID.init(text:))
         {
             if let place = ledger.place(of: failed) { workerPool.done.insert(place) }
         }

@@ -99,9 +99,9 @@ extension Cluster {
         noteFinishedJobs()
         // Occasionally publish more jobs than the consumers can hold at once.
         for _ in 0..<(workerPool.roll(20) == 0 ? 3 * WorkerPool.maxInFlight : 0) {
-            publish(EventKey(&workerPool.rng), "tasks.build", "started", at: workerPool.roll(nodes.count))
+            publish(PostedID(&workerPool.rng), "tasks.build", "started", at: workerPool.roll(nodes.count))
         }
-        let key = EventKey(&workerPool.rng)
+        let key = PostedID(&workerPool.rng)
         let home = workerPool.roll(nodes.count)
         if workerPool.roll(2) == 0 {
             publish(key, "tasks.build", "started", at: home)
@@ -112,7 +112,7 @@ extension Cluster {
 
     @discardableResult
     func publish(
-        _ key: EventKey, _ topic: String, _ type: String, about request: EventKey? = nil, wantsResponse: Bool = false,
+        _ key: PostedID, _ topic: String, _ type: String, about request: PostedID? = nil, wantsResponse: Bool = false,
         by agent: String = "agent-0", padding: Int = 0, at node: Int
     ) -> Int {
         let correlation = request.map { ",\"correlation_id\":\"\($0.text)\"" } ?? ""
@@ -165,7 +165,7 @@ extension Cluster {
     }
 
     private func take(_ event: JSON?, _ worker: Worker) {
-        guard let key = event?["id"]?.text.flatMap(EventKey.init(text:)), let place = ledger.place(of: key),
+        guard let key = event?["id"]?.text.flatMap(PostedID.init(text:)), let place = ledger.place(of: key),
             worker.kind.interest.wants(ledger.traits(of: place))
         else {
             return fail(
@@ -192,7 +192,7 @@ extension Cluster {
         if worker.roll(2) == 0, let session = worker.session {
             // Publish a progress event, which must not count as the final response.
             publish(
-                EventKey(&worker.rng), "action-results", "started", about: ledger[place].key, by: "digger",
+                PostedID(&worker.rng), "action-results", "started", about: ledger[place].key, by: "digger",
                 at: session.node)
         }
         finishLater(worker, place, afterUs: isLong ? 900_000 : 1_000 + worker.roll(200_000), nacks: false)
@@ -210,7 +210,7 @@ extension Cluster {
         let key = ledger[place].key
         if worker.kind == .soorma {
             let response = publish(
-                EventKey(&worker.rng), "action-results", "done", about: key, by: "digger", at: session.node)
+                PostedID(&worker.rng), "action-results", "done", about: key, by: "digger", at: session.node)
             workerPool.responses[response] = place
             return
         }

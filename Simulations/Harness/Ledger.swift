@@ -3,7 +3,7 @@ import Gossip
 
 /// One logical event. Several nodes may have accepted a copy of it.
 struct PostedEvent {
-    let key: EventKey
+    let key: PostedID
     let scope: String
     let parents: [Int]
     /// The posted body. `otherBody` is a conflicting body that was posted under the same id.
@@ -49,7 +49,7 @@ struct Acknowledgement: Hashable, Sendable {
 /// it. An event's index in `postings` is called its `place` throughout the simulator.
 struct Ledger {
     private(set) var postings: [PostedEvent] = []
-    private var places: [EventKey: Int] = [:]
+    private var places: [PostedID: Int] = [:]
     var graph = GraphLedger()
 
     subscript(_ place: Int) -> PostedEvent {
@@ -63,7 +63,7 @@ struct Ledger {
     func traits(of place: Int) -> Traits { postings[place].traits }
 
     /// The index of the event with this id; nil if it was never posted.
-    func place(of key: EventKey) -> Int? { places[key] }
+    func place(of key: PostedID) -> Int? { places[key] }
 
     /// Adds an event before it is posted, and returns its index.
     mutating func add(_ posting: PostedEvent) -> Int {

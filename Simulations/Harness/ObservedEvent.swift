@@ -1,6 +1,6 @@
 /// The identifying fields of an event that a node has delivered or listed.
 struct ObservedEvent: Equatable, Sendable {
-    var key: EventKey
+    var key: PostedID
     /// The log that contains this copy of the event.
     var replica: UInt64
     var sequence: UInt64
@@ -8,7 +8,7 @@ struct ObservedEvent: Equatable, Sendable {
     /// low 16.
     var stamp: UInt64
 
-    init(key: EventKey, replica: UInt64, sequence: UInt64, stamp: UInt64) {
+    init(key: PostedID, replica: UInt64, sequence: UInt64, stamp: UInt64) {
         self.key = key
         self.replica = replica
         self.sequence = sequence
@@ -23,13 +23,13 @@ struct ObservedEvent: Equatable, Sendable {
     }
 
     static func read(_ reader: inout JSONReader) throws(MalformedJSON) -> ObservedEvent? {
-        var key: EventKey?
+        var key: PostedID?
         var replica: UInt64?
         var sequence: UInt64?
         var stamp: UInt64?
         try reader.members { (name, reader) throws(MalformedJSON) in
             if reader.matches(name, "id") {
-                key = EventKey(reader.bytes, try reader.rawText())
+                key = PostedID(reader.bytes, try reader.rawText())
             } else if reader.matches(name, "replica") {
                 replica = hexadecimal(reader.bytes, try reader.rawText())
             } else if reader.matches(name, "seq") {

@@ -38,7 +38,7 @@ struct BackloggedPeer: Scenario {
         // Node 2 restarts with a new log, so none of the progress reports that were sent before the
         // backlog mentions that log.
         try cluster.restartNow(2)
-        cluster.publish(EventKey(&cluster.faults), "news", "done", at: 2)
+        cluster.publish(PostedID(&cluster.faults), "news", "done", at: 2)
         try cluster.run(milliseconds: 100)
         let before = subscribe(at: 2, cursor: "")
         try cluster.run(milliseconds: 100)

@@ -15,7 +15,7 @@ struct CreditShares: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
-        let (grant, transfer) = (EventKey(&cluster.faults).text, EventKey(&cluster.faults).text)
+        let (grant, transfer) = (PostedID(&cluster.faults).text, PostedID(&cluster.faults).text)
         for node in [3, 3, 0] {
             try cluster.act(.grant(0, id: grant), at: node)
             try cluster.act(.pay(0, 1, amount: 5, id: transfer), at: node)
@@ -145,7 +145,7 @@ struct PaidTwice: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .credits(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let (grant, transfer) = (EventKey(&cluster.faults).text, EventKey(&cluster.faults).text)
+        let (grant, transfer) = (PostedID(&cluster.faults).text, PostedID(&cluster.faults).text)
         try cluster.setUpShares()
         try cluster.isolate([2])
         for node in [2, 0] {
@@ -174,7 +174,7 @@ struct InterruptedReversal: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .credits(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let transfer = EventKey(&cluster.faults).text
+        let transfer = PostedID(&cluster.faults).text
         try cluster.setUpShares()
         // The payee has credits at every node, so that any of them could reverse a payment.
         for node in 0..<3 { try cluster.grant(1, at: node) }

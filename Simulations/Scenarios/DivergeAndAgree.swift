@@ -116,7 +116,7 @@ struct DivergeAndAgree: Scenario {
 
     /// Posts an event through the ledger, so that the checkers of deliveries and signals cover it.
     private func signal(_ type: String, _ payload: String, at node: Int, _ cluster: Cluster) {
-        let key = EventKey(&cluster.workerPool.rng)
+        let key = PostedID(&cluster.workerPool.rng)
         let body =
             #"{"id":"\#(key.text)","type":"\#(type)","scope":"ui.form","trace_id":"t0","agent_id":"agent-0","#
             + #""payload":{\#(payload)}}"#

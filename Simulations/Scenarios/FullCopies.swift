@@ -208,7 +208,7 @@ struct EvictedOriginal: Scenario {
         try cluster.startTogether()
         try cluster.isolate([2])
         try cluster.createGroup()
-        let key = EventKey(&cluster.faults)
+        let key = PostedID(&cluster.faults)
         let place = cluster.publish(key, "tasks.build", "started", at: 2)
         try cluster.publishEvictedJobs(0, at: 2)
         cluster.begin(.event(place, other: false), agent: 0, at: 0, level: .local)
@@ -231,13 +231,13 @@ struct ArchivedWait: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .history(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func execute(_ id: String, for payment: EventKey?, _ more: String = "") throws(Violation) {
+        func execute(_ id: String, for payment: PostedID?, _ more: String = "") throws(Violation) {
             let wait = payment.map { #""topic":"news","correlation_id":"\#($0.text)""# } ?? #""topic":"tasks.*""#
             let steps = #"[{"id":"s","wait":{\#(wait)\#(more)}}]"#
             let body = Array(#"{"id":"\#(id)","name":"\#(ClientPool.idleWorkflow)","steps":\#(steps)}"#.utf8)
             try cluster.expect(200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), body, at: 0)
         }
-        func pay(_ payment: EventKey, at node: Int) {
+        func pay(_ payment: PostedID, at node: Int) {
             cluster.publish(payment, "news", "done", about: payment, at: node)
         }
         func expect(_ status: String, of ids: String...) throws(Violation) {
@@ -247,7 +247,7 @@ struct ArchivedWait: Scenario {
                 }
             }
         }
-        let payments = (0..<4).map { _ in EventKey(&cluster.faults) }
+        let payments = (0..<4).map { _ in PostedID(&cluster.faults) }
         try cluster.startTogether()
         pay(payments[0], at: 0)
         try cluster.publishEvictedJobs(1, at: 0)
@@ -298,7 +298,7 @@ struct ReusedEventID: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         cluster.crash(2)
-        let key = EventKey(&cluster.faults)
+        let key = PostedID(&cluster.faults)
         let place = cluster.publish(key, "news", "started", at: 0)
         try cluster.publishEvictedJobs(1, at: 0)
         try cluster.run(milliseconds: 2_000)

@@ -90,7 +90,7 @@ struct SpilledBacklog: Scenario {
                     DiskFault.flakyArchive(percent: cluster.faults.below(50), ms: 3_000), cluster.nodes[node])
             }
             for number in 0..<240 {
-                let (key, isJob) = (EventKey(&cluster.faults), number % 4 == 0)
+                let (key, isJob) = (PostedID(&cluster.faults), number % 4 == 0)
                 cluster.publish(key, isJob ? "tasks.build" : "news", "started", at: Int(cluster.faults.below(3)))
                 if isJob { waiting.insert(key.text) }
                 try cluster.run(milliseconds: cluster.faults.below(20))
@@ -296,7 +296,7 @@ private struct PublishedHistory {
     /// Publishes at random running nodes. The last requests may still be pending on return.
     mutating func publish(_ count: Int, in cluster: Cluster) throws(Violation) {
         for number in 0..<count {
-            let (key, topic, running) = (EventKey(&cluster.faults), Self.topics[number % 2], cluster.running)
+            let (key, topic, running) = (PostedID(&cluster.faults), Self.topics[number % 2], cluster.running)
             let node = running[Int(cluster.faults.below(UInt64(running.count)))]
             let place = cluster.publish(key, topic, "started", at: node.index)
             events.append(Event(id: key.text, topic: topic, place: place, round: round))
@@ -427,7 +427,7 @@ extension Cluster {
 
     /// Posts a message to the chat `lab`, and returns its id.
     fileprivate func say(at node: Int) throws(Violation) -> String {
-        let id = EventKey(&faults).text
+        let id = PostedID(&faults).text
         try act(.say(chat: "lab", 0, id: id), at: node)
         return id
     }

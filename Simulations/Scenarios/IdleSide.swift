@@ -50,7 +50,7 @@ extension Cluster {
     }
 
     fileprivate func postPayment(at node: Int) throws(Violation) {
-        let (key, topic) = (EventKey(&faults), ClientPool.topics[0])
+        let (key, topic) = (PostedID(&faults), ClientPool.topics[0])
         let body =
             #"{"id":"\#(key.text)","topic":"\#(topic)","type":"done","source":"agent-0","correlation_id":"o1","data":{}}"#
         _ = ledger.add(

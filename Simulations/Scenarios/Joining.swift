@@ -148,7 +148,7 @@ struct CopyingOnBothSides: Scenario {
         try cluster.awaitVoters(withinMs: 30_000)
         cluster.inject(.partition([0]))
         // Each side archives 9 MB, so that a copy takes several pages.
-        let keys = (0..<900).map { _ in EventKey(&cluster.faults) }
+        let keys = (0..<900).map { _ in PostedID(&cluster.faults) }
         for (number, key) in keys.enumerated() {
             cluster.publish(key, "tasks.build", "started", padding: 20_000, at: number % 2)
             try cluster.run(milliseconds: 20)

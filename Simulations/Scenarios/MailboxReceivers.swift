@@ -28,7 +28,7 @@ struct MailboxOrder: Scenario {
 
         for _ in 0..<Mail.mailboxSize { ids.append(try cluster.sendMail(at: 0)) }
         try cluster.run(milliseconds: 2_000)
-        let extra = AgentAction(operation: .send(from: 0, to: 1, id: EventKey(&cluster.faults).text, priority: nil))
+        let extra = AgentAction(operation: .send(from: 0, to: 1, id: PostedID(&cluster.faults).text, priority: nil))
         for node in 0..<3 {
             try cluster.expect(507..<508, "a full mailbox refuses messages", extra.request, extra.body(0), at: node)
         }

@@ -57,7 +57,7 @@ struct MergedDocuments: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         var exists: [String: Bool] = [:]
         func create(at node: Int) throws(Violation) -> String {
-            let id = EventKey(&cluster.faults).text
+            let id = PostedID(&cluster.faults).text
             let body = Array(#"{"id":"\#(id)","type":"idea","data":{}}"#.utf8)
             try cluster.expect(
                 201..<202, "writes succeed during a partition", .post("/api/graph/nodes"), body, at: node)
@@ -110,7 +110,7 @@ struct MergedRemoval: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let id = EventKey(&cluster.faults).text
+        let id = PostedID(&cluster.faults).text
         func write(_ request: Request, _ body: String, at node: Int) throws(Violation) {
             try cluster.expect(200..<300, "writes succeed during a partition", request, Array(body.utf8), at: node)
         }
@@ -229,7 +229,7 @@ struct MergedHistory: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.start(0)
-        let dropped = cluster.publish(EventKey(&cluster.faults), "news", "done", at: 0)
+        let dropped = cluster.publish(PostedID(&cluster.faults), "news", "done", at: 0)
         try cluster.run(milliseconds: 100)
         try cluster.overflowLog(at: 0)
         let held = cluster.publishJob(at: 0)
@@ -315,7 +315,7 @@ struct MergedCopies: Scenario {
 extension Cluster {
     /// Posts a reward of 0.2, and returns its ledger index.
     @discardableResult func reward(at node: Int, after clock: CompactVector? = nil) throws(Violation) -> Int {
-        let (key, scope) = (EventKey(&faults), ClientPool.scopes[0])
+        let (key, scope) = (PostedID(&faults), ClientPool.scopes[0])
         let body =
             #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
             + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#

@@ -202,7 +202,7 @@ struct SoormaCopies: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let key = EventKey(&cluster.faults)
+        let key = PostedID(&cluster.faults)
         func expectRequest(at client: Worker, _ guarantee: String) throws(Violation) {
             try cluster.run(milliseconds: 1_000)
             try check(cluster, guarantee) { _ in client.frames.count { $0["id"]?.text == key.text } == 1 }

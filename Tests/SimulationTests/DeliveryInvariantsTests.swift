@@ -15,7 +15,7 @@ private struct Fixture {
     init() {
         var rng = SeededRandom(seed: 7)
         for scope in ["ui.form", "ui.form", "api.auth"] {
-            _ = ledger.add(PostedEvent(key: EventKey(&rng), scope: scope, parents: [], body: [], otherBody: nil))
+            _ = ledger.add(PostedEvent(key: PostedID(&rng), scope: scope, parents: [], body: [], otherBody: nil))
         }
         deliveries.origins[1] = origin
     }

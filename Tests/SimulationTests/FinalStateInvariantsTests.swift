@@ -54,7 +54,7 @@ struct FinalStateInvariantsTests {
             let type = ["proposal", "reward", "penalty"][number]
             let body = Array(#"{"id":"\#(id)","type":"\#(type)","scope":"s","agent_id":"ada"}"#.utf8)
             let place = ledger.add(
-                PostedEvent(key: EventKey(text: id)!, scope: "s", parents: [], body: body, otherBody: nil))
+                PostedEvent(key: PostedID(text: id)!, scope: "s", parents: [], body: body, otherBody: nil))
             if acknowledged.contains(number) { ledger[place].acknowledgements = [.init(node: 0, history: 1)] }
         }
         return ledger

@@ -54,13 +54,13 @@ struct HarnessTests {
     func keys() {
         var rng = SeededRandom(seed: 3)
         for _ in 0..<100 {
-            let key = EventKey(&rng)
+            let key = PostedID(&rng)
             #expect(UUID(uuidString: key.text)?.uuidString.lowercased() == key.text)
             #expect(Array(key.text.utf8)[14] == UInt8(ascii: "4"))
-            #expect(EventKey(text: key.text) == key)
+            #expect(PostedID(text: key.text) == key)
         }
-        #expect(EventKey(text: "00000000-0000-4000-8000-00000000000g") == nil)
-        #expect(EventKey(text: "00000000-0000-4000-8000-0000000000011") == nil)
+        #expect(PostedID(text: "00000000-0000-4000-8000-00000000000g") == nil)
+        #expect(PostedID(text: "00000000-0000-4000-8000-0000000000011") == nil)
     }
 
     @Test(
@@ -93,7 +93,7 @@ struct HarnessTests {
         }
         #expect(
             observed
-                == ObservedEvent(key: EventKey(text: id)!, replica: 255, sequence: 12, stamp: 0x019b_7700_0000_000a))
+                == ObservedEvent(key: PostedID(text: id)!, replica: 255, sequence: 12, stamp: 0x019b_7700_0000_000a))
         #expect(message(#"{"type":"event","data":{"id":"\#(id)","seq":12}}"#) == nil)
         guard case .other? = message(#"{"type":"pong"}"#) else {
             Issue.record("the checkers ignore a pong")

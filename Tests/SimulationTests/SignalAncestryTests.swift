@@ -19,7 +19,7 @@ struct SignalAncestryTests {
         for (number, (text, parents)) in texts.enumerated() {
             let id = "00000000-0000-4000-8000-00000000000\(number)"
             let place = ledger.add(
-                PostedEvent(key: EventKey(text: id)!, scope: "s", parents: parents, body: [], otherBody: nil))
+                PostedEvent(key: PostedID(text: id)!, scope: "s", parents: parents, body: [], otherBody: nil))
             ledger[place].copies = copies
             let stamp = "019b76df0c46000\(number)-0000000000000001"
             let json = #"{"id":"\#(id)","scope":"s","stamp":"\#(stamp)","replica":"0000000000000001",\#(text)}"#

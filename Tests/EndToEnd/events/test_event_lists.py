@@ -40,7 +40,7 @@ def test_one_invalid_event_rejects_the_whole_array(one):
     topic, own = f"lists.{uuid.uuid4().hex}", str(uuid.uuid4())
     one.emit(note("elsewhere", id=own))
     for wrong, status, words in [
-        ({"topic": topic}, 400, "[1].type"), (3, 400, "[1]"), (note(topic, id=own), 409, own),
+        ({"topic": topic}, 400, "[1].type"), (3, 400, "[1]"), (note("elsewhere", id=own, data=1), 409, own),
         (note("hypha.tasks"), 400, "only nodes may publish on system topics"), ({"type": "reward", "scope": "a"}, 400, "[1].trace_id"),
     ]:
         reply = one.post("/api/events", [note(topic), wrong, note(topic)])

@@ -17,6 +17,9 @@ package enum SoormaWorker {
             nil,
             .ask(.get("/api/access/me")) { caller in
                 let scope = TenantScope(subject: caller.body["subject"]?.string)
+                // The token of an end user has no grant for tasks, so each of its claims would be refused and audited.
+                let grants = (caller.body["grants"]?.elements ?? []).map(\.plain)
+                guard scope.tenant == nil || grants.contains("write task >") else { return .silence }
                 return .acting(as: scope.qualified(Name(agent)).text) {
                     begin(scope.qualified(Name(agent)).text, most - 1)
                 }

@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 
 /// An event id: a UUID stored as two integers, which the checkers can compare and hash faster than text.
-struct EventKey: Hashable, Sendable {
+struct PostedID: Hashable, Sendable {
     let high: UInt64
     let low: UInt64
 
