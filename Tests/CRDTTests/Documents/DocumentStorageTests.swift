@@ -158,7 +158,7 @@ struct DocumentStorageTests {
                 if slots.count < target {
                     let hash = generator.next() >> UInt64.random(in: 0...40, using: &generator)
                     guard slots[hash] == nil else { continue }
-                    slots[hash] = table.insert(DocumentMap.Document(hash: hash, text: 0))
+                    slots[hash] = table.insert(DocumentMap.Document(hash: hash, text: 0, kind: 0, isContainer: false))
                 } else if let gone = slots.keys.min() {
                     table.remove(slots.removeValue(forKey: gone)!)
                     #expect(find(gone) == noSlot)
