@@ -158,7 +158,7 @@ Section("Log and replication").exempt("It fills only during the seconds of a mer
 
 
 def connect_gateway(c, number):
-    wire = c.t.own(WebSocketWire(c.t.node.host, c.t.node.http, f"/ws?token={c.token}" if c.token else "/ws"))
+    wire = c.t.own(WebSocketWire(c.t.node.host, c.t.node.http, f"/ws?apiKey={c.token}" if c.token else "/ws"))
     c.wires.append(wire.frame(BINARY, announcement("m", name=c.item(number))))
     while (frame := wire.next_frame())[0] == TEXT:
         pass
