@@ -2,7 +2,7 @@
 
     python -m benchmarks.check_growth [DAYS [WARM_UP_DAYS [JUMP_HOURS]]]
 
-Each round uses every feature that stores something, deletes its own items, and then moves all clocks six hours ahead. The default is
+Each round uses the features that store data, deletes its own items, and then moves all clocks six hours ahead. The default is
 120 days, of which the first 40 are the warm-up: the longest that a node keeps anything by itself is 35 days. The third node restarts
 every ten days. Each jump looks like a suspension, so each node also begins a new log in every round.
 
@@ -146,6 +146,17 @@ class Round:
 
     def use_soorma(self):
         self.put_and_delete(f"/v1/memory/working/plan-{self.n}/key", {"value": TEXT})
+        id = f"item-{self.n}"
+        plan = {"planId": id, "goalEvent": "g"}
+        for path, body in ("task-context", {"taskId": id, "eventType": "e"}), ("plan-context", plan), ("plans", plan), ("sessions", {"sessionId": id}):
+            self.call("POST", f"/v1/memory/{path}", body)
+            self.call("DELETE", f"/v1/memory/{path}/{id}")
+        user = {"X-Tenant-ID": "shop", "X-User-ID": f"user-{self.n}"}
+        for path, body in ("semantic", {"content": f"{id} {TEXT}"}), ("episodic", {"agentId": self.ada, "role": "user", "content": TEXT}):
+            assert respond(self.node, "POST", f"/v1/memory/{path}", body, user).ok
+        self.call("DELETE", f"/v1/memory/admin/user/shop/shop/user-{self.n}")
+        self.call("POST", "/v1/schemas", {"schemaName": id, "version": "1", "jsonSchema": {}})
+        self.call("DELETE", f"/v1/schemas/{id}/versions/1")
 
 
 def start(world: World):

@@ -88,6 +88,14 @@ def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
     assert [one["content"] for one in call(node, "GET", "/api/chats/chat-35/messages", agent="ada")] == ["agent-35"]
 
 
+def test_an_erased_conversation_leaves_the_cache(world):
+    [node] = world.launch("a")
+    for user in "ada", "bob":
+        assert respond(node, "POST", "/v1/memory/episodic", {"agentId": "a", "role": "user", "content": "hi"}, {"X-Tenant-ID": "t", "X-User-ID": user}).ok
+    call(node, "DELETE", "/v1/memory/admin/user/t/t/ada")
+    assert node.metric("hypha_recall_episodes_open") == 1
+
+
 def test_revoked_and_expired_tokens_stop_counting(world):
     [node] = world.launch("a", "--limit", "tokens=16")
 
