@@ -90,7 +90,7 @@ def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
 
 def test_an_erased_conversation_leaves_the_cache(world):
     [node] = world.launch("a")
-    for user in "ada", "bob":
+    for user in "ada", "bob", "ada", "bob":
         assert respond(node, "POST", "/v1/memory/episodic", {"agentId": "a", "role": "user", "content": "hi"}, {"X-Tenant-ID": "t", "X-User-ID": user}).ok
     call(node, "DELETE", "/v1/memory/admin/user/t/t/ada")
     assert node.metric("hypha_recall_episodes_open") == 1
@@ -138,7 +138,7 @@ def test_a_reputation_and_an_empty_account_end_a_week_after_their_agent(world):
 def test_old_costs_stay_in_the_totals_without_a_document_for_each_day(world):
     [node] = world.launch("a")
     for day in range(2):
-        for number in range(200):
+        for number in range(100):
             call(node, "POST", "/api/costs", {"agent_id": f"agent-{day}-{number}", "model": "m", "prompt_tokens": 1})
         call(node, "POST", "/api/costs", {"agent_id": "ada", "model": "m", "prompt_tokens": 100})
         world.elapse(DAY)
@@ -146,7 +146,7 @@ def test_old_costs_stay_in_the_totals_without_a_document_for_each_day(world):
     world.elapse(36 * DAY, HOUR)
     poll(lambda: not call(node, "GET", "/api/costs/summary")["by_day"], 20, "the days are added up")
     summary = call(node, "GET", "/api/costs/summary")
-    assert (summary["total_tokens"], summary["by_agent"]["ada"]["tokens"], set(summary["by_model"])) == (600, 200, {"m", "others"})
+    assert (summary["total_tokens"], summary["by_agent"]["ada"]["tokens"], set(summary["by_model"])) == (400, 200, {"m", "others"})
     assert documents(node) == before - 1
 
 

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import JSON
 
 /// The delivery receipts in one document. For each log, they record which entries a queue group or a mailbox has
 /// finished with (`Settled`).
@@ -8,9 +9,6 @@ import Engine
 /// its entries. A node that was away, or an old backup, may still hold the entries, and would deliver them again
 /// without their receipts. So a log is declared expired first, and no node delivers its entries from then on.
 package struct Receipts {
-    /// The document that lists the expired logs. It has one field per log, with the last sequence number as a varint.
-    private static let expiredLogs = "logs/expired"
-
     private let document: String
     /// A receipt's name is this prefix, the id of its log, and an optional suffix after a slash.
     private let prefix: String
@@ -19,11 +17,7 @@ package struct Receipts {
 
     /// Whether an entry belongs to a log that was declared expired.
     package static func isExpired(_ log: ReplicaID, _ sequence: UInt64, _ tx: borrowing Transaction) -> Bool {
-        guard tx.events.isRetired(log), let value = tx.documents.value(of: log.description, in: expiredLogs) else {
-            return false
-        }
-        var cursor = ByteCursor(value.span.bytes)
-        return sequence <= (try? cursor.varint(value.span.bytes)) ?? 0
+        tx.events.isRetired(log) && ExpiredLogs.last(of: log, tx).map { sequence <= $0 } == true
     }
 
     /// Marks logs as expired if they have receipts here but no retained entries. Returns the changes that remove some
@@ -33,12 +27,8 @@ package struct Receipts {
         guard tx.events.hasFreedLogs, tx.cluster.isWholeRosterAlive else { return ([], []) }
         let receipts = NodeFields(in: document, prefix: prefix).named(tx) { tx.events.isFreed($0) }
         let logs = Set(receipts.map(\.id)).sorted()
-        let declarations = logs.filter { !Self.isExpired($0, tx.events.head(of: $0), tx) }.map { log in
-            var last: [UInt8] = []
-            last.append(varint: tx.events.head(of: log))
-            return DocumentMap.Change.set(field: log.description, value: last)
-        }
-        guard declarations.isEmpty || (try? tx.putOrCreate(Self.expiredLogs, declarations)) != nil else {
+        let new = logs.filter { !Self.isExpired($0, tx.events.head(of: $0), tx) }
+        guard new.isEmpty || (try? ExpiredLogs.add(new, &tx)) != nil else {
             return ([], [])
         }
         return (logs, receipts.map { .unset(field: $0.name) })
@@ -68,6 +58,50 @@ package struct Receipts {
         settled?.encode(into: &value)
         return [settled == nil ? .unset(field: own) : .set(field: own, value: value)]
             + NodeFields(in: document, prefix: shared).expiring(allBut: own, tx)
+    }
+}
+
+/// The expired logs with their last sequence numbers. They are kept forever, so they are packed into about 10 bytes each.
+///
+/// A field `<bucket>/<writer's log>` is a list of log ids and varints, and the union of all fields counts. A writer
+/// replaces the versions of a bucket's fields that it has read, so concurrent additions survive.
+private enum ExpiredLogs {
+    private static let document = "logs/expired"
+
+    private static func bucket(of log: ReplicaID) -> String { "\(log.rawValue % 16)/" }
+
+    private static func forEach(in fields: [DocumentMap.Field], _ visit: (ReplicaID, _ last: UInt64) -> Void) {
+        for field in fields {
+            let value = field.value
+            var cursor = ByteCursor(value.span.bytes)
+            while let log = try? cursor.replica(value.span.bytes), let last = try? cursor.varint(value.span.bytes) {
+                visit(log, last)
+            }
+        }
+    }
+
+    static func last(of log: ReplicaID, _ tx: borrowing Transaction) -> UInt64? {
+        var last: UInt64?
+        forEach(in: tx.documents.fields(of: document, prefix: bucket(of: log))) {
+            if $0 == log { last = max(last ?? 0, $1) }
+        }
+        return last
+    }
+
+    static func add(_ logs: [ReplicaID], _ tx: inout Transaction) throws(NodeError) {
+        for (bucket, new) in Dictionary(grouping: logs, by: bucket).sorted(by: { $0.key < $1.key }) {
+            var all: [ReplicaID: UInt64] = [:]
+            for log in new { all[log] = tx.events.head(of: log) }
+            forEach(in: tx.documents.fields(of: document, prefix: bucket)) { all[$0] = max(all[$0] ?? 0, $1) }
+            var value: [UInt8] = []
+            for (log, last) in all.sorted(by: { $0.key < $1.key }) {
+                value.append(replica: log)
+                value.append(varint: last)
+            }
+            let own = "\(bucket)\(tx.cluster.myLog)"
+            let replaced = NodeFields(in: document, prefix: bucket).expiring(allBut: own, tx)
+            try tx.putOrCreate(document, [.set(field: own, value: value)] + replaced)
+        }
     }
 }
 

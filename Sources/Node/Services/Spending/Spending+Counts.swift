@@ -81,7 +81,7 @@ private struct EarlierCounts: JSONRecord {
     private static let versions = Table(.earlierSpend, "through", jsonType)
     static let document = DocumentKind.earlierSpend.name(key)
     /// The size of the counts that are kept by name. The cheapest beyond it are counted under the model `others`.
-    private static let maximumBytes = 32 << 10
+    private static let maximumBytes = 16 << 10
 
     static func current(_ tx: borrowing Transaction) throws(NodeError) -> Self {
         try versions.entries(of: key, tx).map(\.value).max { $0.through < $1.through } ?? Self()
