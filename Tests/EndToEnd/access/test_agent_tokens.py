@@ -44,8 +44,9 @@ def test_a_renewal_neither_widens_a_token_nor_overrules_an_operator(shared):
 def assert_only_calls_models(node, key: str):
     Client(node, key).ok("GET", "/v1/models")
     thief = Client(node, key.partition("+")[0])
-    for method, path in [("PUT", "/api/context/global/x"), ("POST", "/api/tasks/claim"), ("POST", RENEW), ("POST", "/mcp")]:
+    for method, path in [("PUT", "/api/context/global/x"), ("POST", "/api/tasks/claim"), ("POST", RENEW)]:
         thief.denied(method, path, {"value": 1} if method == "PUT" else {})
+    thief.denied("POST", "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/list"})
     thief.denied("GET", "/api/access/me")
 
 
@@ -89,6 +90,19 @@ def test_an_agent_has_only_the_grants_that_its_file_declares(shared, run):
     poll(lambda: first.get("/api/access/me").status_code == 401, 20, "the old token expires", every=0.3)
 
 
+def test_a_powerhouse_class_needs_no_settings(shared, run):
+    folder = run({"scout.py": """
+        from core.base_agent import BaseAgent
+
+        class Scout(BaseAgent):
+            def execute(self, context):
+                self.set_shared_state("seen", len(self.discover_agents()) > 0)
+                self.send_message("scout", "hello")
+                return {"seen": self.get_shared_state("seen"), "mail": len(self.get_messages())}
+        """})
+    assert folder.ask(shared[0], "scout", "look") == {"seen": True, "mail": 1}
+
+
 REFUND = """
     from hypha_cluster import agent, approve, call, remote, workflow
 
@@ -113,7 +127,7 @@ def test_a_code_workflow_calls_the_agents_of_its_file_and_survives_a_new_runner(
     first, operator = run({"refunds.py": REFUND}), shared.operator
     shop = shared.client("shop", "write task refund", "read task refund")
     poll(lambda: shop.get("/api/workflows/refund").ok, 30, "the workflow is stored")
-    assert "`write agent shell`" in shop.ok("POST", "/api/workflows/refund/execute?wait_ms=8000", {})["error"]
+    assert "`write agent shell`" in shop.ok("POST", "/api/workflows/refund/execute?wait_ms=8000", {})["error"]["message"]
     execution = shop.ok("POST", "/api/workflows/refund/execute?wait_ms=0", {"input": 5})["id"]
     [asked] = poll(lambda: operator.ok("GET", "/api/approvals"), 20, "it asks")
     first.stop()

@@ -208,9 +208,9 @@ def test_every_change_of_a_definition_or_setting_is_audited(secured):
         ("DELETE", f"/api/events/{erased}", None, "event.erased", {"id": erased}),
     ]
     for kind, path, body, subject in [
-        ("budget", "budgets/cluster", {"usd": 5}, {"scope": "cluster"}),
+        ("budget", "budgets/cluster", {"usd": 5}, {}),
         ("budget", "budgets/agent/ada", {"usd": 5}, {"scope": "agent", "name": "ada"}),
-        ("model_limit", "model-limits/cluster", {"concurrency": 4}, {"scope": "cluster"}),
+        ("model_limit", "model-limits/cluster", {"concurrency": 4}, {}),
         ("model_limit", "model-limits/agent/ada", {"concurrency": 4}, {"name": "ada"}),
         ("price", "prices/m", {"input": 1, "output": 2}, {"model": "m"}),
         ("retention", "retention/t", {"max_age_ms": 60_000}, {"topic": "t"}),

@@ -292,6 +292,16 @@ def task_sizes(t):
     t.read(*TASK_LISTS)
 
 
+@probe("a worker's grants for tasks")
+def worker_grants(t):
+    def wait_for_work(count: int) -> bytes:
+        grants = ["act agent bob", *(f"work task {workflow}" for workflow in names(count, 1_000))]
+        token = t.send(POST("/api/access/tokens", {"subject": "bob", "grants": grants}))["token"]
+        return POST("/api/tasks/claim", {}, headers=(f"Authorization: Bearer {token}",))
+
+    t.boundary(16, wait_for_work, 413)
+
+
 @probe("lease", "attempts")
 def task_ranges(t):
     for field, low, high in (("lease_ms", 100, DAY * 1_000), ("max_attempts", 1, 1_000)):
