@@ -87,7 +87,7 @@ def _keep_reporting(runner: _Runner) -> None:
 
 
 def _workflow_grants(module: ModuleType) -> list[str]:
-    """A workflow may store itself, and call the agents and workflows that its file defines, imports or names with `remote`."""
+    """A workflow may store itself, and call the agents and workflows that its file defines, imports or names."""
     grants = {"define task {me}", "manage task {me}"}
     for target in [*Definition._instances, *vars(module).values()]:
         # isinstance would trigger lazy objects. A name must not be taken for a pattern.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import json
 import hmac
+import json
 import operator
 import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
