@@ -117,6 +117,9 @@ class Grants:
         match place.kind:
             case "mailbox":
                 return self.may_act(*place.agents) or self.allows("read", "cluster", "audit")
+            case "costs" if self.allows("read", "cluster", "audit") and self.allows("read", "topic", "hypha.audit"):
+                # The audit log has every change of these settings.
+                return True
             case "chat":
                 return self.allows("read", "chat", place.name) and self.may_act(*place.agents)
             case "agent":
