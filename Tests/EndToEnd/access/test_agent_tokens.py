@@ -46,7 +46,7 @@ def assert_only_calls_models(node, key: str):
     thief = Client(node, key.partition("+")[0])
     for method, path in [("PUT", "/api/context/global/x"), ("POST", "/api/tasks/claim"), ("POST", RENEW)]:
         thief.denied(method, path, {"value": 1} if method == "PUT" else {})
-    thief.denied("POST", "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/list"})
+    assert "valid only for" in thief.request("POST", "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/list"}).text
     thief.denied("GET", "/api/access/me")
 
 
@@ -96,9 +96,9 @@ def test_a_powerhouse_class_needs_no_settings(shared, run):
 
         class Scout(BaseAgent):
             def execute(self, context):
-                self.set_shared_state("seen", len(self.discover_agents()) > 0)
-                self.send_message("scout", "hello")
-                return {"seen": self.get_shared_state("seen"), "mail": len(self.get_messages())}
+                self.set_state("seen", "scout" not in self.find_agents())
+                self.send_message("scout", "notification", "hello")
+                return {"seen": self.get_state("seen"), "mail": len(self.get_messages())}
         """})
     assert folder.ask(shared[0], "scout", "look") == {"seen": True, "mail": 1}
 
@@ -132,7 +132,7 @@ def test_a_code_workflow_calls_the_agents_of_its_file_and_survives_a_new_runner(
     [asked] = poll(lambda: operator.ok("GET", "/api/approvals"), 20, "it asks")
     first.stop()
     run({"refunds.py": REFUND}, "--can", "read topic news")
-    shared.client("ann").ok("POST", f"/api/executions/{asked['execution_id']}/steps/{asked['step']}/answer", {"approved": True})
+    shared.client("ann").ok("POST", f"/api/executions/{asked['execution_id']}/steps/call/answer", {"approved": True})
     poll(lambda: shop.ok("GET", f"/api/executions/{execution}")["output"] == "paid 5", 40, "it ends", every=0.2)
     [payment] = operator.ok("GET", "/api/executions?agent_id=pay")[:1]
     shared.client("mallory").denied("POST", f"/api/executions/{payment['id']}/fork", {"from": "call"})
