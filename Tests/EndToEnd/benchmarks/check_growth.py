@@ -129,8 +129,13 @@ class Round:
         self.put_and_delete(f"/api/schedules/brief-{self.n}", {"workflow": "nap", "cron": "0 0 1 1 *"})
 
     def pay(self):
-        self.call("POST", f"/api/accounts/{self.ada}/grants", {"amount": 5, "id": str(uuid.uuid4())})
-        self.call("POST", f"/api/accounts/{self.ada}/transfers", {"to": "bank", "amount": 5})
+        # The credits pass from agent to agent. A lasting account would gain a field with each new log (docs/operations/sizing.md).
+        saver, previous = f"saver-{self.n}", f"saver-{self.n - 1}"
+        self.call("PUT", f"/api/agents/{saver}", {})
+        self.call("POST", f"/api/accounts/{saver}/grants", {"amount": 1, "id": str(uuid.uuid4())})
+        if self.n:
+            self.call("POST", f"/api/accounts/{previous}/transfers", {"to": saver, "amount": self.n})
+            self.call("DELETE", f"/api/agents/{previous}")
         self.put_and_delete(f"/api/prices/model-{self.n}", {"input": 1, "output": 1})
         self.put_and_delete(f"/api/budgets/agent/{self.ada}", {"tokens": 1_000})
         self.call("POST", "/api/costs", {"agent_id": self.ada, "model": f"model-{self.n}", "prompt_tokens": 1})
@@ -168,7 +173,6 @@ def start(world: World):
     for node in with_nats(world):
         node.start().session.headers.update(bearer(operator))
     settle(world.nodes)
-    call(world[0], "PUT", "/api/agents/bank", {})
     call(world[0], "PUT", "/api/workflows/nap", {"steps": [{"id": "nap", "wait": {"for_ms": 10}}]})
     call(world[0], "PUT", "/api/schedules/hourly", {"workflow": "nap", "cron": "@hourly"})
     for pattern in "%3E", "hypha.%3E", "hypha.chats.%3E", "hypha.direct_messages.%3E", "hypha.audit", "hypha.cluster":
