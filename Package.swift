@@ -121,7 +121,7 @@ let package = Package(
         module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
         module("HyphaClient", "Client", uses: system),
         module("CLISupport", uses: system + ["HyphaClient"], embeds: ["Libraries/hypha.mjs", "Libraries/hypha.d.mts"]),
-        module("Gateway", uses: system + ["HyphaClient", "CLISupport", "ModelAPI"]),
+        module("Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
         module("Runner", uses: system + ["HyphaClient", "CLISupport", "PartFormats"]),
         module("Bridge", uses: system + ["HyphaClient", "CLISupport"]),
         module("Commands", uses: system + programs),

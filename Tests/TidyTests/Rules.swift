@@ -130,7 +130,7 @@ enum Rules {
         ("Sources/Node/Core/", parts),
         ("Sources/Node/Client/", system),
         ("Sources/Node/CLISupport/", system.union(["HyphaClient"])),
-        ("Sources/Node/Gateway/", system.union(["HyphaClient", "CLISupport", "ModelAPI"])),
+        ("Sources/Node/Gateway/", system.union(["CRDT", "HyphaClient", "CLISupport", "ModelAPI"])),
         ("Sources/Node/Runner/", system.union(["HyphaClient", "CLISupport", "PartFormats"])),
         ("Sources/Node/Bridge/", system.union(["HyphaClient", "CLISupport"])),
         ("Sources/Node/Commands/", system.union(programs)),

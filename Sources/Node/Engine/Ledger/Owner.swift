@@ -5,7 +5,7 @@ import JSON
 ///
 /// An owner is normally the subject of a credential, so all tokens of one agent share it. Callers who can make up
 /// names must not gain a share with each: those without a credential are one owner, and so are the subjects
-/// `TENANT.NAME` that the administrator of a Soorma tenant creates, where `TENANT` is a UUID.
+/// `TENANT.NAME` that the administrator of an identity service creates, where `TENANT` is a UUID.
 package struct Owner: Hashable, Comparable, Sendable {
     /// The name that documents store. It is empty for `Owner.operator`.
     package let key: Name

@@ -325,12 +325,6 @@ struct TaskDecider: Sendable {
         effects.append(.publish(event))
     }
 
-    /// Every failure of a task, a step or an undo passes through here, whichever protocol has reported it. Events,
-    /// executions and traces copy the stored reason, so none of them has its secrets.
-    private static func storedReason(_ reason: String) -> String {
-        String(decoding: SecretScrubber.clean(reason).utf8.prefix(Name.maximumBytes), as: UTF8.self)
-    }
-
     private mutating func cancel(_ by: Name, into effects: inout [Effect]) throws(NodeError) {
         // A repeated command.
         guard state.status != .cancelled else { return }

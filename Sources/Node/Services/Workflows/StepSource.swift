@@ -206,7 +206,7 @@ struct StepSource: WorkSource {
             "user_id": .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by),
             "data": .object(data),
         ]
-        // The input can replace `assigned_to`, so Soorma's streams need another field to keep the step from other tenants.
+        // The input can replace `assigned_to`, so adapters need another field to keep the step from other tenants.
         let text = event.overwritten(by: .members(["addressed_to": part.target.map(JSONValue.name)])).encoded()
         try tx.acting(as: author) { _ = try $0.posting.post(text.span.bytes) }
     }
