@@ -175,7 +175,7 @@ def start(world: World):
     settle(world.nodes)
     call(world[0], "PUT", "/api/workflows/nap", {"steps": [{"id": "nap", "wait": {"for_ms": 10}}]})
     call(world[0], "PUT", "/api/schedules/hourly", {"workflow": "nap", "cron": "@hourly"})
-    for pattern in "%3E", "hypha.%3E", "hypha.chats.%3E", "hypha.direct_messages.%3E", "hypha.audit", "hypha.cluster":
+    for pattern in "%3E", "hypha.%3E", "hypha.chats.%3E", "hypha.direct_messages.%3E", "hypha.accounts", "hypha.audit", "hypha.cluster":
         call(world[0], "PUT", f"/api/retention/{pattern}", {"max_age_ms": 5 * DAY * 1_000})
 
 
