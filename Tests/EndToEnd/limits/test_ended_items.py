@@ -44,6 +44,15 @@ def test_containers_end_with_their_last_item(world):
     assert (documents(node), namespaces(node)) == (before, [])
 
 
+def test_the_tombstones_of_expired_keys_are_not_charged_to_the_operator(world):
+    [node] = world.launch("a")
+    ada = bearer(call(node, "POST", "/api/access/tokens", {"subject": "ada"})["token"])
+    assert respond(node, "PUT", "/api/context/run/k", {"value": 1, "ttl_ms": 100}, ada).ok
+    poll(lambda: not namespaces(node), 10, "the key has expired")
+    owners = call(node, "GET", "/api/usage")["owners"]
+    assert {owner["name"] for owner in owners for kind in owner["kinds"] if kind["name"].startswith("context")} == {"ada"}
+
+
 def test_an_ended_namespace_makes_room_for_another(world):
     [node] = world.launch("a", "--limit", "namespaces=16")
     assert [respond(node, "PUT", f"/api/context/run.{n}/k", {"value": 1}).status_code for n in range(17)] == [201] * 16 + [507]

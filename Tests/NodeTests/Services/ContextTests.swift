@@ -94,7 +94,7 @@ struct ContextTests {
             #expect(world.get(i, "plan é/1").message == "no key plan é/1 in namespace global; create it with PUT")
             #expect(world.send(i, delete).status == 404 && world.send(i, patch, #"{"value":1}"#).status == 404)
             #expect(
-                world.send(i, .get("/api/context?limit=9")).text == #"[{"namespace":"global","keys":0}]"#)
+                world.send(i, .get("/api/context?limit=9")).text == "[]")
         }
     }
 

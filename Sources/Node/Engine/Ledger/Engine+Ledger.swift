@@ -112,7 +112,8 @@ extension Engine {
             throw refusal(
                 Self.memoryName,
                 "\(rights.owner.name.shown) has filled its share of \(share) bytes of --documents-bytes; delete some "
-                    + "of its data, or ask an operator for a role with a larger limits.documents_bytes")
+                    + "of its data, or ask an operator for a role with a larger limits.documents_bytes; the names of "
+                    + "deleted items count for another day")
         }
     }
 

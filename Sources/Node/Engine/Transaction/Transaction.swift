@@ -100,8 +100,9 @@ package struct Transaction: ~Copyable {
     ///
     /// - Throws: 400, 413 or 422 for a write that peers would refuse, and 507 at a limit of the ledger.
     @discardableResult
-    package mutating func put(_ document: String, _ changes: [DocumentMap.Change]) throws(NodeError) -> HybridTimestamp
-    { try engine.put(document, changes, &reaction) }
+    package mutating func put(_ document: String, _ changes: [DocumentMap.Change], for owner: Owner? = nil)
+        throws(NodeError) -> HybridTimestamp
+    { try engine.put(document, changes, for: owner, &reaction) }
 
     /// Creates a document, without the fields that an earlier one of this name may have left. It is charged to
     /// `owner`, which is the caller by default.

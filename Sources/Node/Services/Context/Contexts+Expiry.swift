@@ -43,7 +43,7 @@ extension Contexts {
                     removed.append(.expire(field: field.name, written: field.stamp))
                 }
                 // This write triggers another check of the namespace, which finds the remaining keys.
-                try tx.put(name, removed)
+                try tx.put(name, removed, for: Owner(tx.documents.owner(of: name)))
             }
         }
         return NextCheck(atMs: next == .max ? nil : next, isLive: true)
