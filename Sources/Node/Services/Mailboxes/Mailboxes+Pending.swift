@@ -59,8 +59,8 @@ extension Mailboxes {
         let (waiting, own) = (mailbox.waiting(mailbox.direct, tx).filter(\.isOffered), Mailbox.Entry.hash(owner.key))
         return quota.refusal(to: owner, held: waiting.count { $0.owner == own }, total: waiting.count).map {
             "the mailbox of \(receiver.shown) is full: \(quota.describe($0, to: owner, unit: "messages")); let its agent "
-                + "take some, close the mailbox, or set the retention policy of hypha.direct_messages.\(receiver.shown) "
-                + "to drop the oldest"
+                + "take some or close the mailbox, or have an operator set the retention policy of "
+                + "hypha.direct_messages.\(receiver.shown) to drop the oldest"
         }
     }
 

@@ -10,7 +10,8 @@ package struct Mailboxes: Service {
     package static let declarations = Declarations(limits: [
         CountLimit(
             "mailboxes", MailboxIndex.maximum, ceiling: MailboxIndex.maximum, of: [.mailbox],
-            remedy: "close an unused one with DELETE /api/bus/mailbox/{agent_id}")
+            remedy: "a message to a new name opens one, so ask its agent or an operator to close an unused one with "
+                + "DELETE /api/bus/mailbox/{agent_id}")
     ])
 
     typealias Messages = [Encoded<Message>]

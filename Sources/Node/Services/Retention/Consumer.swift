@@ -21,9 +21,9 @@ struct Consumer: Hashable, Comparable, Sendable {
     func backlog(_ filter: Filter, rule: Int?, exceeding limit: String) -> FullBacklog {
         let remedy =
             switch kind {
-            case .group: "delete it with DELETE /api/groups/{name}"
-            case .mailbox: "close it with DELETE /api/bus/mailbox/{agent_id}"
-            case .execution: "cancel it"
+            case .group: "have its owner or an operator delete it with DELETE /api/groups/{name}"
+            case .mailbox: "have its agent or an operator close it with DELETE /api/bus/mailbox/{agent_id}"
+            case .execution: "have its starter or an operator cancel it"
             }
         return FullBacklog(
             filter, rule: rule, sender: kind == .mailbox ? owner : nil,

@@ -338,7 +338,8 @@ struct Sweep: Sendable {
                 FullBacklog(
                     filter, rule: nil, sender: owner,
                     "the backlogs of \(owner.name.shown) together exceed \(limit) bytes; let their consumers catch up, "
-                        + "or delete its queue groups, cancel its executions and close the mailboxes that it has filled"
+                        + "delete its queue groups, cancel its executions, or have an operator close the mailboxes "
+                        + "that it has filled"
                 )
             }
         }

@@ -45,8 +45,10 @@ def later_wait(c) -> bytes:
     return execute(c.name, [{"id": "a", "agent_id": "bob"}, wait])
 
 
-def close_mailbox(agent: str) -> bytes:
-    return DELETE(f"/api/bus/mailbox/{agent}", by=agent)
+def close_mailboxes(c, *agents: str):
+    """The operator does it, because a sender may not close the mailbox of another agent."""
+    for agent in agents:
+        c.t.send(DELETE(f"/api/bus/mailbox/{agent}"))
 
 
 SMALL_LOG = ("--log-bytes", "1MiB")
@@ -64,9 +66,9 @@ case("backlog_of_execution", "pinned events", flags=SMALL_LOG, prepare=later_wai
      says="cancel it", back=lambda c: POST(f"/api/executions/{c.name}/cancel"))
 case("backlog_of_mailbox", "pinned events", flags=SMALL_LOG, share=range(10, 499),
      take=lambda c, _: mail("payroll", "x" * 100_000, c.name),
-     says="DELETE /api/bus/mailbox/{agent_id}", back=lambda c: c.t.send(DELETE("/api/bus/mailbox/payroll")))
+     says="DELETE /api/bus/mailbox/{agent_id}", back=lambda c: close_mailboxes(c, "payroll"))
 case("backlogs_of_owner", "pinned events", flags=SMALL_LOG, share=range(70, 120), take=lambda c, n: mail(c.item(n), "x" * 500_000, c.name),
-     says="close the mailboxes", back=lambda c: c.must(*(close_mailbox(c.item(n)) for n in range(len(c.taken)))))
+     says="close the mailboxes", back=lambda c: close_mailboxes(c, *map(c.item, range(len(c.taken)))))
 case("backlog_of_policy", "pending events of one policy", prepare=own_group_under_policy, **BACKLOG, **DELETE_GROUP)
 
 
@@ -75,8 +77,8 @@ def take_one(c):
 
 
 case = Section("Messages and requests")
-case.count("mailboxes", "mailboxes", take=lambda c, n: mail(c.item(n), sender=c.name),
-           says="DELETE /api/bus/mailbox/{agent_id}", back=lambda c: close_mailbox(c.item(0)))
+case.count("mailboxes", "mailboxes", take=lambda c, n: mail(f"unknown.{c.item(n)}", sender=c.name),
+           says="DELETE /api/bus/mailbox/{agent_id}", back=lambda c: close_mailboxes(c, f"unknown.{c.item(0)}"))
 # Each message has another sender's name, which must not count.
 case("messages", "messages in a mailbox", share=500, take=lambda c, n: mail("payroll", sender=c.item(n)),
      says="let its agent take some", back=take_one)
