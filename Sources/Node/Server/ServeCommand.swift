@@ -113,8 +113,8 @@ struct ServeCommand: Command, Equatable {
             .value("key-file", "FILE", \.keyFile, "File with the cluster key; or use HYPHA_KEY or --data", Read.text),
             .toggle("key-optional", \.isKeyOptional, "Also accept peers without a key, while adding one"),
             .value(
-                "anonymous", "ROLE", \.anonymous, "Role of local clients without a token",
-                default: "none with a key, else operator",
+                "anonymous", "ROLE", \.anonymous, "Local role without a token",
+                default: "operator; with a key, none",
                 Read.choice(AnonymousRole.allCases.map { ($0.rawValue, $0) })),
             .value(
                 "network-anonymous", "ROLE", \.networkAnonymous, "Role of remote clients without a token",
