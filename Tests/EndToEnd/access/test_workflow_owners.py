@@ -109,6 +109,23 @@ def test_only_a_literal_target_is_used_with_the_rights_of_the_definer(shared, op
     assert (found["status"], mark in str(found)) == (status, status == "completed")
 
 
+def test_a_posted_task_bypasses_no_approval(secured):
+    cluster = secured()
+    payer, other = cluster.agent("payer"), cluster.agent("other")
+    name = define(cluster.operator, payment("payer"))
+    denied = cluster.agent("denied", "not write agent payer", role="agent")
+    posters = {"a": denied, "b": cluster.agent("starter", "act agent {me}", "start task >", "write agent other"),
+               name: cluster.agent("shop", "act agent {me}", f"write task {name}", "write agent other")}
+    for id, poster in posters.items():
+        poster.denied("POST", "/api/tasks", {"id": id, "description": "pay", "assigned_to": "payer"})
+        poster.ok("POST", "/api/tasks", {"id": id, "description": "pay"})
+        payer.denied("POST", f"/api/tasks/{id}/claim", {})
+        assert claim(payer, 200) == [] and [task["id"] for task in claim(other)] == [id]
+    start(cluster.operator, name)
+    [step] = claim(payer)
+    denied.denied("POST", f"/api/tasks/{step['id']}/input", {"text": "pay me"})
+
+
 def test_a_fork_bypasses_no_approval(shared, operator, mallory):
     name = define(operator, payment("payer"))
     old = start(operator, name)

@@ -99,7 +99,10 @@ package struct Authors: Sendable {
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
             guard try !Self.isRevoked(author, tx) else {
-                throw NodeError(.forbidden, "the access of its author \(author.name.shown) was revoked")
+                throw NodeError(
+                    .forbidden,
+                    "the access of its author \(author.name.shown) was revoked; put the workflow or schedule again with a valid token"
+                )
             }
             let rights = try Access.rights(
                 author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,

@@ -17,6 +17,7 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var bids: [Bid] = []
     private(set) var paid: TaskPayment?
     private(set) var trace: TraceContext?
+    private(set) var allowedAgents: AllowedAgents?
     private(set) var checkpoint = JSONValue.null
     private(set) var question: TaskQuestion?
     /// By the node of the agent and that of the claim: the token of a claim that did not reach its agent.
@@ -63,6 +64,7 @@ package struct TaskRecord: Equatable, Sendable {
             paid = try value(TaskPayment.jsonType)
         } else {
             switch name {
+            case TaskField.allowedAgents.name: allowedAgents = try value(AllowedAgents.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.question.name: question = try value(TaskQuestion.jsonType)

@@ -12,6 +12,7 @@ extension DocumentKind {
 /// The fields of a task, after its `TaskAddress.prefix`. Only a posted task has `terms`, bids and a reward.
 enum TaskField {
     static let terms = Stored(.task, "terms", TaskTerms.jsonType)
+    static let allowedAgents = Stored(.task, "agents", AllowedAgents.jsonType)
     static let trace = Stored(.task, "trace", TraceContext.jsonType)
     /// The last decision of each node, by `<node>[/<log>]`.
     static let claims = Table(.task, "claim", TaskClaim.jsonType)

@@ -9,7 +9,7 @@ extension TaskState {
         guard let offer else {
             return Workers.Need(
                 agents: bids.isEmpty ? terms.reservedFor : bids.map(\.agent), skills: terms.skills, isRegistered: true,
-                maximumPrice: terms.reward)
+                maximumPrice: terms.reward, restrictions: record.allowedAgents.map { [$0.grants] } ?? [])
         }
         var need = Workers.Need(step: terms.reservedFor.first, skills: terms.skills, tx)
         need.restrictions = offer.restrictions

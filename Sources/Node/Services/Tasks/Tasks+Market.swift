@@ -79,6 +79,7 @@ extension Tasks {
         try tx.agents.check(agent)
         try Self.checkSkills(of: agent, state.terms, tx)
         try state.terms.checkIsFor(agent)
+        try state.record.allowedAgents?.check(agent, for: task)
         let nowMs = tx.nowMs
         guard let until = state.bidsUntilMs, nowMs < until else {
             throw .conflict(

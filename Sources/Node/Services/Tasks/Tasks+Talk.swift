@@ -44,6 +44,12 @@ extension Tasks {
                 : .invalid(field: "data", "send either text or data")
         }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
+        // A starter may answer the agents of its own execution, to which it needs no other access.
+        if by != state.terms.createdBy {
+            for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor {
+                try tx.checkIsNotDenied(.write, .agent, agent)
+            }
+        }
         let data = JSONValue.members([
             "task_id": .name(task),
             input.data == .null ? "text" : "data": input.data == .null ? input.text : input.data,

@@ -94,8 +94,21 @@ package struct Tasks: Service {
         guard request.status == .open || tx.documents.exists(DocumentKind.task.name(terms.id)) else {
             throw NodeError.invalid(field: "status", "a new task is open; leave it out")
         }
-        for agent in terms.reservedFor { try tx.checkIsNotDenied(.write, .agent, agent) }
+        let poster = poster(of: terms.id, tx)
+        for agent in terms.reservedFor where !poster.may(.write, .agent, agent) {
+            try tx.checkIsNotDenied(.write, .agent, agent)
+            try tx.check(.write, .agent, agent)
+        }
         return try .spending(&self, &tx) { [terms] in try $0.place(terms, &$1) }
+    }
+
+    /// The caller with its rights over agents. `write task ID` includes all agents that are not denied, unless that grant
+    /// is for a workflow of the same name, whose workers would take the task.
+    private func poster(of task: Name, _ tx: borrowing Transaction) -> Caller {
+        guard !tx.caller.isOperator, tx.may(.write, .task, task), source?.hasSubject(task, tx) != true else {
+            return tx.caller
+        }
+        return tx.caller.granted([Grant(.write, .agent, .everything)])
     }
 
     /// Reserves the reward of a task and writes the task, unless it exists.
@@ -116,6 +129,7 @@ package struct Tasks: Service {
         try tx.checkCapacity(toCreate: terms.id, of: .task)
         let name = DocumentKind.task.name(terms.id)
         var changes = [.create, TaskField.terms.set(terms)]
+        if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
         if terms.reward > 0 {
             guard try Accounts.take(terms.reward, from: terms.createdBy, .init(.reserved, task: terms.id), &tx) else {
@@ -247,6 +261,7 @@ package struct Tasks: Service {
     mutating func claim(_ claim: Claim, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let (agent, state) = (try tx.agent(or: claim.action.agent), try state(of: claim.action.task, tx))
         if state.offer == nil { try tx.agents.check(agent) }
+        try state.record.allowedAgents?.check(agent, for: state.id)
         var decider = Self.decider(of: state, decides: true, &tx)
         if state.offer == nil || state.claimed?.agent != agent { try Self.checkSkills(of: agent, state.terms, tx) }
         if state.isAvailable, let offer = state.offer {

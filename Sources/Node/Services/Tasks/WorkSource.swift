@@ -17,6 +17,9 @@ package protocol WorkSource: Sendable {
     /// The document that a task would belong to, and the name against which grants are checked; nil if there is none.
     func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (document: String, subject: Name)?
 
+    /// Whether the grants for this name apply to tasks of the source.
+    func hasSubject(_ name: Name, _ tx: borrowing Transaction) -> Bool
+
     /// The current state of a task; nil if it has not been offered.
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState?
 

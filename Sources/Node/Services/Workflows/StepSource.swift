@@ -40,6 +40,10 @@ struct StepSource: WorkSource {
         }
     }
 
+    func hasSubject(_ name: Name, _ tx: borrowing Transaction) -> Bool {
+        name == Workflows.unnamed || tx.documents.exists(DocumentKind.workflow.name(name))
+    }
+
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         guard let (execution, part) = try find(task, tx) else { return nil }
         return TaskState(
