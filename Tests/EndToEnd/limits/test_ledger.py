@@ -126,6 +126,47 @@ def test_operators_manage_a_full_node(secured):
     cluster.operator.ok("PUT", "/api/context/big/k0", VALUE)
 
 
+def test_work_continues_at_a_full_node(secured):
+    cluster = secured(flags=["--documents-bytes", "1MiB"])
+    operator, ann = cluster.operator, cluster.agent("ann")
+    operator.ok("PUT", "/api/workflows/ask", {"steps": [{"id": "ok", "approve": {"question": "Pay?", "by": ["ann"]}}]})
+    operator.ok("PUT", "/api/schedules/yearly", {"workflow": "ask", "cron": "0 0 29 2 *"})
+    operator.ok("POST", "/api/workflows/ask/execute?wait_ms=200", {"id": "run"})
+    ann.ok("POST", "/api/tasks", {"id": "job", "description": "x"})
+    fill(operator)
+    ann.ok("POST", "/api/tasks/job/claim", {})
+    ann.ok("POST", "/api/agents/ann/heartbeat")
+    ann.ok("POST", "/api/executions/run/steps/ok/answer", {"approved": True})
+    operator.ok("POST", "/api/schedules/yearly/pause")
+
+
+def test_children_that_start_together_stay_within_the_share(secured):
+    cluster = secured(flags=["--limit", "running_executions=16"])
+    cluster.operator.ok("PUT", "/api/workflows/nap", {"steps": [{"id": "a", "wait": {"for_ms": 600_000}}]})
+    ada, steps = cluster.client("ada"), [{"id": "a", "for_each": "input", "workflow": "nap"}]
+    ada.ok("POST", "/api/executions?wait_ms=500", {"steps": steps, "input": [1] * 40})
+    cluster.client("bob").ok("POST", "/api/workflows/nap/execute?wait_ms=0", {})
+
+
+def test_finished_executions_of_the_largest_owner_are_deleted_first(secured):
+    cluster = secured(flags=["--documents-bytes", "1MiB"])
+    cluster.operator.ok("PUT", "/api/workflows/nap", {"steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+    ada, bob = cluster.client("ada"), cluster.client("bob")
+    bob.ok("POST", "/api/workflows/nap/execute?wait_ms=10000", {"id": "oldest"})
+    for number in range(10):
+        ada.ok("POST", "/api/workflows/nap/execute?wait_ms=10000", {"id": f"large-{number}", "input": VALUE})
+    poll(lambda: ada.get("/api/executions/large-0").status_code == 404, 10, "ada's oldest execution is deleted")
+    bob.ok("GET", "/api/executions/oldest")
+
+
+def test_signals_are_charged_at_every_node(secured):
+    cluster = secured(2)
+    ada = cluster.client("ada")
+    ada.ok("POST", "/api/events", {"type": "proposal", "scope": "ui", "trace_id": "t", "agent_id": "ada", "payload": {"pattern": "p"}})
+    there = ada.at(cluster[1])
+    poll(lambda: kinds(there, "ada").get("signal") == kinds(ada, "ada")["signal"], 10, "the peer charges the same")
+
+
 @pytest.mark.parametrize("value, advice", [("chat=100", "chats"), ("chats", "NAME=COUNT"), ("groups=5000", "1024")])
 def test_a_wrong_limit_is_refused(value, advice):
     result = hypha("serve", "--limit", value)

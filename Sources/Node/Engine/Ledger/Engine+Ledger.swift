@@ -26,7 +26,7 @@ struct LedgerState: Sendable {
 ///
 /// Each document and each field records its `Owner`, so usage is the same on every node and after a restart. Every put
 /// passes through `admit`, so no service can forget a check. Signals have no single writer, so each node charges a
-/// caller for the growth caused by the events that it accepted from that caller.
+/// caller for the growth that the caller's events have caused since the node started.
 ///
 /// `--documents-bytes` is shared at two levels by the same rule: a tenant is one owner of the node's memory, and its
 /// callers share the tenant's part.

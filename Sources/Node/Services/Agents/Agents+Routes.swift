@@ -55,7 +55,8 @@ extension Agents {
                 An agent that was offline becomes active. At most one heartbeat is written every 10 s, so send one \
                 every 10 s to 100 s.
                 """,
-            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [200: "The manifest.", 403: otherAgent, 404: unknown]
+            tag: tag, needs: [.act(as: "{agent_id}")], traits: .end,
+            statuses: [200: "The manifest.", 403: otherAgent, 404: unknown]
         ) { (agents, path: AgentPath, tx) in
             let (view, reply) = try agents.heartbeat(of: path.agent, by: tx.caller, &tx)
             return .with(reply, try manifest(view, &tx))

@@ -45,7 +45,7 @@ extension Queues {
         Route(
             .patch, "/api/groups/{name}", "Choose whether a full group refuses publishers",
             about: "`refuse` needs the grant to publish all of the group's events.", tag: tag,
-            needs: [.write(.group, "{name}"), .read(.group, "{name}")],
+            needs: [.write(.group, "{name}"), .read(.group, "{name}")], traits: .end,
             statuses: [200: "The group.", 404: noGroup, 409: "Another option differs from the group's."]
         ) { (queues, patch: GroupPatch, tx) -> Response<GroupView> in
             let name = patch.path.name

@@ -58,7 +58,7 @@ extension Tasks {
             about:
                 "A further claim by the same agent renews the lease. The agent's capabilities and available resources "
                 + "must include all skills that the task requires.",
-            tag: tag, needs: asWorker, statuses: statuses,
+            tag: tag, needs: asWorker, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
                 _ = try tx.agent(or: claim.action.agent)
                 var coordinator = try tasks.coordinator(of: claim.action.task, needing: [.work, .read], tx)

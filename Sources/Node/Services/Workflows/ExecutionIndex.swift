@@ -102,7 +102,12 @@ struct ExecutionIndex: Sendable {
 
     private var reserved: [Name: (bytes: Int, owner: Owner)] = [:]
 
-    var runningCount: Int { all.count(of: .running) + all.count(of: .paused) }
+    /// The executions that this node has started and not read yet.
+    private var starting: [Name: Owner] = [:]
+    /// The size of the executions that `oldestEnded` can return.
+    private var endedBytes = SharedPool()
+
+    var runningCount: Int { all.count(of: .running) + all.count(of: .paused) + starting.count }
     /// The versions of workflows that executions use.
     var versions: [String: Int].Keys { byVersion.keys }
 
@@ -115,10 +120,11 @@ struct ExecutionIndex: Sendable {
         return Array(found)
     }
 
-    /// The oldest finished executions, until their sizes add up to `bytes`.
+    /// The oldest finished executions of the owner who has the most, until their sizes add up to `bytes`.
     func oldestEnded(_ bytes: Int) -> [Name] {
+        let largest = endedBytes.held.max { ($0.value, $0.key) < ($1.value, $1.key) }?.key
         var left = bytes
-        return all.oldest(where: { !$0.isInUse }) {
+        return all.oldest(where: { !$0.isInUse && $0.owner == largest }) {
             left -= $0.bytes
             return left <= 0
         }
@@ -130,8 +136,16 @@ struct ExecutionIndex: Sendable {
         add(bytes, executions: 0, to: owner)
     }
 
+    /// Counts a new execution until `release`. One decision can start many before any of them is read.
+    mutating func reserveStart(of key: Name, for owner: Owner) {
+        guard starting[key] == nil else { return }
+        starting[key] = owner
+        running.add(1, to: owner)
+    }
+
     /// Ends a reservation, because the execution is read again.
     mutating func release(_ key: Name) {
+        if let owner = starting.removeValue(forKey: key) { running.add(-1, to: owner) }
         guard let (bytes, owner) = reserved.removeValue(forKey: key) else { return }
         add(-bytes, executions: 0, to: owner)
     }
@@ -150,6 +164,8 @@ struct ExecutionIndex: Sendable {
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.owner) }
         if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.owner) }
+        if let before, !before.isInUse { endedBytes.add(-before.bytes, to: before.owner) }
+        if let entry, !entry.isInUse { endedBytes.add(entry.bytes, to: entry.owner) }
         idleSinceMs[key] = entry?.idleSinceMs
         if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
         if let before { count(before, -1) }

@@ -30,7 +30,9 @@ extension Workflows {
         if isNew {
             try tx.checkCapacity(Self.runningLimit, for: owner, held: index.running[owner], total: index.runningCount)
         }
-        let quota = isNew ? Quota(limit) : Quota(2 * limit, share: .granted(limit / 4 * 3))
+        // Running work can fill more than the limit. An owner who has little must still be able to start some.
+        let isSmall = index.runningBytes[owner] < limit / 16
+        let quota = isNew && !isSmall ? Quota(limit) : Quota(2 * limit, share: .granted(limit / 4 * 3))
         guard let refusal = index.runningBytes.refusal(to: owner, under: quota) else { return }
         let problem = Quota(limit).describe(refusal, to: owner, unit: "bytes for running executions")
         throw NodeError(.limitReached, "\(problem); \(Self.remedy)")
@@ -40,8 +42,9 @@ extension Workflows {
     func checkCapacity(forCalls count: Int, of owner: Owner, _ tx: borrowing Transaction) throws(NodeError) {
         let limit = Self.runningLimit.value(tx.settings)
         let quota = Quota(limit, share: .granted(limit / 4 * 3))
+        let held = index.running[owner] + count - 1
         guard count > 0,
-            let refusal = quota.refusal(of: count, to: owner, held: index.running[owner], total: index.runningCount)
+            let refusal = quota.refusal(of: count, to: owner, held: held, total: index.runningCount)
         else { return }
         let problem = quota.describe(refusal, to: owner, unit: "running executions")
         throw NodeError(.limitReached, "\(problem); \(Self.remedy)")

@@ -103,6 +103,7 @@ extension Workflows {
         ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) }.idempotent(.byID),
         Route(
             .post, "/api/executions/{id}/steps/{step}/answer", "Answer a question", tag: tag, needs: [.work()],
+            traits: .end,
             statuses: [
                 403: "The caller is not an approver of this step.", 404: unknown,
                 409: "The step already has a different answer, or its deadline has passed.",

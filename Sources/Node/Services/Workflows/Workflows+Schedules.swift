@@ -133,7 +133,8 @@ extension Workflows {
 
     private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
         Route(
-            .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], statuses: [404: unknown]
+            .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], traits: .end,
+            statuses: [404: unknown]
         ) {
             (_, request: ByName, tx) -> Response<NamedSchedule> in
             let old = try schedule(request.name, tx)

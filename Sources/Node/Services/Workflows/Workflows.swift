@@ -318,6 +318,7 @@ package struct Workflows: Service {
         let field = ExecutionField.termsPrefix + terms.key
         let stamp = try tx.create(
             DocumentKind.execution.name(id), [.set(field: field, value: text)] + fields, for: terms.author.owner)
+        index.reserveStart(of: id, for: terms.author.owner)
         counters.started += 1
         Self.publish("started", id, terms, [("by", .name(terms.by))], &tx)
         return stamp

@@ -42,6 +42,7 @@ extension SoormaRegistry {
         Route(
             method, "/v1/agents/{agent_id}/heartbeat", "Send a heartbeat",
             about: "At most one is stored every 10 s, so send one every 10 s to 100 s.", tag: tag, needs: [],
+            traits: .end,
             statuses: [404: "No agent with this id is registered: register again."]
         ) { try heartbeat($1, &$2) }
     }

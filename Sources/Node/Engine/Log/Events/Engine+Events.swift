@@ -351,7 +351,10 @@ extension Engine {
     mutating func apply(event position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ reaction: inout Reaction)
     {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
+        guard view.signals.count > 2 else { return apply(view, at: position, outcome, &reaction) }
+        let (before, writer) = (signals.byteCount, cluster.log.writer(at: position))
         apply(view, at: position, outcome, &reaction)
+        if !writer.isEmpty { ledger.signalGrowth.add(signals.byteCount - before, to: Owner(writer: writer)) }
     }
 
     /// Applies an indexed event to the signals, delivers it to subscribers, and reports it to the services.
