@@ -58,6 +58,12 @@ def test_the_failure_of_a_soorma_worker_has_no_secrets(cluster, secrets):
     assert_clean(cluster, call(node, "GET", f"/api/executions/{run['id']}?wait_ms=9000")["error"], secrets)
 
 
+def test_the_error_of_an_expression_has_no_secrets(cluster):
+    step = {"id": "a", "agent_id": "bob", "when": "input.known[input.key]"}
+    run = call(cluster[0], "POST", "/api/executions?wait_ms=9000", {"steps": [step], "input": {"known": {}, "key": "hyt_0123456789"}})
+    assert "[removed]" in run["error"]["message"] and "0123" not in run["error"]["message"]
+
+
 def test_a_program_that_prints_its_token_in_a_step_and_an_undo_does_not_reveal_it(cluster, secrets, tmp_path):
     node, token = cluster[0], tmp_path / "token"
     programs = {"booker.sh": "#!/bin/sh\necho 1", "payer.sh": f'#!/bin/sh\necho "$HYPHA_TOKEN" | tee {token} >&2\nexit 64'}

@@ -143,23 +143,28 @@ def test_a_user_receives_only_its_own_events(cluster, topic):
     tenant, other = Tenant(cluster[0]), Tenant(cluster[0])
     ann, mallory = tenant.user("ann"), tenant.user("mallory")
     with ann.listen(topic, "ann") as hers, mallory.listen(topic, "mallory") as theirs:
-        ann.publish("ann", topic, "by ann")
+        if topic == "action-results":
+            tenant.publish("worker", topic, "of ann", user_id="ann")
+        else:
+            ann.publish("ann", topic, "of ann")
+            other.user("mallory").publish("mallory", topic, "by a namesake")
         tenant.publish("worker", topic, "for ann", user_id=ann.principal)
         tenant.publish("worker", topic, "between services")
-        other.user("mallory").publish("mallory", topic, "by a namesake")
+        other.publish("worker", topic, "for a namesake", user_id="mallory")
         cluster[0].emit({"topic": topic, "type": "of the cluster", "source": "shared", "user_id": "mallory"})
         for name in "ann", "mallory":
             tenant.publish("worker", topic, "end", user_id=name)
-        assert (types_until("end", hers), types_until("end", theirs)) == (["by ann", "for ann"], [])
+        assert (types_until("end", hers), types_until("end", theirs)) == (["of ann", "for ann"], [])
 
 
-def test_a_response_without_a_user_reaches_only_the_user_who_asked(cluster):
+@pytest.mark.parametrize("field", ["correlation_id", "id"])
+def test_a_response_without_a_user_reaches_only_the_user_who_asked(cluster, field):
     tenant = Tenant(cluster[0])
     ann, mallory = tenant.user("ann"), tenant.user("mallory")
     with ann.listen("action-results", "ann") as hers, mallory.listen("action-results", "mallory") as theirs:
         for caller, name, requests in (ann, "ann", "ab"), (tenant, "planner", "c"), (mallory, "mallory", "bc"):
             for request in requests:
-                caller.publish(name, "action-requests", "ask", correlation_id=tenant.id + request)
+                caller.publish(name, "action-requests", "ask", **{field: tenant.id + request})
         for request in "abc":
             tenant.publish("worker", "action-results", request, correlation_id=tenant.id + request)
             cluster[0].emit({"topic": "action-results", "type": request, "source": "shared", "correlation_id": tenant.id + request})
@@ -171,8 +176,9 @@ def test_a_response_without_a_user_reaches_only_the_user_who_asked(cluster):
 def test_a_user_publishes_only_as_itself(cluster):
     node, tenant = cluster[0], Tenant(cluster[0])
     mallory, event = tenant.user("mallory"), {"source": "mallory", "topic": "plan-events", "type": "t"}
-    for forged in {"user_id": "ann"}, {"userId": "ann"}, {"tenant_id": Tenant(node).id}, {"tenantId": "acme"}, {"source": "ann"}:
+    for forged in {"user_id": "ann"}, {"userId": "ann"}, {"tenant_id": Tenant(node).id}, {"tenantId": "acme"}, {"source": "ann"}, {"topic": "action-results"}:
         assert status(node, "POST", "/v1/events/publish", mallory.headers, {"event": event | forged}) == 403, forged
+    assert status(node, "POST", "/v1/events", mallory.headers, {"eventName": "ask", "topic": "action-requests"}) == 403
     mallory.publish(**event, platform_tenant_id="acme")
     [stored] = node.get("/api/events/topic/plan-events").json()
     assert (stored["user_id"], stored["tenant_id"], stored["platform_tenant_id"]) == ("mallory", tenant.id, tenant.id)

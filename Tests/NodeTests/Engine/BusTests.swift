@@ -68,7 +68,7 @@ struct BusEventTests {
         #expect(world.post(0, event).status == 201)
         #expect(world.post(0, #"{"source":"s","type":"t","topic":"a","data":1,"id":"\#(id(1))"}"#).status == 200)
         #expect(world.post(0, #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s","data":2}"#).status == 409)
-        #expect(world.post(0, id: id(1), "test", "{}").status == 409, "nor is a SEMP event the same")
+        #expect(world.post(0, id: id(1), "test", "{}").status == 201, "a scope has its own ids")
     }
 
     @Test(

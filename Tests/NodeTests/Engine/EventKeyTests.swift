@@ -9,15 +9,18 @@ import Testing
 struct EventKeyTests {
     @Test("names two events after a partition", arguments: [false, true])
     func partition(healsBySnapshot: Bool) {
-        var world = NodeWorld.linked(2)
-        world.cutOff = [1]
-        world.unlink(0, 1)
-        for (node, topic) in ["harmless", "orders"].enumerated() {
+        var world = NodeWorld(clocksAheadMs: [])
+        world.hasNetwork = true
+        for _ in 0..<3 { world.add(profile: .fast) }
+        world.run(milliseconds: 3_000)
+        world.cutOff = [2]
+        world.run(milliseconds: 10_000)
+        for (node, topic) in [(0, "harmless"), (2, "orders")] {
             #expect(world.post(node, GroupWorld.event(1, topic: topic)).status == 201)
         }
         if healsBySnapshot { world.healByMerging() } else { world.cutOff = [] }
         world.run(milliseconds: 20_000)
-        for node in 0..<2 {
+        for node in 0..<3 {
             for topic in ["harmless", "orders"] {
                 #expect(world.send(node, .get("/api/events/topic/\(topic)")).list.count == 1)
                 #expect(world.post(node, GroupWorld.event(1, topic: topic)).status == 200)

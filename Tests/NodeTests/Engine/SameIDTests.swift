@@ -36,7 +36,7 @@ struct SameIDTests {
         "with different content is a client error",
         arguments: [
             #"{"id":"ID","type":"penalty","scope":"ui","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2]}}"#,
-            #"{"id":"ID","type":"reward","scope":"ui2","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2]}}"#,
+            #"{"id":"ID","type":"reward","scope":"ui","trace_id":"t2","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2]}}"#,
             #"{"id":"ID","type":"reward","scope":"ui","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[2,1]}}"#,
             #"{"id":"ID","type":"reward","scope":"ui","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2],"x":null}}"#,
             #"{"id":"ID","type":"reward","scope":"ui","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2]},"x":0}"#,

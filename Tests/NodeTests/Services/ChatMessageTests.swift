@@ -82,7 +82,7 @@ struct ChatMessageTests {
         let again = world.postMessage(1, "a", 1)
         #expect(again.status == 200 && again.text == first.text)
         #expect(world.postMessage(0, "b", 1).status == 409, "somebody else's")
-        #expect(world.post(0, id: id(1), "test", "{}").status == 409 && world.send(0, message(1)).status == 409)
+        #expect(world.post(0, id: id(1), "test", "{}").status == 201 && world.send(0, message(1)).status == 201)
         #expect(world.messageIDs(as: "a") == [id(1)])
         // A message that is posted on both sides of a partition is deduplicated.
         world.unlink(0, 1)

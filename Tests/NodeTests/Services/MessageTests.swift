@@ -135,11 +135,12 @@ struct MessageTests {
         let first = world.send(0, message(1))
         let again = world.send(0, message(1))
         #expect(again.status == 200 && again.text == first.text && again.clock == first.clock)
-        #expect(world.send(0, message(1, to: "eve")).status == 409)
-        #expect(world.post(0, id: id(1), "test", "{}").status == 409, "an event under a message's id")
+        #expect(world.send(0, message(1, from: "eve")).status == 409)
+        #expect(world.send(0, message(1, to: "eve")).status == 201, "each receiver has its own ids")
+        #expect(world.post(0, id: id(1), "test", "{}").status == 201, "an event under a message's id")
         _ = world.post(0, id: id(2), "test", "{}")
-        #expect(world.send(0, message(2)).status == 409, "a message under an event's id")
-        #expect(world.peek(0) == [id(1)])
+        #expect(world.send(0, message(2)).status == 201, "a message under an event's id")
+        #expect(world.peek(0) == [id(1), id(2)])
     }
 
     @Test("are in no list and no stream of events")

@@ -47,8 +47,8 @@ struct EventFinder {
         _ tx: borrowing Transaction
     ) -> JSONValue? {
         let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, mandate, &archive, tx)
-        if let id = event?["id"]?.string.flatMap({ UUID($0) }) {
-            consumed.insert(id)
+        if let digest = event?.eventDigest {
+            consumed.insert(digest)
             hasTaken = true
         }
         return event

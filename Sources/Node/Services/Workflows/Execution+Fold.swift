@@ -39,7 +39,7 @@ extension Execution {
                 steps[at] = try begin(at, budget)
                 if steps[at].hasBegun { sortParts(ofStep: at, budget) }
             } catch {
-                steps[at] = StepState(status: .failed, error: error.message)
+                steps[at] = StepState(status: .failed, error: SecretScrubber.clean(error.message))
             }
             steps[at].basis = basis
             if steps[at].status != .skipped { steps[at].handled = handledFailures(before: at) }

@@ -62,10 +62,7 @@ extension Execution {
         Set(
             results.keys.compactMap { name in
                 guard let part = part(name), case .event = work(part) else { return nil }
-                guard let event = result(name)?.value, let id = event["id"]?.string.flatMap({ UUID($0) }) else {
-                    return nil
-                }
-                return EventKey(id, .bus, Name(event["topic"]?.string ?? "")).digest
+                return result(name)?.value.eventDigest
             })
     }
 
@@ -80,4 +77,11 @@ extension Execution {
         }
     }
 
+}
+
+extension JSONValue {
+    /// The `EventKey.digest` of a bus event.
+    var eventDigest: UUID? {
+        self["id"]?.string.flatMap { UUID($0) }.map { EventKey($0, .bus, Name(self["topic"]?.string ?? "")).digest }
+    }
 }

@@ -56,7 +56,9 @@ extension Workflows {
             } catch {
                 guard error.status != 503, let part = effect.part else { throw error }
                 failed = part
-                decided.set(ExecutionField.claim.own(part, tx), decider.fail(part, error.message).encoded())
+                decided.set(
+                    ExecutionField.claim.own(part, tx),
+                    decider.fail(part, SecretScrubber.clean(error.message)).encoded())
             }
         }
         guard !decided.changes.isEmpty else { return false }

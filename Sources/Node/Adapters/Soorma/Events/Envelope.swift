@@ -35,7 +35,9 @@ struct Envelope: JSONRecord {
     private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id"]
 
     /// Parses a `Body`. Returns the bus event and the client's id for it, if any.
-    static func read(_ bytes: RawSpan, _ scope: TenantScope) throws(NodeError) -> (event: [UInt8], id: Name?) {
+    static func read(_ bytes: RawSpan, _ scope: TenantScope, newID: () -> UUID) throws(NodeError) -> (
+        event: [UInt8], id: Name?
+    ) {
         guard case .object(let given)? = try JSONValue(request: bytes)["event"] else {
             throw .invalid(field: "event", "required, an event as in {\"event\": {\"type\": …, \"topic\": …}}")
         }
@@ -48,6 +50,12 @@ struct Envelope: JSONRecord {
             fields.append(("platform_tenant_id", .name(tenant)))
         }
         if scope.endUser != nil { try bind(&fields, to: scope) }
+        if scope.tenant != nil, case let event = JSONValue.object(fields), event["correlation_id"] == nil,
+            event["topic"]?.string == SoormaTopic.actionRequests.rawValue
+        {
+            // Store the default that `append` would show, because `Attribution` finds a response's request by it.
+            fields.append(("correlation_id", .string(id?.text ?? newID().text)))
+        }
         if let at = fields.firstIndex(where: { $0.key == "data" }), case let data = fields[at].value,
             data["status"] == "failed" || data["success"] == .bool(false)
         {
@@ -66,6 +74,9 @@ struct Envelope: JSONRecord {
     /// Sets the user and the tenant of an end user's event, because agents choose the memory that they use by these fields.
     private static func bind(_ fields: inout [(key: String, value: JSONValue)], to scope: TenantScope) throws(NodeError)
     {
+        guard JSONValue.object(fields)["topic"]?.string != SoormaTopic.actionResults.rawValue else {
+            throw .forbidden("event.topic: a user cannot publish the results of requests; use the token of a service")
+        }
         for (key, own) in [("user_id", scope.user ?? ""), ("tenant_id", scope.tenant ?? "")] {
             let given = fields.filter { $0.key == key }.map { Name($0.value.plain) }
             guard given.allSatisfy({ key == "user_id" ? scope.isUser($0) : $0 == own }) else {

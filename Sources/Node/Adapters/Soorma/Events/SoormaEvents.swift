@@ -82,7 +82,8 @@ package struct SoormaEvents: Service {
     package init() {}
 
     mutating func publish(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Published {
-        let (event, given) = try Envelope.read(body, TenantScope(tx))
+        let scope = try TenantScope(tx)
+        let (event, given) = try Envelope.read(body, scope) { tx.newID() }
         let (status, stored) = try tx.posting.post(event.span.bytes)
         counters.published += 1
         return Published(id: given ?? Name(EventView(stored.span.bytes)?.id.text ?? ""), isNew: status == 201)

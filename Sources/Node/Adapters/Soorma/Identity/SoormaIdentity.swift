@@ -125,9 +125,11 @@ package struct SoormaIdentity: Service {
         AgentGrants.shared + AgentGrants.readAndWrite(["memory \(Grant.segment(tenant.text)).\(users)"])
     }
 
-    /// A user is no worker, because a task would show it another caller's request.
+    /// A user is no worker, because a task would show it another caller's request. Nor does it define event types.
     private static func grants(_ tenant: Name, ofUser user: Name) -> [String] {
-        grants(tenant, users: Grant.segment(user.text)).filter { !$0.hasSuffix(" task >") }
+        grants(tenant, users: Grant.segment(user.text)).filter {
+            !$0.hasSuffix(" task >") && $0 != "write cluster registry"
+        }
     }
 
     /// Returns the wanted grants together with the issuer's denials. Throws 403 if the issuer lacks one of them.
