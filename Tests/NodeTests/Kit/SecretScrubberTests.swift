@@ -12,7 +12,6 @@ struct SecretScrubberTests {
             #"line\n«sk-0123456789»"#, "a%20«AIza0123456789»", "\u{1b}[31m«gsk_0123456789»", "x«hyo_0123456789»",
             "Authorization: Bearer «abc»", "authorization: Basic «YTpi=»", "password=«p$s!w0rd»&user=ada",
             #"{"api_key": "«two words»", "n": 1}"#, "PASSWORD=«mysecret»", "token «a1b2»", "--token «abc»",
-            "['db', '--password', '«abc»']", "{'x-api-key': b'«abc»'}",
             "postgres://«ada:p@ss»@localhost/db", "mail «rené@example.org» now",
             "-----BEGIN RSA PRIVATE KEY-----«\nMIIB\nAAAA\n»-----END RSA PRIVATE KEY----- failed",
             "", "password:", "task-0123456789 used 3 tokens", "the token has expired; run `hypha token create`",

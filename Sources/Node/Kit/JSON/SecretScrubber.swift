@@ -62,7 +62,6 @@ private struct SecretScanner {
             + "access_key secret_key hypha_key admin-key", by: \.last)
     private static let token = Array("token".utf8), basic = Array("basic".utf8), scheme = Array("://".utf8)
     private static let keyStart = Array("PRIVATE KEY-----".utf8), keyEnd = Array("-----END".utf8)
-    private static let comma = Array(",".utf8), bytesLiteral = Array("b'".utf8)
     private static let mark = Array(SecretScrubber.mark.utf8)
 
     private static let letters = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
@@ -156,11 +155,6 @@ private struct SecretScanner {
         guard let label = label(word) else { return nil }
         var start = end(from: word.upperBound) { Self.separators[$0] }
         guard start > word.upperBound else { return nil }
-        // Python prints arguments as `'--password', 'x'`, and bytes as `b'x'`.
-        let isFlag = bytes[word.lowerBound] == UInt8(ascii: "-")
-        if isFlag && has(Self.comma, at: start) || has(Self.bytesLiteral, at: start) {
-            start = end(from: start + 1) { Self.separators[$0] }
-        }
         let next = start..<end(from: start) { Self.word[$0] }
         // Another label, such as `Bearer`, gets its own turn.
         if self.label(next) != nil, next.upperBound < bytes.count, " :=".utf8.contains(bytes[next.upperBound]) {
