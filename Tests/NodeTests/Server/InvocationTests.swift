@@ -86,7 +86,7 @@ struct InvocationTests {
         #expect(refusal("emitt --type x")?.message == "'emitt' is not a command; did you mean emit?")
         #expect(
             refusal("xyzzy")?.message.hasSuffix(
-                "serve, init, cluster, members, health, demo, emit, events, watch, signals, groups, retention, agents, messages, chats, context, "
+                "serve, init, cluster, members, health, usage, demo, emit, events, watch, signals, groups, retention, agents, messages, chats, context, "
                     + "tasks, workflow, execution, logs, costs, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, data, bench, completions, man"
             )
                 == true)
