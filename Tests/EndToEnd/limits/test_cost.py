@@ -47,7 +47,7 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
     with ExitStack() as stack:
         stack.enter_context(connection)
         responses = stack.enter_context(connection.makefile("rb"))
-        sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None)) for _ in range(subscribers)]
+        sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None, open_timeout=120)) for _ in range(subscribers)]
         for subscriber in sockets:
             subscriber.send(json.dumps({"type": "subscribe", "filter": {"topic": "jobs.>"}, "ref": 1}))
             assert json.loads(subscriber.recv(60))["type"] == "subscribed"

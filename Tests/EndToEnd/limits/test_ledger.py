@@ -1,5 +1,7 @@
 """The ledger charges memory, disk and counts to owners, and `GET /api/usage` reports them."""
 
+from datetime import UTC, datetime
+
 import pytest
 
 from support.callers import Client, event
@@ -146,6 +148,21 @@ def test_children_that_start_together_stay_within_the_share(secured):
     ada, steps = cluster.client("ada"), [{"id": "a", "for_each": "input", "workflow": "nap"}]
     ada.ok("POST", "/api/executions?wait_ms=500", {"steps": steps, "input": [1] * 40})
     cluster.client("bob").ok("POST", "/api/workflows/nap/execute?wait_ms=0", {})
+
+
+def test_a_scheduled_run_that_a_limit_has_refused_starts_later(secured):
+    cluster = secured(flags=["--limit", "running_executions=16"])
+    operator = cluster.operator
+    operator.ok("PUT", "/api/workflows/nap", {"steps": [{"id": "a", "wait": {"for_ms": 600_000}}]})
+    operator.ok("PUT", "/api/workflows/tick", {"steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+    for number in range(16):
+        operator.ok("POST", "/api/workflows/nap/execute?wait_ms=0", {"id": f"nap-{number}"})
+    operator.ok("PUT", "/api/schedules/often", {"workflow": "tick", "every_ms": 1_000, "missed": "all", "overlap": "allow"})
+    cluster[0].wait_for_output("schedule often: the limit")
+    refused_by = datetime.now(UTC)
+    operator.ok("POST", "/api/executions/nap-0/cancel")
+    oldest = poll(lambda: operator.ok("GET", "/api/executions?workflow=tick"), 30, "a run starts")[-1]
+    assert datetime.fromisoformat(operator.ok("GET", f"/api/executions/{oldest['id']}")["input"]["scheduled_at"]) < refused_by
 
 
 def test_finished_executions_of_the_largest_owner_are_deleted_first(secured):

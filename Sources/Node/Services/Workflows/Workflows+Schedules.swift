@@ -261,6 +261,8 @@ extension Workflows {
         return (terms, workflow)
     }
 
+    private static let refusedRunPauseMs: UInt64 = 5_000
+
     /// Starts the due runs. Stops the schedule if its author has lost access or its time zone is unknown.
     mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
     {
@@ -284,7 +286,10 @@ extension Workflows {
         var lastMs = schedule.lastMs
         let uptimeMs = tx.now.milliseconds(since: tx.cluster.awakeSince)
         if let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs), uptimeMs: uptimeMs) {
-            lastMs = try tx.atomically { run(schedule, name, due, &$0) }
+            guard let handledMs = try tx.atomically({ run(schedule, name, due, &$0) }) else {
+                return NextCheck(atMs: tx.nowMs + Self.refusedRunPauseMs, isLive: true)
+            }
+            lastMs = handledMs
         }
         return NextCheck(atMs: schedule.next(after: lastMs), isLive: true)
     }
@@ -300,10 +305,11 @@ extension Workflows {
         return NextCheck(atMs: untilMs ?? tx.nowMs + pauseMs, isLive: false)
     }
 
-    /// Begins the executions that are due, and returns the last time that was handled.
+    /// Begins the executions that are due, and returns the last time that was handled. Returns nil if a limit has
+    /// refused the first one, which then stays due.
     private mutating func run(
         _ schedule: Schedule, _ name: Name, _ due: (start: [UInt64], lastMs: UInt64), _ tx: inout Transaction
-    ) -> UInt64 {
+    ) -> UInt64? {
         let isSkipped = schedule.overlap == .skip && schedule.lastRuns.contains { isUnderWay($0, of: name, tx) }
         let version = schedule.version.id
         var (begunMs, lastMs) = (UInt64?.none, due.lastMs)
@@ -325,6 +331,10 @@ extension Workflows {
             }
         } catch {
             tx.log(.warning, "schedule \(name.shown): \(error.message)")
+            if error.code == .limitReached {
+                guard let begunMs else { return nil }
+                lastMs = begunMs
+            }
         }
         _ = try? tx.put(DocumentKind.schedule.name(name), [Self.ran["\(tx.cluster.me)"].set(lastMs)])
         if let begunMs { try? ScheduleHistory.record(ScheduledRun(version: version, atMs: begunMs), of: name, &tx) }
