@@ -143,7 +143,10 @@ struct ServiceSet: Sendable {
     /// The levels of the ledger's limits, and of those that services count themselves.
     func levels(_ engine: borrowing Engine) -> [Level] {
         let settings = engine.settings
-        return engine.levels + hosts.flatMap { $0.levels(settings) } + dispatcher.parked.levels
+        // A service's own count replaces the number of its documents.
+        let own = hosts.flatMap { $0.levels(settings) }
+        return engine.levels.filter { level in !own.contains { $0.name == level.name } } + own
+            + dispatcher.parked.levels
     }
 
     func measure(into out: inout MetricsWriter, _ engine: inout Engine, _ reaction: inout Reaction) {

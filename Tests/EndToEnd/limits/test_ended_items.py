@@ -78,7 +78,7 @@ def test_a_key_from_the_other_side_of_a_partition_survives_the_end_of_its_namesp
 
 
 def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
-    [node] = world.launch("a")
+    [node] = world.launch("a", "--limit", "mailboxes=16")
     register(node, "ada")
     for number in range(70):
         agent = f"agent-{number}"
@@ -91,10 +91,33 @@ def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
             call(node, "DELETE", f"/api/chats/chat-{number}")
             call(node, "DELETE", f"/api/agents/{agent}")
     assert node.metric("hypha_mailboxes") == 3
-    assert node.metric("hypha_mailbox_agents") < 20
+    assert node.metric("hypha_mailbox_agents") < 40
     # The index has renumbered the remaining chats.
     assert [chat["id"] for chat in call(node, "GET", "/api/chats", agent="ada")] == ["chat-65", "chat-35", "chat-5"]
     assert [one["content"] for one in call(node, "GET", "/api/chats/chat-35/messages", agent="ada")] == ["agent-35"]
+
+
+def test_the_mail_of_a_retired_agent_waits_for_a_week(world):
+    [node] = world.launch("a", "--limit", "mailboxes=16")
+
+    def send(agent):
+        call(node, "POST", "/api/bus/messages", {"sender": "ada", "receiver": agent, "message_type": "query", "content": 1})
+
+    agents = ["back", "gone", "written"]
+    for agent in [*agents, *(f"x{number}" for number in range(20))]:
+        register(node, agent)
+        call(node, "POST", f"/api/bus/mailbox/{agent}/take")
+        if agent in agents:
+            send(agent)
+        call(node, "DELETE", f"/api/agents/{agent}")
+    assert node.metric('hypha_limit_used{limit="mailboxes"}') == 0
+    world.elapse(6 * DAY)
+    register(node, "back")
+    send("written")
+    before = documents(node)
+    world.elapse(2 * DAY, HOUR)
+    poll(lambda: documents(node) == before - 14, 20, "all but two mailboxes are closed")
+    assert [len(call(node, "POST", f"/api/bus/mailbox/{agent}/take?max=10")) for agent in agents] == [1, 0, 2]
 
 
 def test_an_erased_conversation_leaves_the_cache(world):

@@ -6,8 +6,8 @@ import JSON
 ///
 /// The delay lets an agent that registers again continue, so it cannot shed a bad reputation by retiring. The document's
 /// coordinator first writes a mark. It deletes the fields up to that mark once every member has applied it, and only
-/// if the mark is still the last write. The document must be a container (`Declarations.containerKinds`), so that a
-/// write which is concurrent with the deletion survives.
+/// if the mark is still the last write. A write that is concurrent with the deletion survives if the document is a
+/// container (`Declarations.containerKinds`), or if the write creates it again.
 package enum RetiredMark {
     private static let field = "retired"
     private static let keptMs: UInt64 = 7 * 86_400_000
@@ -15,6 +15,14 @@ package enum RetiredMark {
     /// The stamp of the mark's last change. Fields that are older may be deleted by another node at any time.
     static func stamp(in document: String, _ tx: borrowing Transaction) -> HybridTimestamp? {
         tx.documents.field(field, of: document)?.stamp
+    }
+
+    package static func isSet(in document: String, _ tx: borrowing Transaction) -> Bool {
+        tx.documents.value(of: field, in: document) == JSONValue.bool(true).encoded()
+    }
+
+    package static func set(_ isRetired: Bool) -> DocumentMap.Change {
+        .set(field: field, value: JSONValue.bool(isRetired).encoded())
     }
 
     /// Queues an agent's document, because the agent may have registered or retired.
@@ -27,14 +35,14 @@ package enum RetiredMark {
         _ agent: Name, in queue: inout ReconcileQueue, _ tx: inout Transaction,
         isDisposable: (borrowing Transaction) throws -> Bool
     ) throws -> NextCheck {
-        let (document, mark) = (queue.kind.name(agent), Stored(queue.kind, field, .bool))
-        let isMarked = try mark.value(of: agent, tx) == true
+        let document = queue.kind.name(agent)
+        let isMarked = isSet(in: document, tx)
         let isUnused = try tx.documents.exists(document) && !tx.agents.exists(agent) && isDisposable(tx)
         guard isUnused || isMarked else { return .onChange }
         let coordinates = tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me
-        let last = tx.documents.fields(of: document).max { $0.stamp < $1.stamp }
-        guard isUnused, isMarked, let last, last.name == field else {
-            if coordinates { try tx.put(document, [mark.set(isUnused)]) }
+        let newest = tx.documents.fields(of: document).map(\.stamp).max()
+        guard isUnused, isMarked, let last = tx.documents.field(field, of: document), last.stamp == newest else {
+            if coordinates { try tx.put(document, [set(isUnused)]) }
             return NextCheck(atMs: nil, isLive: true)
         }
         let dueMs = last.wallMs + keptMs

@@ -43,7 +43,7 @@ extension Agents {
             .delete, "/api/agents/{agent_id}", "Retire an agent",
             about: """
                 The agent leaves its chats and releases its turns and tasks, and its sessions end at every node. \
-                Its mailbox is closed. Published as `AgentRetired` on `AgentLifecycle`.
+                Its mailbox stays for a week. Published as `AgentRetired` on `AgentLifecycle`.
                 """,
             tag: tag, needs: [.act(as: "{agent_id}")], statuses: [403: otherAgent, 404: unknown]
         ) { (agents, path: AgentPath, tx) -> Response<NoContent> in

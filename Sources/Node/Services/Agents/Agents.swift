@@ -154,10 +154,10 @@ package struct Agents: Service {
         try caller.check(is: agent)
         try tx.agents.check(agent)
         try tx.with(Chats.self) { try $0.retire(agent, &$1) }
-        try tx.with(Mailboxes.self) { $0.retire(agent, &$1) }
         let attention = DocumentKind.attention.name(agent)
         if tx.documents.exists(attention) { try tx.put(attention, [.remove]) }
         let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])
+        try tx.with(Mailboxes.self) { $0.retire(agent, &$1) }
         try tx.publish(AgentRetired(agent: agent, by: caller.agent), source: caller.agent ?? agent)
         return stamp
     }

@@ -7,12 +7,12 @@ import Kit
 /// Direct messages between agents (docs/reference/agents.md). Any node accepts a message, and every node pushes it to
 /// the receiver's local connections. It stays in the receiver's mailbox until a client takes it, at any node.
 package struct Mailboxes: Service {
-    package static let declarations = Declarations(limits: [
-        CountLimit(
-            "mailboxes", MailboxIndex.maximum, ceiling: MailboxIndex.maximum, of: [.mailbox],
-            remedy: "a message to a new name opens one, so ask its agent or an operator to close an unused one with "
-                + "DELETE /api/bus/mailbox/{agent_id}")
-    ])
+    package static let declarations = Declarations(limits: [limit])
+    static let limit = CountLimit(
+        "mailboxes", MailboxIndex.maximum, ceiling: MailboxIndex.maximum, of: [.mailbox],
+        remedy: "a message to a new name opens one, so ask its agent or an operator to close an unused one with "
+            + "DELETE /api/bus/mailbox/{agent_id}")
+    package static let reconcilers = [Reconciler<Self>(\.retired.queue, decide: { try $0.checkRetired($1, &$3) })]
 
     typealias Messages = [Encoded<Message>]
 
@@ -20,6 +20,7 @@ package struct Mailboxes: Service {
     private static let dropEveryMs: UInt64 = 100
 
     var index = MailboxIndex()
+    var retired = RetiredMailboxes()
     var reservations = Reservations()
     var counters = (taken: 0, dropped: 0, shown: 0)
     /// The times from the acceptance of a message until it was pushed to a connected receiver, or taken.
@@ -59,7 +60,9 @@ package struct Mailboxes: Service {
             try tx.posting.check(draft, bytes)
             throw tx.retention.refusal(message)
         }
-        return try tx.posting.post(draft, bytes)
+        let posted = try tx.posting.post(draft, bytes)
+        if !isRepeated { postponeClosing(receiver, &tx) }
+        return posted
     }
 
     /// The command `send` on `/ws`.
@@ -107,19 +110,14 @@ package struct Mailboxes: Service {
         return .noContent()
     }
 
-    /// Closes the mailbox of an agent that retires, if it has one.
-    package mutating func retire(_ agent: Name, _ tx: inout Transaction) {
-        let key = Name(bytes: agent.canonical)
-        if tx.documents.exists(DocumentKind.mailbox.name(key)) { put(key, [.remove], &tx) }
-    }
-
     /// Opens an agent's mailbox if it is not open yet. From then on, the mailbox also collects broadcasts.
     mutating func open(
         _ agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard !tx.documents.exists(DocumentKind.mailbox.name(agent)) else { return }
+        guard !tx.documents.exists(DocumentKind.mailbox.name(agent)) else { return reinstate(agent, &tx) }
         try tx.cluster.checkWritable()
         index.refresh(tx)
+        makeRoom(&tx)
         let time = tx.cluster.uniqueStamp().time
         let changes: [DocumentMap.Change] = [
             .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: time) },
@@ -149,6 +147,7 @@ package struct Mailboxes: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         index.apply(change, tx)
+        retired.apply(change, tx)
         guard case .event(let event) = change else { return }
         let receiver = tx.events.read(at: event.position, for: .node) { $0.extracting(event.view.address).array }
         if let receiver { tx.wake(Self.arrival(for: Name(bytes: receiver))) }
@@ -230,7 +229,7 @@ package struct Mailboxes: Service {
 
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         index.refresh(tx)
-        out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)
+        out.gauge("mailboxes", "Open mailboxes, without those of retired agents.", retired.activeCount)
         func samples(_ counts: [(agent: Name, count: Int)], into out: inout MetricsWriter) {
             for (key, count) in counts {
                 guard let agent = Name(canonical: key.bytes.span.bytes), tx.may(.read, .agent, agent) else { continue }
