@@ -111,7 +111,7 @@ case("graph_fields", "fields of a node's data", share=2, status=400,
      prepare=lambda c: POST("/api/graph/nodes", {"id": graph_node(c), "type": "t", "data": fields(3_998)}),
      take=lambda c, n: patch_node(c, {str(n): 0}),
      says="nest further data", back=lambda c: patch_node(c, {"0": {"0": 0, "1": 0}, "1": None}))
-case("graph_bytes", "a node with its data and edges", share=8, status=413,
+case("graph_bytes", "a node with its data and edges", share=8, status=413, slow=True,
      prepare=lambda c: POST("/api/graph/nodes", {"id": graph_node(c), "type": "t"}),
      take=lambda c, n: patch_node(c, {str(n): "x" * (MIB - KIB)}),
      **to_shared_context(lambda c: patch_node(c, {"0": None})))

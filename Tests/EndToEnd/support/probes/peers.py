@@ -203,7 +203,7 @@ def reserve_and_archive(t):
     t.send(POST("/api/chats", {"id": "c", "chat_type": "group"}, by="ada"))
     t.fill(200, lambda _: POST("/api/chats/c/messages", {"content": "x" * 50_000}, by="ada"))
     poll(lambda: 0 < t.metric("reserved_bytes") <= MIB / 4, PATIENCE_S, "the reserve is within its limit")
-    poll(lambda: MIB < t.metric("history_bytes") <= 4 * MIB, PATIENCE_S, "the archive is within its limit")
+    poll(lambda: MIB < t.metric("archive_bytes") <= 4 * MIB, PATIENCE_S, "the archive is within its limit")
 
 
 @probe("policies")
