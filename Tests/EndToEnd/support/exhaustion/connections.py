@@ -81,7 +81,7 @@ case("client_input_bytes", "unfinished bodies and messages of all clients", shar
      take=upload, says="close its other uploads", back=close_all)
 case("client_output_bytes", "unread responses and events of all clients", share=2, status=503, prepare=as_operator(store_events),
      take=lambda c, n: max((leave_unread(c, n) for _ in range(4 if c.name == "first" else 1)), key=lambda response: response.status),
-     says="closed", back=close_all)
+     says="closed", back=close_all, slow=True)
 case("rate", "requests of one caller", status=429, prepare=limit_rate,
      take=lambda c, _: c.t.exchange(c.signed(GET("/api/events"))), says="retry in", back=lambda _: None)
 case.exempt("The result depends on the speed of the machine: see limits/test_processor_time.py.", "processor time of one caller; of one tenant")
