@@ -185,7 +185,8 @@ package struct AgentPresence: JSONView {
         static let schemaName: String? = "Session"
         static let fields: [JSONField<Self>] = [
             .computed("node", \.node, .text), .computed("replica", \.consumer.node, .replica),
-            .computed("session", \.consumer.session.rawValue, .count),
+            // The id of a long poll has the top bit set, which a client's signed 64-bit integer cannot hold.
+            .computed("session", { $0.consumer.session.rawValue & UInt64(Int64.max) }, .count),
             .computed("form", { $0.session.isStream ? "stream" : "websocket" }, .oneOf(["websocket", "stream"])),
             .computed("connected_at", \.session.sinceMs, .time),
             .computed(

@@ -220,6 +220,9 @@ class Inputs:
         properties, required = schema["properties"], set(schema.get("required", ()))
         if "entryPoint" in properties:
             return {"name": self.workflow(), "steps": [{"id": "s", "agent": self.agent(), "input": self.text()}]}
+        if properties.keys() >= {"cron", "every_ms"}:
+            # A schedule needs exactly one of the two.
+            return {"workflow": self.workflow(), "cron": "0 0 1 1 *", "input": self.text()}
         if properties.keys() >= WORKFLOW_FORMS:
             # A workflow is given in one form only. An execution may name a stored one instead.
             form = self.pick("steps", "steps", "agents", *properties.keys() & {"workflow"})
