@@ -21,11 +21,13 @@ from pathlib import Path
 
 from websockets.sync.client import connect
 
+from benchmarks.measuring import Pipe
 from support.access import bearer
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.memory import resident_bytes
 from support.nats_wire import Wire, token, with_nats
+from support.rawsocket import request
 from support.world import DAY, HOUR, World, call, respond, settle
 
 TEXT = "lorem ipsum dolor sit amet " * 8
@@ -48,10 +50,18 @@ class Round:
 
     def __init__(self, number: int, node, ahead: int):
         self.n, self.node, self.ahead = number, node, ahead
+        self.pipe = Pipe(node)
         self.ada, self.bob, self.cy = self.agents = [f"{name}-{number}" for name in ("ada", "bob", "cy")]
 
     def call(self, method: str, path: str, body=None, agent=None):
-        return call(self.node, method, path, body, agent)
+        """Like `support.world.call`, at a fraction of its processor time."""
+        headers = f"Authorization: {self.node.session.headers['Authorization']}", *([f"Hypha-Agent: {agent}"] if agent else [])
+        self.pipe.socket.sendall(request(method, path, b"" if body is None else json.dumps(body).encode(), headers))
+        status, response = self.pipe.response()
+        if status == 503:
+            return call(self.node, method, path, body, agent)
+        assert status < 300, f"{method} {path} at {self.node.name}: {status} {response}"
+        return json.loads(response) if response else None
 
     def put_and_delete(self, path: str, body):
         self.call("PUT", path, body)
@@ -64,6 +74,7 @@ class Round:
             part()
         for agent in self.agents:
             self.call("DELETE", f"/api/agents/{agent}")
+        self.pipe.socket.close()
 
     def publish(self):
         self.call("POST", "/api/events", events(f"news.{self.n}", 100))
@@ -198,7 +209,6 @@ def run(world: World, days: int, jump: int) -> dict[str, list[dict]]:
     print("day", *(f"{name:>15}" for name in TOLERANCES))
     for number in range(days * DAY // jump):
         Round(number, world[number % len(world)], number * jump).run()
-        time.sleep(0.2)
         world.jump(jump)
         settle(world.nodes)
         day = (number + 1) * jump / DAY
@@ -229,7 +239,7 @@ def compare(node: str, samples: list[dict]) -> list[str]:
 def main(days: int = 120, warm_up_days: int = 40, jump_hours: int = 6):
     began = time.monotonic()
     with tempfile.TemporaryDirectory() as directory:
-        world = World(Path(directory))
+        world = World(Path(directory), profile="lan")
         try:
             start(world)
             samples = run(world, days, jump_hours * HOUR)
