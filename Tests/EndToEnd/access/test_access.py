@@ -71,8 +71,9 @@ def test_anonymous_callers_and_readers_cannot_write(guarded):
             count += 1
             assert fetch(guarded[count % 3], method.upper(), target, {}, None, body)[0] in (400, 401, 415, 422), (method, path)
             status, text = fetch(guarded[count % 3], method.upper(), target, reader, None, body)
-            # Anyone may end an MCP session, because nodes store none. A2A reports errors with status 200.
-            assert (status >= 400 or (method, path) == ("delete", "/mcp")
+            # Anyone may end an MCP session, because nodes store none, and renew their own token.
+            # A2A reports errors with status 200.
+            assert (status >= 400 or (method, path) in (("delete", "/mcp"), ("post", "/api/access/me/renew"))
                     or path.startswith("/a2a") and '"error"' in text), f"{method} {path}: {status} {text}"
             if path in bodies:
                 assert status == 403, f"{method} {path}: {status} {text}"
