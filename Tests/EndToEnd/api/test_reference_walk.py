@@ -30,7 +30,8 @@ class Walker:
         self.schema = schemathesis.openapi.from_dict(self.document)
         self.walked = set()
 
-    def __call__(self, method: str, path: str, *values: str, body=None, query=None, by=None, at=None, files=None, media_type=None):
+    def __call__(self, method: str, path: str, *values: str, body=None, query=None, by=None, at=None, files=None, media_type=None,
+                 token=None):
         node = self.nodes[next(self.turns) % len(self.nodes)] if at is None else at
         target, rest = path, list(values)
         while "{" in target:
@@ -40,6 +41,8 @@ class Walker:
         headers = {"Hypha-Clock": ",".join(self.clocks.values())} if self.clocks else {}
         if media_type:
             headers["Accept" if body is None else "Content-Type"] = media_type
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
         if by:
             headers["Hypha-Agent"] = quote(by, safe="")
         reply = node.request(method, target, json=body, params=query, headers=headers, files=files)
@@ -252,6 +255,7 @@ def access(walk):
     assert token["id"] in {one["id"] for one in walk("GET", "/api/access/tokens")}
     assert walk("GET", "/api/access/check", query={"subject": name, "grant": "read topic jobs.a"})["allowed"] is True
     walk("GET", "/api/access/me")
+    assert walk("POST", "/api/access/me/renew", token=token["token"])["id"] == token["id"]
     walk("PATCH", "/api/access/tokens/{id}", token["id"], body={"expires_at": "2999-01-01T00:00:00Z"})
     walk("DELETE", "/api/access/tokens/{id}", token["id"])
     walk("DELETE", "/api/access/roles/{name}", name)
