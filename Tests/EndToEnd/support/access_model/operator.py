@@ -96,6 +96,8 @@ class Operator:
         """Keeps the subscriptions from being disconnected as slow consumers, or as idle."""
         self.events.send(frame_bytes(PONG))
         self.events.drain()
+        # A round on a busy machine can outlast the idle time of a connection.
+        self.subjects.send("PONG\r\n")
         self.subjects.drain()
 
     def new_events(self) -> Iterator[dict]:
