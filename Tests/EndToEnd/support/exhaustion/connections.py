@@ -105,7 +105,7 @@ def waits(share: int, gauge: str, build, at_once: int | None = None) -> dict:
                 wire.send(data)
             return c.t.metric(gauge) == wanted and Response(200)
 
-        return poll(result, PATIENCE_S, "the requests wait or are refused", every=0.05 if count < 100 else 1)
+        return poll(result, PATIENCE_S, "the requests wait or are refused", every=0.05 if count < 1_000 else 1)
 
     def back(c):
         close_all(c)
@@ -140,7 +140,7 @@ case("clock_waits", "requests that wait for their `Hypha-Clock`", flags=("--cloc
 case("ack_waits", "writes that wait for copies on other nodes", prepare=as_operator(freeze_peer), **WITH_PEER,
      **waits(2_048, "ack_waiting", lambda c: POST("/api/events?ack=mem:2", bus(source=c.name))))
 case("coordinator_waits", "requests that wait for a coordinator", prepare=find_remote_key, **WITH_PEER,
-     **waits(2_048, "forwards_waiting", lambda c: conditional_write(c.place)))
+     **waits(20, "forwards_waiting", lambda c: PUT(f"/api/context/n/{c.place}", {"value": "x" * 490_000}, headers=("If-None-Match: *",))))
 
 case = Section("Messages and requests")
 case("reply_waits", "requests that wait for a reply", slow=True,
@@ -148,7 +148,7 @@ case("reply_waits", "requests that wait for a reply", slow=True,
 case.exempt("It is the pool of the case `coordinator_waits`.", "take requests waiting for another node")
 
 Section("Tasks")("work_waits", "requests that wait for work or the end of an execution, at one node", slow=True,
-                 **waits(5_000, 'requests_waiting{route="tasks"}', lambda c: POST("/api/tasks/claim", {"wait_ms": 600_000}, by=c.name)))
+                 **waits(5_000, 'requests_waiting{route="tasks"}', lambda c: POST("/api/tasks/claim", {"wait_ms": 600_000}, by=c.name), 250))
 Section("Chats and turns")("chat_processing", PROCESSOR, prepare=join_processed_chat,
                            **waits(32, "chat_processing", lambda c: chat_message(LARGE, by=c.name)))
 Section("Accounts and votes").exempt("They end after 1.5 s, and are shared by the same code as `reply_waits`.",
@@ -167,7 +167,7 @@ def connect_gateway(c, number):
 
 case = Section("Models and programs")
 case("model_calls", "open [model calls](../guides/models.md) at one node", prepare=as_operator(occupy), slow=True,
-     **waits(5_000, "model_calls_open", lambda _: POST("/v1/chat/completions", prompt())))
+     **waits(5_000, "model_calls_open", lambda _: POST("/v1/chat/completions", prompt()), at_once=250))
 case("model_call_bytes", "bodies of open model calls, at one node or at one gateway's own endpoint", prepare=as_operator(occupy), slow=True,
      **waits(8, "model_calls_open", lambda _: POST("/v1/chat/completions", prompt(user="x" * 16 * MIB)), at_once=1))
 case("gateways", "gateways at one node; models that one announces", grants=("read cluster gateway", "write cluster gateway"),
