@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from .connections import FORM_DELIMITER
-from .grants import DATA_KINDS, TASK_VERBS, REPORT_TOPICS, Grants
+from .grants import DATA_KINDS, REPORT_TOPICS, TASK_VERBS, Grants
 from .markers import Names
 from .operator import FIRST_TOKEN, KEYWORD
 
