@@ -5,7 +5,7 @@ import { meter } from "./charts.js";
 import { h } from "./dom.js";
 import { bytes, compact, count, line } from "./format.js";
 import { use } from "./store.js";
-import { card, facts, heading, show, table } from "./ui.js";
+import { card, empty, facts, heading, show, table } from "./ui.js";
 
 const share = ({ used, limit }) => (limit ? used / limit : 1);
 
@@ -37,7 +37,7 @@ export function usageView() {
         limitList(usage.limits))),
       usage.owners.length > 0 && card("By owner", breakdown("Owner", usage.owners, { "Largest kind": ({ kinds }) => kinds[0].name })),
       usage.kinds.length > 0 && card("By kind", breakdown("Kind", usage.kinds)),
-      usage.tenants.length > 0 && card("By tenant", breakdown("Tenant", usage.tenants)),
+      card("By tenant", usage.tenants.length ? breakdown("Tenant", usage.tenants) : empty("No tenants to show.", "If the cluster has tenants, its operators see their totals here.")),
     ]),
   ];
 }
