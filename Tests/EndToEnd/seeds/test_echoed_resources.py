@@ -12,6 +12,7 @@ import pytest
 
 from support.access import Guarded
 from support.across import Across, iso_time, pick
+from support.cluster import poll
 
 
 @dataclass
@@ -78,6 +79,7 @@ RESOURCES = [
     Resource("PUT /api/context/{namespace}/{key}", "/api/context/team/ID", {"value": {"a": 1}, "agent_id": "ada"}, {"value": {"a": 2}}, "key"),
     Resource("PATCH /api/context/{namespace}/{key}", "/api/context/team/ID", {"value": {"a": 1}, "ttl_ms": 3_600_000}, {"value": {"a": 2}}, "key",
              create="PUT /api/context/team/ID"),
+    Resource("PATCH /api/groups/{name}", "/api/groups/ID", {}, {"when_full": "drop"}, "name"),
     Resource("POST /api/graph/nodes", "/api/graph/nodes", NODE, {"data": {"size": 2}}, read="/api/graph/nodes/ID"),
     Resource("PATCH /api/graph/nodes/{id}", "/api/graph/nodes/ID", NODE, {"data": {"size": 2}}, create="POST /api/graph/nodes"),
     Resource("POST /api/workflows", "/api/workflows", {"name": "ID", "steps": STEPS}, {"description": "Fetches"}, "name", read="/api/workflows/ID"),
@@ -141,6 +143,13 @@ def new_id(resource: Resource) -> str:
     return f"t{uuid.uuid4().hex[:12]}" if "/tenants/" in resource.path else str(uuid.uuid4())
 
 
+def create_group(api: Across, name: str):
+    """Only a subscription creates a queue group."""
+    api.reader.get(f"/api/stream?topic=unused&group={name}", stream=True).close()
+    poll(lambda: not any(node.get(f"/api/groups/{name}").json().get("consumers", True) for node in (api.reader, api.writer)),
+         10, "both nodes know the group, and its consumer has left")
+
+
 class Instance:
     """A new resource of one row. `original` is the resource as another node has returned it."""
 
@@ -148,6 +157,8 @@ class Instance:
         self.api, self.resource, self.id = api, resource, new_id(resource)
         if "/attention" in resource.path or "/chats" in resource.path:
             api.register(self.id)
+        if "/groups/" in resource.path:
+            create_group(api, self.id)
         method, path = with_id(resource.create or f"{resource.method} {resource.path}", self.id).split()
         self.written = api.json(method, path, with_id(resource.body, self.id))
         # The node chooses the ids of tokens and of private chats.
