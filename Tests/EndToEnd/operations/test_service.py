@@ -105,7 +105,8 @@ def test_health_checks_work_at_the_connection_limit(tmp_path):
         with Wire(LOOPBACK, service.http) as wire:
             wire.send(request("GET", "/api/events"))
             assert wire.response().status == 503
-        assert service.output().count("LimitNOFILE") == 1, "one warning, which names the limit"
+        [refusal] = [line for line in service.output().splitlines() if "open files is reached" in line]
+        assert "LimitNOFILE" in refusal
         for wire in wires:
             wire.socket.close()
         poll(lambda: requests.get(service.url + "/api/events", timeout=5).status_code == 200, 10, "it serves again")

@@ -211,7 +211,8 @@ def test_a_gap_is_reported(tmp_path):
             assert next(stream).data == 1
 
 
-def test_a_consumer_is_warned_if_its_group_drops_unexpectedly(client, caplog):
+def test_a_consumer_is_warned_if_its_group_drops_unexpectedly(shared, caplog):
+    client = shared.client
     with client.consume("lossy", "lossy", print, when_full="drop"):
         assert "drops its oldest events" not in caplog.text
     with client.consume("lossy", "lossy", print):

@@ -157,7 +157,7 @@ private struct GroupPath: JSONRecord {
 private struct GroupPatch: JSONRecord {
     var path = GroupPath(), whenFull: RetentionPolicy.WhenFull?, fixed = FixedFields()
 
-    static let schemaName: String? = "GroupPatch"
+    static let requestSchemaName: String? = "GroupPatch"
     static let fields: [JSONField<Self>] = [
         .inline(\.path),
         .field(
