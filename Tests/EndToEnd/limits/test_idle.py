@@ -10,7 +10,7 @@ import pytest
 from support.cluster import poll
 from support.events import event
 from support.memory import resident_bytes
-from support.rawsocket import WebSocketWire
+from support.rawsocket import PING, WebSocketWire
 from support.world import call
 
 CLIENTS = 5_000
@@ -39,6 +39,12 @@ def cpu_seconds(pid: int) -> float:
     return total / 1e9
 
 
+def next_message(client: WebSocketWire) -> dict:
+    """Skips the node's pings, which begin if a busy machine needs 30 s to connect all clients."""
+    opcode, payload = client.next_frame()
+    return next_message(client) if opcode == PING else json.loads(payload)
+
+
 def test_5_000_listeners_cost_at_most_6_kb_each(many_files, make_cluster):
     node = make_cluster(1).start()[0]
     before = resident_bytes(node.pid)
@@ -48,13 +54,13 @@ def test_5_000_listeners_cost_at_most_6_kb_each(many_files, make_cluster):
         for client in clients:
             client.text({"type": "ping"})
         for client in clients:
-            assert json.loads(client.next_frame()[1]) == {"type": "pong"}
+            assert next_message(client) == {"type": "pong"}
         each = (resident_bytes(node.pid) - before) / CLIENTS
         print(f"{each:.0f} bytes of resident memory for each of {CLIENTS} clients")
         assert each <= BYTES_PER_CLIENT
         stored = node.emit(event())
         for client in clients:
-            assert json.loads(client.next_frame()[1])["data"] == stored
+            assert next_message(client)["data"] == stored
     finally:
         for client in clients:
             client.socket.close()
