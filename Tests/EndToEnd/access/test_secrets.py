@@ -1,5 +1,6 @@
 """A secret in a log line or in the reason of a failure reaches neither a reader nor the disk."""
 
+import subprocess
 from pathlib import Path
 
 import jwt
@@ -76,3 +77,11 @@ def test_a_program_that_prints_its_token_in_a_step_and_an_undo_does_not_reveal_i
         folder.stop()
     assert run["error"]["message"].count("[removed]") == 2, run
     assert_clean(cluster, [run, folder.log.read_text()], [token.read_text().strip()])
+
+
+def test_the_errors_of_python_have_no_passwords(cluster):
+    passwords = ["first-hunter2", "second-hunter2", "third-hunter2"]
+    errors = [subprocess.CalledProcessError(1, ["db", "--password", passwords[0]]), ValueError({"password": passwords[1].encode()}),
+              ValueError([(b"x-api-key", passwords[2].encode())])]
+    call(cluster[0], "POST", "/api/logs", {"message": " ".join(map(str, errors))})
+    assert_clean(cluster, call(cluster[0], "GET", "/api/logs"), passwords)

@@ -14,8 +14,13 @@ struct SecretScrubberTests {
             #"{"api_key": "«two words»", "n": 1}"#, "PASSWORD=«mysecret»", "token «a1b2»", "--token «abc»",
             "postgres://«ada:p@ss»@localhost/db", "mail «rené@example.org» now",
             "-----BEGIN RSA PRIVATE KEY-----«\nMIIB\nAAAA\n»-----END RSA PRIVATE KEY----- failed",
+            "Command '['db', '--password', '«a b»', '-v']' returned", "password=b'«x»'", "(b'x-api-key', b'«x»')",
+            "spawnargs: [\n    '--token',\n    '«x»'\n  ]", "Map(1) { 'secret' => '«x»' }", "{'token': ['«x»']}",
+            "api_key=SecretStr('«x»')", "secret=bytearray(b'«x»')", "env['PASSWORD'] = '«x»'", "{ secretKey: `«a'b»` }",
+            #"password='«a\'b»' n=1"#, "[ 'authorization', 'Bearer «x»' ]", "['--no-password', '--token', '«x»']",
+            "{'type': 'token', 'secret': '«x»'}", "{'Cookie': '«a=1; b=2»'}", "`token`, `role`",
             "", "password:", "task-0123456789 used 3 tokens", "the token has expired; run `hypha token create`",
-            "http://localhost:5000/a@b", "KeyError: 'token'",
+            "http://localhost:5000/a@b", "KeyError: 'token'", #"{"code": "invalid_api_key", "type": "error"}"#,
         ])
     func text(sample: String) {
         let pieces = sample.split(omittingEmptySubsequences: false) { "«»".contains($0) }.map(String.init)
@@ -33,6 +38,8 @@ struct SecretScrubberTests {
             "[removed] 0": "x", "[removed] 1": "x", "Secret": ["[removed]"], "tokens": "7", "": ["[removed]"],
         ]
         #expect(SecretScrubber.clean(value) == expected)
+        let arguments: JSONValue = ["--password", "x", "bad token", "y"]
+        #expect(SecretScrubber.clean(arguments) == ["--password", "[removed]", "bad token", "y"])
     }
 
     @Test("removes a token between any two fragments of its own syntax")

@@ -17,11 +17,14 @@ package enum SecretScrubber {
     package static func clean(_ value: JSONValue) -> JSONValue {
         switch value {
         case .string(let text): return .string(clean(text))
-        case .array(let elements): return .array(elements.map(clean))
+        case .array(let elements):
+            // A list of arguments, or a pair of a header's name and value.
+            let names = [nil] + elements.map { $0.string.flatMap { $0.utf8.contains(0x20) ? nil : $0 } }
+            return .array(zip(names, elements).map { $0.map(isLabel) == true ? hidden($1) : clean($1) })
         case .object(let members):
             var fields: [(key: String, value: JSONValue)] = []
-            for (var key, value) in members {
-                let isSecret = key.withUTF8 { SecretScanner(bytes: $0).label(0..<$0.count) != nil }
+            for (key, value) in members {
+                let isSecret = isLabel(key)
                 let name = clean(key)
                 // The number keeps the cleaned keys distinct.
                 fields.append(
@@ -30,6 +33,11 @@ package enum SecretScrubber {
             return .object(fields)
         default: return value
         }
+    }
+
+    private static func isLabel(_ name: String) -> Bool {
+        var name = name
+        return name.withUTF8 { SecretScanner(bytes: $0).label(0..<$0.count) != nil }
     }
 
     private static func hidden(_ value: JSONValue) -> JSONValue {
@@ -59,7 +67,8 @@ private struct SecretScanner {
             + "xoxa- xapp- whsec_ AKIA ASIA AIza ya29.", by: \.first)
     private static let labels = Patterns(
         "password passwd passphrase secret apikey api_key api-key authorization bearer credential private_key "
-            + "access_key secret_key hypha_key admin-key", by: \.last)
+            + "private-key privatekey access_key access-key accesskey secret_key secret-key secretkey hypha_key "
+            + "admin-key cookie", by: \.last)
     private static let token = Array("token".utf8), basic = Array("basic".utf8), scheme = Array("://".utf8)
     private static let keyStart = Array("PRIVATE KEY-----".utf8), keyEnd = Array("-----END".utf8)
     private static let mark = Array(SecretScrubber.mark.utf8)
@@ -69,6 +78,10 @@ private struct SecretScanner {
     private static let word = ByteSet(letters + "0123456789_-.@+/~", and: 0x80...0xff)
     private static let prose = ByteSet(letters + ".:`")
     private static let separators = ByteSet(" \t:=\"'\\")
+    private static let quotes = ByteSet("\"'`")
+    private static let punctuation = ByteSet(" \t\r\n:=>,[]()\\")
+    /// The most bytes between a label and the opening quote of its value.
+    private static let maximumGap = 48
     private static let valueEnds = ByteSet("\"'\\,;&)]}", and: 0...0x20)
     private static let authorityEnds = ByteSet("/\"'", and: 0...0x20)
 
@@ -153,11 +166,13 @@ private struct SecretScanner {
     /// The `x` in `password: x`, `"token": "x"` and `Authorization: Bearer x`.
     private func value(after word: Range<Int>) -> Range<Int>? {
         guard let label = label(word) else { return nil }
-        var start = end(from: word.upperBound) { Self.separators[$0] }
+        var start = literal(after: word) ?? end(from: word.upperBound) { Self.separators[$0] }
         guard start > word.upperBound else { return nil }
         let next = start..<end(from: start) { Self.word[$0] }
         // Another label, such as `Bearer`, gets its own turn.
-        if self.label(next) != nil, next.upperBound < bytes.count, " :=".utf8.contains(bytes[next.upperBound]) {
+        if self.label(next) != nil, next.upperBound < bytes.count,
+            " :=".utf8.contains(bytes[next.upperBound]) || bytes[start] == UInt8(ascii: "-")
+        {
             return nil
         }
         if next.count == Self.basic.count, ends(next, with: Self.basic) {
@@ -165,14 +180,58 @@ private struct SecretScanner {
         }
         guard !has(Self.mark, at: start) else { return nil }
         let opening = bytes[start - 1]
-        if opening == UInt8(ascii: "\"") || opening == UInt8(ascii: "'"), start > word.upperBound + 1 {
-            return start..<end(from: start) { $0 != opening && $0 != UInt8(ascii: "\n") }
-        }
+        if Self.quotes[opening], start > word.upperBound + 1 { return start..<endOfLiteral(from: start) }
         let value = start..<end(from: start) { !Self.valueEnds[$0] }
         let isSentence =
             label == .token && word.count == Self.token.count && opening == UInt8(ascii: " ")
             && start == word.upperBound + 1 && value.count < 16 && bytes[value].allSatisfy { Self.prose[$0] }
         return isSentence ? nil : value
+    }
+
+    /// The first byte in the string literal that follows a label, as Python and JavaScript print it: `'--password', 'x'`,
+    /// `password=b'x'`, `'token' => 'x'`, `'token': ['x']` or `secret=SecretStr('x')`.
+    private func literal(after word: Range<Int>) -> Int? {
+        let limit = min(bytes.count, word.upperBound + Self.maximumGap)
+        var at = end(from: word.upperBound) { $0 == UInt8(ascii: "\\") }
+        guard at < limit else { return nil }
+        if Self.quotes[bytes[at]] {
+            // Messages put commands and the names of fields in backticks.
+            guard bytes[at] != UInt8(ascii: "`") else { return nil }
+            at += 1
+        }
+        var isAssigned = false
+        while at < limit, !Self.quotes[bytes[at]] {
+            if Self.punctuation[bytes[at]] {
+                // In `'token': [], 'next': …`, the value has ended.
+                if isAssigned, bytes[at] == UInt8(ascii: ",") { return nil }
+                isAssigned = isAssigned || ":=,(".utf8.contains(bytes[at])
+                at += 1
+                continue
+            }
+            // The only words before the quote are the name of a type, and a prefix such as `b`.
+            guard let next = (at..<limit).first(where: { !Self.alphanumeric[bytes[$0]] }), next > at else { return nil }
+            let isPrefix =
+                next == at + 1 && "bruf".utf8.contains(bytes[at])
+                && (Self.quotes[bytes[next]] || bytes[next] == UInt8(ascii: "\\"))
+            guard isPrefix || bytes[next] == UInt8(ascii: "(") else { return nil }
+            isAssigned = true
+            at = next
+        }
+        guard at < limit, isAssigned else { return nil }
+        let start = at + (has([bytes[at], bytes[at]], at: at + 1) ? 3 : 1)
+        // In `"invalid token", "type": …`, the literal is the name of the next field.
+        return has([UInt8(ascii: ":")], at: endOfLiteral(from: start) + 1)
+            && bytes[word.upperBound..<at].contains(UInt8(ascii: ",")) ? nil : start
+    }
+
+    /// The position of the closing quote, or the end of the line. A literal inside another has escaped quotes.
+    private func endOfLiteral(from start: Int) -> Int {
+        let (quote, isNested) = (bytes[start - 1], bytes[start - 2] == UInt8(ascii: "\\"))
+        var at = start
+        while at < bytes.count, bytes[at] != quote, bytes[at] != UInt8(ascii: "\n") {
+            at += bytes[at] == UInt8(ascii: "\\") && !isNested ? 2 : 1
+        }
+        return min(at, bytes.count)
     }
 
     // MARK: - Bytes
