@@ -134,6 +134,27 @@ def test_an_event_belongs_to_the_tenant_of_its_archived_request(tmp_path):
         cluster.stop()
 
 
+def test_a_tenant_captures_no_response_by_reusing_or_flooding_a_correlation_id(cluster):
+    node, victim, mallory = cluster[0], Tenant(cluster[0]), Tenant(cluster[0])
+    victim.publish("client", "action-requests", "look", correlation_id="flooded")
+    node.emit({"topic": "action-requests", "type": "look", "source": "client", "correlation_id": "reused"})
+    with mallory.listen("action-results", "client") as events:
+        for _ in range(256):
+            mallory.publish("client", "notification-events", "noise", correlation_id="flooded")
+        for correlation in "flooded", "reused", "own":
+            mallory.publish("client", "action-requests", "look", correlation_id=correlation)
+            node.emit({"topic": "action-results", "type": correlation, "source": "shared", "correlation_id": correlation})
+        assert types_until("own", events) == []
+
+
+def test_the_tenant_id_that_a_service_chooses_does_not_change_its_platform_tenant(cluster):
+    one, other = Tenant(cluster[0]), Tenant(cluster[0])
+    with one.listen("business-facts", "worker") as mine, other.listen("business-facts", "worker") as theirs:
+        one.publish("client", "business-facts", "forged", tenant_id=other.id, platform_tenant_id=other.id)
+        other.publish("client", "business-facts", "end")
+        assert (next(mine)["platform_tenant_id"], types_until("end", theirs)) == (one.id, [])
+
+
 def types_until(last: str, events) -> list[str]:
     return list(iter(lambda: next(events)["type"], last))
 

@@ -8,7 +8,8 @@ import Soorma
 /// An agent that serves many tenants or users may respond without naming one. Such an event belongs to the publishers of
 /// the other events with its correlation id. Anybody can use a correlation id, so an ambiguous event reaches nobody.
 struct Attribution {
-    /// The newest events with a correlation id that are considered, in memory and again in the archive.
+    /// A correlation id with this many events, in memory or in the archive, counts as ambiguous. Considering only the
+    /// newest would let a tenant or user push out the request of another with many events of its own.
     static let maximumRelated = 256
 
     var topic: SoormaTopic?
@@ -25,10 +26,16 @@ struct Attribution {
         return tenant == nil || tenant == scope.tenant && scope.endUser != nil && user == nil
     }
 
-    /// `related` are the events with the same correlation id.
+    /// `related` are the events with the same correlation id, the oldest first.
     func isVisible(in scope: TenantScope, related: [Attribution]) -> Bool {
         guard let own = scope.tenant else { return true }
         if let addressee, TenantScope.tenant(of: addressee) != own { return false }
+        // All tenants see a request from outside any tenant, and must not claim its response by reusing its id.
+        if tenant == nil, topic == .actionResults, let request = related.first(where: { $0.topic == .actionRequests }),
+            request.tenant == nil
+        {
+            return false
+        }
         let tenants = Set(tenant.map { [$0] } ?? related.compactMap(\.tenant))
         guard scope.endUser != nil else {
             // An event without a tenant is for all tenants, unless it is a response.
@@ -36,8 +43,6 @@ struct Attribution {
         }
         guard tenants == [own] else { return false }
         if user != nil || topic == .actionRequests { return scope.isUser(user) }
-        // A user could push another's request out of the related events with many of its own.
-        guard related.count < Self.maximumRelated else { return false }
         let claims = related.filter { ($0.tenant ?? own) == own && ($0.user != nil || $0.topic == .actionRequests) }
         return !claims.isEmpty && claims.allSatisfy { scope.isUser($0.user) }
     }
@@ -58,12 +63,15 @@ extension Attribution {
             isCorrelated: fields[.correlationID]?.kind == .string)
     }
 
-    /// The events with a correlation id, which is canonical text.
-    static func related(to correlation: [UInt8], archived: [ArchivedEvent], _ tx: borrowing Transaction)
-        -> [Attribution]
+    /// The events with a correlation id, which is canonical text, the oldest first; nil if there are too many.
+    static func related(to correlation: [UInt8], archived: ArchivePage, _ tx: borrowing Transaction)
+        -> [Attribution]?
     {
         let held = tx.events.index.candidates(trace: correlation.span.bytes, most: maximumRelated)
-        return (held.map { FoundEvent(at: $0, tx.events) } + archived.map { FoundEvent($0) }).map { event in
+        // A few large events also end a page.
+        guard max(held.count, archived.events.count) < maximumRelated, archived.next == nil else { return nil }
+        let events = held.map { FoundEvent(at: $0, tx.events) } + archived.events.map { FoundEvent($0) }
+        return events.sorted { $0.stamp < $1.stamp }.map { event in
             tx.events.read(event, for: .node) { json -> Attribution? in
                 guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation) else {
                     return nil

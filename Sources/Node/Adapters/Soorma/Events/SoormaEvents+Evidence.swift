@@ -189,7 +189,7 @@ extension SoormaEvents {
     /// A client that has not registered as an agent usually accepts the first response that it sees, and reuses its
     /// name in the next run. A registered agent stores its pending requests and needs their responses after a restart.
     private func skips(
-        _ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, archived: [ArchivedEvent],
+        _ json: RawSpan, at stamp: HybridTimestamp, for stream: Stream, archived: ArchivePage,
         _ tx: borrowing Transaction
     ) -> Bool {
         guard let view = EventView(json) else { return true }
@@ -198,7 +198,7 @@ extension SoormaEvents {
             let correlation = json.extracting(view.correlation).array
             let related =
                 event.needsRelated(in: stream.scope) ? Attribution.related(to: correlation, archived: archived, tx) : []
-            guard event.isVisible(in: stream.scope, related: related) else { return true }
+            guard let related, event.isVisible(in: stream.scope, related: related) else { return true }
         }
         // An agent's process has its name and a suffix as its id, and may connect before it registers.
         let isAgentProcess = stream.agent != stream.name && Tenancy.agent(of: stream.agent) == stream.name
@@ -234,7 +234,7 @@ extension SoormaEvents {
         guard let waiting = streams[session]?.waiting else { return }
         streams[session]?.waiting = []
         for (at, event) in waiting.enumerated() {
-            switch deliver(event, archived: at == 0 ? page?.events : nil, &tx) {
+            switch deliver(event, archived: at == 0 ? page : nil, &tx) {
             case .sent: break
             case .isFull: queues.setFull(session, true, &tx)
             case .isDone: queues.ack(event.key, of: event.group, by: session, &tx)
@@ -244,7 +244,7 @@ extension SoormaEvents {
 
     /// `archived` is the result of `searchTenants`, if that has run.
     mutating func deliver(
-        _ event: AssignedEvent, archived: [ArchivedEvent]? = nil, _ tx: inout Transaction
+        _ event: AssignedEvent, archived: ArchivePage? = nil, _ tx: inout Transaction
     ) -> DeliveryResult {
         // The duplicate of an in-flight event may have outlived its log entry.
         guard let stored = tx.event(event.key, orCopy: event.copy)?.event else { return .isDone }
@@ -257,7 +257,8 @@ extension SoormaEvents {
         }
         if let stream = streams[event.session],
             tx.events.read(
-                stored, for: .node, { skips($0, at: stored.stamp, for: stream, archived: archived ?? [], tx) }) == true
+                stored, for: .node,
+                { skips($0, at: stored.stamp, for: stream, archived: archived ?? ArchivePage(), tx) }) == true
         {
             return .isDone
         }
