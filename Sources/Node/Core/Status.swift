@@ -123,7 +123,7 @@ extension NodeCore {
             for level in levels { out.sample(["limit": level.name], level.limit) }
             server?.warnings.writeMetrics(in: core.engine.settings.tenant, into: &out)
             server?.writeMetrics(core.engine.cluster, &out)
-            return .ok(Exposition(bytes: out.bytes))
+            return .ok(Exposition(bytes: out.bytes)).changingHead { $0.namesAccount = true }
         }
     }
 

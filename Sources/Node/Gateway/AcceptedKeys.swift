@@ -9,25 +9,26 @@ import Transport
 struct AcceptedKeys {
     private static let lifetimeMicroseconds: UInt64 = 60_000_000
 
-    /// By token, which is empty for a local client without one: when the entry expires.
-    private var expiries = Cache<String, UInt64>(maximumCount: 1_024)
+    /// By token, which is empty for a local client without one.
+    private var entries = Cache<String, (account: ClientAccount, expiry: UInt64)>(maximumCount: 1_024)
 
-    mutating func contains(_ key: ModelKey, now: UInt64) -> Bool { expiries[key.token ?? ""] ?? 0 > now }
+    mutating func account(of key: ModelKey, now: UInt64) -> ClientAccount? {
+        entries[key.token ?? ""].flatMap { $0.expiry > now ? $0.account : nil }
+    }
 
-    /// Records the status with which a node has responded to a request with this key.
-    mutating func note(_ key: ModelKey, status: Int, now: UInt64) {
-        if status == 200 { expiries[key.token ?? ""] = now + Self.lifetimeMicroseconds }
-        if status == 401 { expiries[key.token ?? ""] = nil }
+    /// Records a node's response to a request with this key.
+    mutating func note(_ key: ModelKey, status: Int, _ account: ClientAccount?, now: UInt64) {
+        if status == 200, let account { entries[key.token ?? ""] = (account, now + Self.lifetimeMicroseconds) }
+        if status == 401 { entries[key.token ?? ""] = nil }
     }
 }
 
 extension ClientAccount {
-    /// The account of an accepted key. The gateway does not know a token's subject, so each token has its own.
-    init(_ key: ModelKey) {
-        let token = key.token ?? ""
-        // The format is `hyt_[TENANT.]ID_SECRET`. The end of any token can be spelt in several ways.
-        let id = token.hasPrefix("hyt_") ? token.dropFirst(4).prefix { $0 != "_" } : token.dropLast(4)
-        let tenant = token.hasPrefix("hyt_") ? id.split(separator: ".").dropLast().first : nil
-        self.init(token.hasPrefix("hyo_") ? .operator : .caller, tenant: String(tenant ?? ""), name: String(id))
+    /// The account that a node names in a response, as `TENANT/OWNER`. All tokens of a caller have the same one.
+    init?(in headers: [(name: String, value: String)]) {
+        let value = headers.first { $0.name == "hypha-account" }?.value ?? ""
+        let parts = value.split(separator: "/", maxSplits: 1, omittingEmptySubsequences: false)
+        guard parts.count == 2 else { return nil }
+        self.init(parts[1].isEmpty ? .operator : .caller, tenant: String(parts[0]), name: String(parts[1]))
     }
 }

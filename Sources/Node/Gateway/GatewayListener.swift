@@ -18,7 +18,7 @@ final class GatewayListener: ClientHandler {
         case chunk([UInt8])
         case end(isComplete: Bool)
         /// The response to the request that checks a credential.
-        case verdict(ModelKey, ModelEndpoint, status: Int, body: [UInt8])
+        case verdict(ModelKey, ModelEndpoint, status: Int, ClientAccount?, body: [UInt8])
     }
 
     /// Passes outputs from the calls' tasks to the event loop.
@@ -41,7 +41,7 @@ final class GatewayListener: ClientHandler {
         + ModelEndpoint.featureHeaders
     private static let responseHeaders: [StaticString] = [
         "content-type", "retry-after", "x-should-retry", "www-authenticate", "x-request-id", "request-id",
-        "hypha-route",
+        "hypha-route", "hypha-account",
         "hypha-gateway", "hypha-attempts", "hypha-replayed",
     ]
 
@@ -104,7 +104,7 @@ final class GatewayListener: ClientHandler {
         do throws(NodeError) {
             guard head.method == .post, let endpoint else { throw Self.unknownRoute(path) }
             let key = try check(connection, head, bytes)
-            if accepted.contains(key, now: loop.now) { return .collect }
+            if accepted.account(of: key, now: loop.now) != nil { return .collect }
             // The list of models needs the same grant as a call.
             let probe = Forwarded(
                 line: "GET \(ModelEndpoint.listPath)", headers: headers(connection, head, bytes), body: [],
@@ -112,8 +112,10 @@ final class GatewayListener: ClientHandler {
             let (nodes, pool, outbox) = (gateway.nodes, pool, outbox)
             Task.detached {
                 await probe.relay(nodes, pool) { output in
-                    guard case .response(let status, _, let body) = output else { return }
-                    outbox.put(.verdict(key, endpoint, status: status, body: body), for: connection)
+                    guard case .response(let status, let headers, let body) = output else { return }
+                    outbox.put(
+                        .verdict(key, endpoint, status: status, ClientAccount(in: headers), body: body), for: connection
+                    )
                 }
             }
             return nil
@@ -139,9 +141,9 @@ final class GatewayListener: ClientHandler {
             error?["message"]?.string ?? "no node has checked the API key; retry later")
     }
 
-    private func note(_ key: ModelKey, status: Int, of connection: ConnectionID) {
-        accepted.note(key, status: status, now: loop.now)
-        if status == 200 { server.assign(connection, to: ClientAccount(key)) }
+    private func note(_ key: ModelKey, status: Int, _ account: ClientAccount?, of connection: ConnectionID) {
+        accepted.note(key, status: status, account, now: loop.now)
+        if status == 200, let account { server.assign(connection, to: account) }
     }
 
     private func headers(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> [Name: String] {
@@ -153,11 +155,6 @@ final class GatewayListener: ClientHandler {
 
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         let path = bytes.text(head.path.range)
-        if head.method == .get, path == "/metrics" {
-            return server.respond(
-                connection, status: 200, contentType: "text/plain; version=0.0.4",
-                body: Array(gateway.metrics.utf8).span.bytes)
-        }
         let endpoint = ModelEndpoint.allCases.first { $0.path == path }
         do throws(NodeError) {
             if head.method == .get, path == "/health" {
@@ -168,7 +165,8 @@ final class GatewayListener: ClientHandler {
                     connection, status: 200, body: JSONValue.members(["status": "ok"]).encoded().span.bytes)
             }
             let isList = path == ModelEndpoint.listPath || path.hasPrefix(ModelEndpoint.listPath + "/")
-            guard head.method == .post && endpoint != nil || head.method == .get && isList else {
+            let isMetrics = path == "/metrics"
+            guard head.method == .post && endpoint != nil || head.method == .get && (isList || isMetrics) else {
                 throw Self.unknownRoute(path)
             }
             let key = try check(connection, head, bytes)
@@ -177,14 +175,29 @@ final class GatewayListener: ClientHandler {
             let request = Forwarded(
                 line: "\(endpoint == nil ? "GET" : "POST") \(path)", headers: headers, body: body.array,
                 endpoint: endpoint ?? .chat)
-            let (nodes, pool, outbox) = (gateway.nodes, pool, outbox)
-            let task = Task.detached { await request.relay(nodes, pool) { outbox.put($0, for: connection) } }
+            let (source, pool, outbox) = (gateway, pool, outbox)
+            let task = Task.detached {
+                await request.relay(source.nodes, pool) { output in
+                    outbox.put(
+                        isMetrics ? GatewayListener.metrics(of: source, replacing: output) : output, for: connection)
+                }
+            }
             calls[connection] = (task, key, body.byteCount)
             server.retainInput(body.byteCount, for: connection)
         } catch {
             server.respond(
                 connection, status: error.status, body: (endpoint ?? .chat).errorBody(error).encoded().span.bytes)
         }
+    }
+
+    /// A client may read the gateway's metrics if a node has sent it those of the cluster, and not only a tenant's.
+    private static func metrics(of gateway: ModelGateway, replacing output: Output) -> Output {
+        guard case .response(200, let headers, _) = output else { return output }
+        guard ClientAccount(in: headers)?.tenant == "" else {
+            let error = NodeError.forbidden("a gateway's metrics cover all tenants; use a token of the cluster")
+            return .response(403, [("Content-Type", "application/json")], ModelEndpoint.chat.errorBody(error).encoded())
+        }
+        return .response(200, [("Content-Type", "text/plain; version=0.0.4")], Array(gateway.metrics.utf8))
     }
 
     /// The host of a client on another machine or behind a proxy; nil for a local client.
@@ -208,7 +221,7 @@ final class GatewayListener: ClientHandler {
                 .unauthenticated,
                 "clients on other machines or behind a proxy need a token of the cluster as their API key")
         }
-        server.assign(connection, to: accepted.contains(key, now: loop.now) ? ClientAccount(key) : .unverified)
+        server.assign(connection, to: accepted.account(of: key, now: loop.now) ?? .unverified)
         return key
     }
 
@@ -267,18 +280,22 @@ final class GatewayListener: ClientHandler {
     private func flush() {
         for (connection, output) in outbox.take() {
             switch output {
-            case .verdict(let key, let endpoint, let status, let body):
-                note(key, status: status, of: connection)
+            case .verdict(let key, let endpoint, let status, let account, let body):
+                note(key, status: status, account, of: connection)
                 server.decide(connection, status == 200 ? .collect : Self.refusal(Self.error(in: body), endpoint))
             case .response(let status, let headers, let body):
-                if let key = calls[connection]?.key { note(key, status: status, of: connection) }
+                if let key = calls[connection]?.key {
+                    note(key, status: status, ClientAccount(in: headers), of: connection)
+                }
                 forget(connection)
                 let lines = HTTPHeaderLines(headers).bytes
                 server.respond(
                     connection, status: UInt16(status), contentType: nil, headers: lines.span.bytes,
                     body: body.span.bytes)
             case .head(let headers):
-                if let key = calls[connection]?.key { note(key, status: 200, of: connection) }
+                if let key = calls[connection]?.key {
+                    note(key, status: 200, ClientAccount(in: headers), of: connection)
+                }
                 _ = server.stream(connection, relaying: HTTPHeaderLines(headers))
             case .chunk(let bytes): server.send(connection, .text, bytes.span.bytes)
             case .end(let isComplete): server.close(connection, code: 1_000, reason: "", abruptly: !isComplete)

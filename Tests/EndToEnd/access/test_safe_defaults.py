@@ -84,3 +84,14 @@ def test_invalid_tokens_through_a_proxy_lock_out_only_their_sender(secured, name
     assert statuses == [401] * 10 + [429]
     cluster.client("ada").ok("GET", "/api/events", headers={name: value.format(claimed=1, real=2)})
     assert guesser.get("/api/events").status_code == 401
+
+
+def test_the_metrics_of_a_gateway_need_the_same_grant_as_those_of_a_node(secured, gateways, providers):
+    cluster = secured()
+    cluster.tenant("acme")
+    gateway = gateways(cluster, providers={"p": providers()}, environment={"HYPHA_TOKEN": cluster.operator.token})
+    for client, status in [(cluster.nobody, 401), (cluster.client("ada", "use model >"), 403),
+                           (cluster.client("boss", role="operator", tenant="acme"), 403), (cluster.client("scraper", "read cluster status"), 200)]:
+        with Wire(cluster[0].host, gateway.port) as wire:
+            response = wire.send(request("GET", "/metrics", headers=client.header_lines)).response()
+        assert (response.status, b"hypha_llm_links" in response.body) == (status, status == 200)

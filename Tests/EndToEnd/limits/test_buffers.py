@@ -191,3 +191,12 @@ def test_the_gateway_has_a_node_check_the_key_and_limits_the_bodies(secured, gat
     assert len(refused) >= 12 and set(refused) == {503}
     for client in (cluster.client("ada"), cluster.operator):
         assert post(gateway, {"model": "m", "messages": [{"role": "user", "content": "x" * 100_000}]}, key=client.token).status_code == 200
+
+
+def test_more_tokens_give_a_caller_no_larger_share_of_a_gateway(secured, gateways, providers, keep):
+    cluster = secured()
+    gateway = gateways(cluster, environment={"HYPHA_TOKEN": cluster.operator.token}, providers={"p": providers()})
+    ada, tokens = cluster.client("ada"), [cluster.client("mallory") for _ in range(12)]
+    wires = [keep(long_body(client, connect(client, gateway.port))) for client in (ada, ada, *tokens)]
+    refused = [bool(select.select([wire.socket], [], [], 0)[0]) for wire in wires]
+    assert refused[:2] == [False, False] and any(refused)

@@ -18,6 +18,7 @@ class Gateway:
 
     def __init__(self, directory, nodes, configuration: dict, *flags: str, links: int | None = None, **environment: str):
         self.port = free_ports(1)
+        self.headers = {"Authorization": f"Bearer {environment['HYPHA_TOKEN']}"} if "HYPHA_TOKEN" in environment else {}
         self.url, self.log = f"http://127.0.0.1:{self.port}", directory / f"llm-{self.port}.log"
         file = directory / f"llm-{self.port}.json"
         file.write_text(json.dumps({"retry": {"attempts": 2, "delays_ms": [50]}} | configuration))
@@ -32,7 +33,7 @@ class Gateway:
 
     def metric(self, name: str) -> float:
         assert self.process.poll() is None, self.log.read_text()
-        lines = requests.get(self.url + "/metrics", timeout=5).text.splitlines()
+        lines = requests.get(self.url + "/metrics", headers=self.headers, timeout=5).text.splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
     def stop(self):

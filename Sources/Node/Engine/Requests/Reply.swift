@@ -35,6 +35,8 @@ import CRDT
         package var reach: Reach?
         /// For a search: whether it compared `meaning`, or only `words` (`Hypha-Searched-By`).
         package var searchedBy: String?
+        /// Whether the server reports the caller's account to a gateway (`Hypha-Account`).
+        package var namesAccount: Bool?
     }
 
     /// Nil if no optional header was set.

@@ -27,13 +27,18 @@ extension ClientSide {
 
     func relay(_ relayed: Relayed) {
         let connection = ConnectionID(relayed.connection)
+        func lines(_ headers: [(name: String, value: String)]) -> HTTPHeaderLines {
+            var result = HTTPHeaderLines(headers)
+            addAccount(of: connection, to: &result)
+            return result
+        }
         switch relayed.kind {
         case .response(let status, let headers):
             recordResponse(connection, status: status)
-            respond(connection, status, nil, HTTPHeaderLines(headers), relayed.bytes)
+            respond(connection, status, nil, lines(headers), relayed.bytes)
         case .head(let headers):
             recordResponse(connection, status: 200)
-            guard server.stream(connection, relaying: HTTPHeaderLines(headers)) else {
+            guard server.stream(connection, relaying: lines(headers)) else {
                 return feed(.requestAbandoned(RequestID(connection.rawValue)), RawSpan())
             }
             relays.insert(connection)
@@ -41,6 +46,13 @@ extension ClientSide {
         case .end(let isComplete): endRelay(connection, isComplete: isComplete)
         case .message: server.send(connection, .binary, relayed.bytes.span.bytes)
         }
+    }
+
+    /// Names the caller's account as `TENANT/OWNER`, so that a gateway can charge its own buffers to the same one.
+    func addAccount(of connection: ConnectionID, to lines: inout HTTPHeaderLines) {
+        let account = server.account(of: connection)
+        guard account.kind != .unverified else { return }
+        lines.add("Hypha-Account", "\(account.tenant)/\(account.name.percentEncoded)")
     }
 
     func endRelay(_ connection: ConnectionID, isComplete: Bool) {

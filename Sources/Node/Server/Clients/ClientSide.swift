@@ -556,7 +556,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         let tokens = reply.tokens
         if !tokens.behind.isEmpty { lines.add("Hypha-Clock-Behind", bytes.extracting(tokens.behind)) }
         if !tokens.lost.isEmpty { lines.add("Hypha-Clock-Lost", bytes.extracting(tokens.lost)) }
-        if let headers = reply.headers { add(headers) }
+        if let headers = reply.headers { add(headers, for: connection) }
         if reply.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
 
         let headers = lines.bytes
@@ -566,7 +566,8 @@ final class ClientSide: ClientHandler, LoopObserver {
             body: bytes.extracting(body))
     }
 
-    private func add(_ headers: Reply.Headers) {
+    private func add(_ headers: Reply.Headers, for connection: ConnectionID) {
+        if headers.namesAccount == true { addAccount(of: connection, to: &lines) }
         if let ack = headers.ack { lines.add("Hypha-Ack", "\(ack)") }
         if let tick = headers.tick { lines.add("Hypha-Tick", "\(tick)") }
         if let stamp = headers.stamp { lines.add("Hypha-Stamp", "\(stamp)") }

@@ -157,8 +157,9 @@ extension Models {
         }
         let list = ModelList(
             models: models.pool.names.sorted().filter { tx.may(.use, .model, $0) }.map(ListedModel.init))
-        guard models.pool.gateways.values.contains(where: \.isListing) else { return .ok(list) }
-        return .wait(for: listKey, ms: listWaitMs, else: .ok(list))
+        let response = Response.ok(list).changingHead { $0.namesAccount = true }
+        guard models.pool.gateways.values.contains(where: \.isListing) else { return response }
+        return .wait(for: listKey, ms: listWaitMs, else: response)
     }
 
     private struct ModelPath: JSONRecord {
