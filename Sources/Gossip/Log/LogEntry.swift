@@ -25,7 +25,7 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
     /// contiguous, so the entries on both sides of the hole stay readable. Only snapshots carry placeholders.
     package static let lost = EntryKind(rawValue: 11)
     /// Replaces an entry whose content was erased (`LogEntry.redacted`). The body is the original's digest (8 bytes),
-    /// followed by any part of the content that the engine still needs.
+    /// followed by its kind (1 byte) and the rest of its content, if the engine still needs any.
     package static let redacted = EntryKind(rawValue: 13)
 }
 
@@ -118,11 +118,15 @@ package struct LogEntry: Sendable {
             kind: .redacted, joinsPrevious: joinsPrevious, time: time, dependencies: dependencies(in: bytes), into: &out
         )
         out.append(littleEndian: Self.digest(bytes))
-        return out + rest
+        return rest.isEmpty ? out : out + [content(in: bytes).kind.rawValue] + rest
     }
 
-    /// The range of the content that a redacted entry has kept.
-    package var keptContent: Range<Int> { body.dropFirst(8) }
+    /// The kind and the body, which for a redacted entry are those of the content that it has kept.
+    @inline(__always) package func content(in bytes: RawSpan) -> (kind: EntryKind, body: Range<Int>) {
+        guard kind == .redacted, body.count > 9 else { return (kind, body) }
+        let original = bytes.unsafeLoad(fromByteOffset: body.lowerBound + 8, as: UInt8.self)
+        return (EntryKind(rawValue: original), body.dropFirst(9))
+    }
 
     /// The hash that represents an entry in the running hash of its log.
     @inline(__always) static func digest(_ entry: RawSpan) -> UInt64 {

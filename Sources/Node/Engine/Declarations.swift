@@ -8,6 +8,9 @@ package struct Declarations: Sendable {
     package var reportedFields: [DocumentKind: FieldRule] = [:]
     /// The kinds whose documents exist exactly while they have a field, and so end with their last item.
     package var containerKinds: [DocumentKind] = []
+    /// The kinds whose deleted and replaced values are left out of backups (`Redaction`). A node that catches up from
+    /// a restored one never sees those values, so no decision of a service may depend on them.
+    package var erasableKinds: [DocumentKind] = []
     /// The bus topics on which nodes publish their own reports.
     package var reports = [
         Report(SystemTopic.cluster, on: .cluster, .fixed("heals")),
@@ -29,7 +32,7 @@ package struct Declarations: Sendable {
     package var evictsBlocks = false
 
     package init(
-        containerKinds: [DocumentKind] = [],
+        containerKinds: [DocumentKind] = [], erasableKinds: [DocumentKind] = [],
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
@@ -43,12 +46,13 @@ package struct Declarations: Sendable {
         self.reports += reports
         self.interpretations = interpretations
         self.revocations = revocations
-        self.containerKinds = containerKinds
+        (self.containerKinds, self.erasableKinds) = (containerKinds, erasableKinds)
     }
 
     /// Merges the declarations of another service.
     package mutating func add(_ other: Declarations) {
         containerKinds += other.containerKinds
+        erasableKinds += other.erasableKinds
         reportedFields.merge(other.reportedFields) { $1 }
         for report in other.reports where !reports.contains(report) { reports.append(report) }
         interpretations.merge(other.interpretations) { $1 }

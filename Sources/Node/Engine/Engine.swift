@@ -436,12 +436,11 @@ package struct Engine: ~Copyable, Sendable {
         if documents.leads.own.leadMs != cluster.leadMs { documents.leads = cluster.log.leads }
     }
 
-    /// The kind of an entry and the range of its body. A redacted entry with content is the rest of a SEMP event.
+    /// The kind of an entry and the range of its body.
     func head(of position: Int) -> (kind: EntryKind, body: Range<Int>) {
         cluster.log.read(position) { entry in
             guard let header = try? LogEntry(entry) else { return (EntryKind(rawValue: 0), 0..<0) }
-            guard header.kind == .redacted, !header.keptContent.isEmpty else { return (header.kind, header.body) }
-            return (.sempEvent, header.keptContent)
+            return header.content(in: entry)
         }
     }
 

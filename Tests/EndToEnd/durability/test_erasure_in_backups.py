@@ -1,4 +1,4 @@
-"""A backup leaves out the events that were erased or purged before it, and is otherwise as good as the original."""
+"""A backup leaves out the events and values that were erased before it, and is otherwise as good as the original."""
 
 import shutil
 import time
@@ -121,3 +121,65 @@ def test_leaving_out_erased_events_does_not_hide_damage(make_cluster, tmp_path):
     log = files(node.data, "log-")[-1]
     flip(log, log.read_bytes().index(b"damaged"), 0)
     assert "is damaged" in data_command("backup", node.data, tmp_path / "backup").stderr and not (tmp_path / "backup").exists()
+
+
+def remember(node, user: str, text: str):
+    """Stores a text in a context key, and in every kind of Soorma's memory."""
+    call(node, "PUT", f"/api/context/people/{user}", {"value": text})
+    plan = {"planId": user, "goalEvent": "goal", "goalData": {"a": text}}
+    for path, body in {
+        "semantic": {"content": text}, "episodic": {"agentId": "a", "role": "user", "content": text},
+        "procedural": {"agentId": "a", "procedureType": "system_prompt", "triggerCondition": text, "content": text, "userId": user},
+        "sessions": {"sessionId": user, "name": text}, "plans": plan, "plan-context": plan | {"state": {"a": text}},
+        "task-context": {"taskId": user, "eventType": "task", "data": {"a": text}}, f"working/{user}/key": {"value": text},
+    }.items():
+        reply = node.request("PUT" if "/" in path else "POST", f"/v1/memory/{path}", json=body, headers={"X-Tenant-ID": "t", "X-User-ID": user})
+        assert reply.ok, reply.text
+
+
+def forget(node, user: str):
+    call(node, "DELETE", f"/v1/memory/admin/user/t/t/{user}")
+    call(node, "DELETE", f"/api/context/people/{user}")
+    call(node, "POST", "/api/purges", {"topic": "hypha.context.people"})
+
+
+def assert_remembers(node, user: str, text: str):
+    for path in f"/api/context/people/{user}", f"/v1/memory/working/{user}/key", "/v1/memory/episodic/recent?agent_id=a", "/v1/memory/plans":
+        assert text in node.get(path, headers={"X-Tenant-ID": "t", "X-User-ID": user}).text, path
+
+
+def test_a_backup_without_deleted_values_rejoins_and_serves_a_peer_that_is_behind(make_cluster, tmp_path):
+    a, b, c = cluster = make_cluster(3, durable=True).start()
+    c.kill()
+    first, second = secret(), secret()
+    remember(a, "ada", first)
+    forget(a, "ada")
+    remember(a, "ada", second)
+    # This replaces one field of the plan, so the write that created it is redacted in part now, and again below.
+    assert a.request("PUT", "/v1/memory/plans/ada", json={"status": "completed"}, headers={"X-Tenant-ID": "t", "X-User-ID": "ada"}).ok
+    call(a, "POST", "/api/events?ack=2", bus("people"))
+
+    restore(a, back_up(a, tmp_path / "backup", without=first))
+    poll(lambda: a.status() == "ok", 30, "the restored node has joined")
+    b.kill()
+    c.start()
+    poll(lambda: c.get("/api/context/people/ada").ok and holding(c.data, second), 30, "the peer has caught up")
+    assert not holding(c.data, first)
+    b.start()
+    settle(cluster.nodes)
+    for node in cluster:
+        assert_remembers(node, "ada", second)
+        assert node.metric("hypha_log_forks_total") == node.metric("hypha_state_mismatches_total") == 0
+    forget(a, "ada")
+    back_up(a, tmp_path / "second", without=second)
+
+
+def test_a_backup_has_no_deleted_value_in_snapshots(make_cluster, tmp_path):
+    node, text = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0], secret()
+    remember(node, "bob", "kept")
+    remember(node, "ada", text)
+    poll(lambda: flood(node) and "state" in holding(node.data, text), 60, "a snapshot has the values")
+    forget(node, "ada")
+    restore(node, back_up(node, tmp_path / "backup", without=text))
+    settle([node])
+    assert_remembers(node, "bob", "kept")

@@ -2,19 +2,24 @@ import CRDT
 import Gossip
 import JSON
 
-/// Leaves purged and erased events out of a backup (docs/internals/store.md, "Erased events in backups").
+/// Leaves erased events and deleted values out of a backup (docs/internals/store.md, "Erased data in backups").
 ///
-/// A log cannot have holes, so each such entry is replaced by a redacted one. Snapshots and the archive are sets of
-/// events, and simply omit them. All other records keep their order, so recovery reads the copy like the original.
+/// A log cannot have holes, so each such entry is replaced by a redacted one. Snapshots and the archive are sets,
+/// and simply omit them. All other records keep their order, so recovery reads the copy like the original.
 package struct Redaction {
     private static let chunkBytes = 1 << 20
 
     private let rules: RetentionRules
+    private let erasableKinds: [DocumentKind]
+    /// The directory's final state, and the writes that it includes.
+    private let documents: DocumentMap, applied: CausalContext
     private let secrets: Cluster.Secrets?
     private var seal: RecordSeal?
 
-    /// Reads the purges and erasures of a directory; nil if it has none.
-    package init?(of directory: inout some DataDirectory, _ secrets: Cluster.Secrets?) throws(StoreError) {
+    /// Recovers the state of a directory, to learn which data it has deleted.
+    package init(
+        of directory: inout some DataDirectory, _ declarations: Declarations, _ secrets: Cluster.Secrets?
+    ) throws(StoreError) {
         let recovery = try Recovery.offline(&directory, secrets)
         guard !recovery.lacksKey else {
             throw StoreError(
@@ -24,13 +29,15 @@ package struct Redaction {
         }
         var rules = RetentionRules()
         rules.read(recovery.engine.documents)
-        guard rules.lastDeletion > 0 else { return nil }
+        erasableKinds = declarations.erasableKinds
+        documents = recovery.engine.documents
+        applied = recovery.engine.cluster.log.heads.context
         (self.rules, self.secrets, seal) = (rules, secrets, secrets.map { RecordSeal($0) })
     }
 
     /// Rewrites the files of an intact archive in place.
     package func apply(to archive: inout some ArchiveFiles) throws(StoreError) {
-        try Archive.removeErased(rules, secrets, from: &archive)
+        if rules.lastDeletion > 0 { try Archive.removeErased(rules, secrets, from: &archive) }
     }
 
     /// Passes the redacted bytes of a file to `write`, in pieces.
@@ -63,15 +70,22 @@ package struct Redaction {
         var cursor = ByteCursor(body)
         switch kind {
         case .entry:
-            _ = (try cursor.replica(body), try cursor.varint(body))
-            guard let entry = try redacted(entry: body.extracting(cursor.offset..<cursor.end)) else { return nil }
+            let (log, _) = (try cursor.replica(body), try cursor.varint(body))
+            guard let entry = try redacted(entry: body.extracting(cursor.offset..<cursor.end), of: log) else {
+                return nil
+            }
             return body.extracting(0..<cursor.offset).array + entry
         case .part:
-            guard try cursor.u8(body) == SnapshotPart.Kind.unserved.rawValue else { return nil }
-            var (reader, writer, out) = (EntryReader(), EntryWriter(), [SnapshotPart.Kind.unserved.rawValue])
+            let part = try cursor.u8(body)
+            if part == SnapshotPart.Kind.documents.rawValue {
+                let chunk = body.extracting(cursor.offset..<cursor.end)
+                return try [part] + DocumentMap.removingValues(fromChunk: chunk, where: isDeleted)
+            }
+            guard part == SnapshotPart.Kind.unserved.rawValue else { return nil }
+            var (reader, writer, out) = (EntryReader(), EntryWriter(), [part])
             while let (log, sequence, range) = try reader.next(&cursor, body) {
                 let entry = body.extracting(range)
-                if try redacted(entry: entry) == nil { writer.append(log, sequence, entry, into: &out) }
+                if try redacted(entry: entry, of: log) == nil { writer.append(log, sequence, entry, into: &out) }
             }
             return out
         case .sealed:
@@ -85,9 +99,24 @@ package struct Redaction {
         }
     }
 
-    /// Nil unless the entry is a purged or erased event.
-    private func redacted(entry: RawSpan) throws(DecodeError) -> [UInt8]? {
+    /// Whether a value was deleted or replaced: the state includes its write, and no longer stores it. This needs no
+    /// tombstone, and keeps the writes that a running node has added since the recovery.
+    private func isDeleted(_ document: String, _ field: String, _ stamp: HybridTimestamp) -> Bool {
+        erasableKinds.contains(DocumentKind(of: document)) && applied.covers(stamp)
+            && documents.write(to: field, of: document)?.stamp != stamp
+    }
+
+    /// Nil unless the entry is a purged or erased event, or a put with a deleted value.
+    private func redacted(entry: RawSpan, of log: ReplicaID) throws(DecodeError) -> [UInt8]? {
         let header = try LogEntry(entry)
+        if case let content = header.content(in: entry), content.kind == .put {
+            let (put, stamp) = (content.body, HybridTimestamp(time: header.time, replica: log))
+            // A malformed put has no effect, and does not prevent a backup.
+            guard
+                let rest = try? DocumentMap.removingValues(fromPut: entry.extracting(put), at: stamp, where: isDeleted)
+            else { return nil }
+            return header.redacted(entry, keeping: rest)
+        }
         let json = entry.extracting(header.body)
         guard EventKind(header.kind) != nil, let event = EventView(json), rules.isErased(event, json, at: header.time)
         else { return nil }

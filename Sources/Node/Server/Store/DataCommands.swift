@@ -47,7 +47,7 @@ struct DataBackupCommand: Command {
         name: "data backup", summary: "Copy the data directory of a running or stopped node, and check the copy.",
         detail: """
             The copy holds everything that the node had acknowledged when the command started, except purged and
-            erased events. A copy that fails the check is removed.
+            erased events, and the old values of context and memory. A copy that fails the check is removed.
             """,
         examples: [("data backup data/node-1 backups/monday", "a point-in-time copy")])
     static var operands: [Operand<Self>] {

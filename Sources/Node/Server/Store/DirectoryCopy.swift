@@ -2,6 +2,7 @@ import CLISupport
 import Engine
 import Glibc
 import Gossip
+import NodeCore
 
 /// Copies data directories, to back them up and to restore them.
 enum DirectoryCopy {
@@ -9,7 +10,7 @@ enum DirectoryCopy {
     private static let archivePasses = 100
 
     /// Copies the current data files of `source` and its tenants to `target`, syncs them, and verifies the copy. The
-    /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false. A backup omits erased events.
+    /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false. A backup omits erased data.
     static func make(
         of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool
     ) throws(Problem) -> DataReport {
@@ -60,7 +61,8 @@ enum DirectoryCopy {
         guard !files.isEmpty else { throw Problem("\(source) is not a data directory") }
         // A backup has no keys, and is redacted already.
         var redaction =
-            purpose == .backup && DirectoryLock.state(from) != .backup ? try Redaction(of: &reader, secrets) : nil
+            purpose == .backup && DirectoryLock.state(from) != .backup
+            ? try Redaction(of: &reader, Router.standard.declarations, secrets) : nil
 
         if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)

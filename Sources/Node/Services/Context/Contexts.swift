@@ -13,7 +13,7 @@ package struct Contexts: Service {
 
     package static let reconcilers = [Reconciler<Self>(\.expiries, decide: { try $0.expire($1, &$3) })]
     package static let declarations = Declarations(
-        containerKinds: [.context, .contextExpiry],
+        containerKinds: [.context, .contextExpiry], erasableKinds: [.context],
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
         limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
 

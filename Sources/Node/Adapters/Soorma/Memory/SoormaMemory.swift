@@ -21,9 +21,15 @@ package struct SoormaMemory: Service {
         }
     ]
 
-    /// Task contexts are omitted, because concurrent writes to them are merged and are not conflicts.
+    /// All kinds of memory, in the reverse order of a user's erasure. A plan takes its context and working memory with
+    /// it, so it is erased after them.
+    static let kinds: [DocumentKind] = [
+        .session, .plan, .planContext, .working, .taskContext, .procedure, .knowledge, .episodes,
+    ]
+
+    /// Task contexts are not reported, because concurrent writes to them are merged and are not conflicts.
     package static let declarations = Declarations(
-        containerKinds: [.working],
+        containerKinds: [.working], erasableKinds: kinds,
         reportedFields: [
             .plan: .all, .session: .all, .working: .except(["user/"]), .knowledge: .all, .procedure: .all,
             // The status is a copy of a part of the state, whose conflicts are already reported.

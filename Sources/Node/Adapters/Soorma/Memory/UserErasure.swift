@@ -7,11 +7,8 @@ import Soorma
 /// The deletion of all that the memory service has of one user. It takes several turns if the tenant has much data.
 private struct UserErasure: JSONRecord {
     private var tenant: Name = "", serviceTenant: Name = "", user: Name = ""
-    /// The kinds that are still to be listed, the last first. A plan takes its context and working memory with it, so
-    /// it goes after them.
-    private var kinds: [DocumentKind] = [
-        .session, .plan, .planContext, .working, .taskContext, .procedure, .knowledge, .episodes,
-    ]
+    /// The kinds that are still to be listed, the last first.
+    private var kinds = SoormaMemory.kinds
     private var unchecked: [(kind: DocumentKind, key: Name)] = []
     private var lastWrite: HybridTimestamp?
 
