@@ -344,6 +344,7 @@ def test_a_backup_is_private_and_holds_no_credentials_or_readable_messages(secur
     paths = [tmp_path / "copy", *(tmp_path / "copy").rglob("*")]
     contents = b"".join(path.read_bytes() for path in paths if path.is_file())
     assert plain.encode() in contents
+    assert base64.urlsafe_b64decode(cluster.key.removeprefix("hyk1_") + "==")[-32:] not in contents
     secrets = {"key": cluster.key, "token": ada.token.split("_", 2)[2].split(".")[0], "message": message, "chat": chat}
     assert [name for name, text in secrets.items() if text.encode() in contents] == []
     assert [path for path in paths if path.stat().st_mode & 0o077] == []
@@ -407,3 +408,12 @@ def test_denied_requests_are_audited_at_once_and_rate_limited(secured, protocol)
     for number in range(50):
         trespass(f"pay.{number}")
     assert len(audited(cluster, "access.refused")) <= 5
+
+
+def test_changes_to_a_token_are_audited_with_their_author(secured):
+    boss = secured().client("boss", role="operator")
+    id = boss.ok("POST", "/api/access/tokens", {"subject": "ada"})["id"]
+    boss.ok("PATCH", f"/api/access/tokens/{id}", {"expires_at": "2099-01-01T00:00:00Z"})
+    boss.ok("DELETE", f"/api/access/tokens/{id}")
+    changes = {(found["type"], found["source"]) for found in boss.events("hypha.audit") if id in json.dumps(found["data"])}
+    assert changes == {(f"token.{change}", "boss") for change in ("created", "renewed", "revoked")}

@@ -124,9 +124,10 @@ def test_only_a_call_without_a_key_needs_the_content_type(three, pair):
 
 
 def test_a_providers_error_does_not_reveal_the_gateways_credentials(three, gateways, providers):
-    provider = providers(default=(400, rb'{"error": {"message": "?key=in\/query&v=1 in-header"}}', {}))
-    gateways(three, providers={"p": {"url": provider.url + "?key=in/query&v=1", "headers": {"X-Auth": "in-header"}}})
-    assert post(three[0]).json()["error"]["message"] == "?key=[key]&v=1 [key]"
+    provider = providers(default=(400, rb'{"error": {"message": "?key=in\/query&v=1 in-header in-variable"}}', {}))
+    gateways(three, providers={"p": {"url": provider.url + "?key=in/query&v=1", "headers": {"X-Auth": "in-header"}, "key_env": "PLAIN_KEY"}},
+             environment={"PLAIN_KEY": "in-variable"})
+    assert post(three[0]).json()["error"]["message"] == "?key=[key]&v=1 [key] [key]"
 
 
 @pytest.mark.parametrize("status", [400, 404])
