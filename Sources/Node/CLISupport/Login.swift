@@ -37,7 +37,7 @@ package struct Login {
 
     /// The token for a cluster: `HYPHA_TOKEN` if it is set, otherwise the token of a login at one of these nodes.
     package static func token(for nodes: [NodeURL]) -> String? {
-        if let given = ProcessEnvironment.current.environment["HYPHA_TOKEN"], !given.isEmpty { return given }
+        if let given = ProcessEnvironment.current.environment["HYPHA_TOKEN"], !given.isEmpty { return trimmed(given) }
         return current.flatMap { nodes.contains($0.node) ? $0.token : nil }
     }
 

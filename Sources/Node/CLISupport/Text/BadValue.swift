@@ -38,7 +38,7 @@ package func edits(from a: String, to b: String) -> Int {
 
 /// `text` without spaces, tabs and carriage returns at either end.
 package func trimmed(_ text: some StringProtocol) -> String {
-    let isBlank = { (byte: UInt8) in byte == 0x20 || byte == 0x09 || byte == 0x0d }
+    let isBlank = { (byte: UInt8) in byte == 0x20 || byte == 0x09 || byte == 0x0a || byte == 0x0d }
     let bytes = Array(text.utf8)
     guard let first = bytes.firstIndex(where: { !isBlank($0) }), let last = bytes.lastIndex(where: { !isBlank($0) })
     else { return "" }

@@ -74,7 +74,7 @@ struct LoginCommand: AsyncCommand {
     /// The token, and the fingerprint of its cluster's authority. A key that merely is in the environment is not used
     /// for another machine, which may belong to another cluster.
     private func credential(for node: NodeURL) throws -> (token: String, fingerprint: String?) {
-        var token = ProcessEnvironment.current.environment["HYPHA_TOKEN"] ?? ""
+        var token = trimmed(ProcessEnvironment.current.environment["HYPHA_TOKEN"] ?? "")
         let namesKey = !source.data.isEmpty || !source.keyFile.isEmpty
         if namesKey || token.isEmpty && node.target.isLoopback, let key = try source.key() {
             let authority = ClusterAuthority.make(try OpenSSL.shared.get(), key: key)
