@@ -133,13 +133,16 @@ extension Engine {
         }
         return kind == .scope
             || declarations.reports.allSatisfy {
-                !$0.isOpen || !pattern.overlaps($0.topics) || grants.allows(.write, $0.kind, all: .everything)
+                !$0.isOpen || !pattern.overlaps($0.topics)
+                    || grants.allows(.write, $0.kind, all: .everything) && grants.allows(.manage, $0.kind, all: .everything)
             }
     }
 
-    /// If the topic reports on resources (`Report`), requires the grant to write all resources of that kind.
+    /// If the topic reports on resources (`Report`), requires the grants to write and manage all resources of that kind.
     private func checkMayWrite(reportsOn topic: RawSpan) throws(NodeError) {
-        if let report = declarations.report(on: topic) { try check(.write, report.kind, all: .everything) }
+        guard let report = declarations.report(on: topic) else { return }
+        try check(.write, report.kind, all: .everything)
+        try check(.manage, report.kind, all: .everything)
     }
 
     /// Calls `body` with the JSON of the event at a position. This is the only way for a service to read an event.

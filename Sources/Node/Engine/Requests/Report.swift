@@ -24,7 +24,7 @@ package struct Report: Equatable, Sendable {
     /// The first byte of these topics, for rejecting most other topics quickly.
     let initial: UInt8?
     let subject: Subject
-    /// Whether clients may also publish here, provided that they may write all resources of the kind.
+    /// Whether clients may also publish here, provided that they may write and manage all resources of the kind.
     let isOpen: Bool
     private let prefixBytes: Int
 

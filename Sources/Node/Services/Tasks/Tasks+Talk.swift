@@ -34,6 +34,7 @@ extension Tasks {
         let task = input.action.task
         try check([.start, .read], task, tx)
         let state = try state(of: task, tx)
+        try checkMaySendInput(to: state, tx)
         let status = state.status
         guard !status.isFinal else {
             throw .conflict("task \(task.shown) is \(status.rawValue); no agent is working on it")
@@ -44,12 +45,6 @@ extension Tasks {
                 : .invalid(field: "data", "send either text or data")
         }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
-        // A starter may answer the agents of its own execution, to which it needs no other access.
-        if by != state.terms.createdBy {
-            for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor {
-                try tx.checkIsNotDenied(.write, .agent, agent)
-            }
-        }
         let data = JSONValue.members([
             "task_id": .name(task),
             input.data == .null ? "text" : "data": input.data == .null ? input.text : input.data,
@@ -59,6 +54,20 @@ extension Tasks {
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject, data)
         try note(question: nil, of: state, &tx)
         return .ok(try view(of: task, tx))
+    }
+
+    /// Input steers an agent, so only the task's owner or a manager may send it.
+    private func checkMaySendInput(to state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        let isStep = state.offer != nil
+        let isOwn = isStep ? try source?.isCallersOwn(state.id, tx) == true : tx.may(.act, .agent, state.terms.createdBy)
+        guard isOwn || tx.may(.manage, .task, state.subject) else {
+            throw .forbidden(
+                "task \(state.id.shown) belongs to \(state.terms.createdBy.shown); to send it input, ask an operator for "
+                    + "the grant `manage task \(state.subject.shown)`")
+        }
+        // A starter needs no access to a step's agent to answer its question. Other input could change approved work.
+        if isOwn, !isStep || state.question != nil { return }
+        for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor { try tx.check(.write, .agent, agent) }
     }
 
     // MARK: - Waiting

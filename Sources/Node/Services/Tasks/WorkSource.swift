@@ -20,6 +20,9 @@ package protocol WorkSource: Sendable {
     /// Whether the grants for this name apply to tasks of the source.
     func hasSubject(_ name: Name, _ tx: borrowing Transaction) -> Bool
 
+    /// Whether the caller has started or defined the work that a task belongs to.
+    func isCallersOwn(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool
+
     /// The current state of a task; nil if it has not been offered.
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState?
 

@@ -44,6 +44,11 @@ struct StepSource: WorkSource {
         name == Workflows.unnamed || tx.documents.exists(DocumentKind.workflow.name(name))
     }
 
+    func isCallersOwn(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        guard let (execution, _) = try execution(of: task, tx) else { return false }
+        return execution.terms.author.isSame(as: tx.caller) || execution.terms.definer.isSame(as: tx.caller)
+    }
+
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         guard let (execution, part) = try find(task, tx) else { return nil }
         return TaskState(

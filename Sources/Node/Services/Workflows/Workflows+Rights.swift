@@ -161,6 +161,20 @@ extension Workflows {
         return caller
     }
 
+    /// Refuses a caller who may not pause, resume or cancel an execution.
+    ///
+    /// Its starter controls it only as a whole, because a child may be a check, an approval or an undo.
+    static func checkMayControl(_ execution: Execution, _ tx: borrowing Transaction) throws(NodeError) {
+        let terms = execution.terms
+        try tx.check(.start, .task, terms.workflow)
+        let isStarter = terms.parent == nil && terms.author.isSame(as: tx.caller)
+        if isStarter || terms.definer.isSame(as: tx.caller) || tx.may(.manage, .task, terms.workflow) { return }
+        let owner = execution.parent.map { "execution \($0.id.shown); use that id, or" } ?? "\(terms.author.name.shown);"
+        throw .forbidden(
+            "execution \(execution.id.shown) belongs to \(owner) ask an operator for the grant "
+                + "`manage task \(terms.workflow.shown)`")
+    }
+
     /// Refuses a caller who is not among the `approvers`. If there are none, only the workflow's definer or an operator
     /// may answer.
     static func check(

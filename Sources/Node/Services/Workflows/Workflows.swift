@@ -418,7 +418,7 @@ package struct Workflows: Service {
         _ id: Name, _ state: Execution.Status, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ExecutionView> {
         let known = try execution(id, for: tx.caller, tx)
-        try tx.check(known.terms.author.isSame(as: tx.caller) ? .start : .write, .task, known.terms.workflow)
+        try Self.checkMayControl(known, tx)
         guard known.end == nil else { throw .conflict("execution \(id.shown) is \(known.status.rawValue)") }
         // This node has one field for its requests, so a later one would replace the cancellation.
         guard known.cancellation == nil else {
