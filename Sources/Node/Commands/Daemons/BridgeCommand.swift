@@ -81,7 +81,9 @@ struct BridgeCommand: Command {
             guard let login = Login.current, places.contains(login.node) else { return "" }
             return login.token
         }
-        var (here, there) = (trimmed(environment["HYPHA_TOKEN"] ?? ""), trimmed(environment["HYPHA_BRIDGE_TOKEN"] ?? ""))
+        var (here, there) = (
+            trimmed(environment["HYPHA_TOKEN"] ?? ""), trimmed(environment["HYPHA_BRIDGE_TOKEN"] ?? "")
+        )
         // Use the saved login for this cluster if HYPHA_TOKEN is unset or holds the other cluster's token. The latter
         // happens after a login at the other cluster, because `hypha env` then exports that token as HYPHA_TOKEN.
         if here.isEmpty || here == loginToken(at: others) { here = loginToken(at: nodes) }

@@ -134,7 +134,8 @@ extension Engine {
         return kind == .scope
             || declarations.reports.allSatisfy {
                 !$0.isOpen || !pattern.overlaps($0.topics)
-                    || grants.allows(.write, $0.kind, all: .everything) && grants.allows(.manage, $0.kind, all: .everything)
+                    || grants.allows(.write, $0.kind, all: .everything)
+                        && grants.allows(.manage, $0.kind, all: .everything)
             }
     }
 

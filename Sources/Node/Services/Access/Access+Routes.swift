@@ -70,7 +70,7 @@ extension Access {
             needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
             let token = try knownToken(path.id, tx)
-            return .noContent(stamp: token.revokedMs == nil ? try access.revoke(path.id, &tx) : nil)
+            return .noContent(stamp: token.revokedMs == nil ? try access.revoke(sparingSuccessorOf: token, &tx) : nil)
         },
         Route(
             .get, "/api/access/roles", "List the roles", about: "Includes the built-in roles.", tag: tag,

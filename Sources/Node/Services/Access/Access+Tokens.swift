@@ -7,7 +7,7 @@ import Kit
 /// Issues and revokes tokens.
 extension Access {
     /// Stores a token that the server generated, and returns the text for the client. If `principal` is given,
-    /// `revoke(for:)` revokes the token together with that principal. Also deletes tokens that ended over a week ago.
+    /// `revoke(for:)` revokes the token together with that principal. Also deletes obsolete tokens.
     package mutating func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
         isRenewable: Bool = false,
@@ -23,7 +23,9 @@ extension Access {
         for grant in grants { _ = try Grant(grant, me: subject.text) }
         let now = tx.nowMs
         try tokens.checkCapacity(for: tx.caller.owner, tx)
-        for id in tokens.obsolete(for: tx.caller.owner, tx) { try tx.put(Token.document(id), [.remove]) }
+        for id in tokens.obsolete(for: tx.caller.owner, inUse: tokensInUse, tx) {
+            try tx.put(Token.document(id), [.remove])
+        }
         typealias Field = Token.Field
         var changes: [DocumentMap.Change] = [
             .create, Field.subject.set(subject), .set(field: Field.digest, value: new.digest), Field.roles.set(roles),
@@ -84,8 +86,21 @@ extension Access {
 
     @discardableResult
     package func revoke(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
+        try revoke(id, setting: Token.Field.revoked, &tx)
+    }
+
+    /// Revokes a token. Its work continues if it has expired and a valid token of its subject has all its rights.
+    func revoke(sparingSuccessorOf token: Token, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
+        let others = token.isOver(atMs: tx.nowMs) ? try Self.validTokens(of: token.subject, tx) : []
+        let hasSuccessor = others.contains { $0.hasRights(of: token) }
+        return try revoke(token.id, setting: hasSuccessor ? Token.Field.superseded : Token.Field.revoked, &tx)
+    }
+
+    private func revoke(_ id: Name, setting field: Stored<UInt64>, _ tx: inout Transaction) throws(NodeError)
+        -> HybridTimestamp
+    {
         let subject = try Token(id, tx.documents)?.subject ?? ""
-        let stamp = try tx.put(Token.document(id), [Token.Field.revoked.set(tx.nowMs)])
+        let stamp = try tx.put(Token.document(id), [field.set(tx.nowMs)])
         tx.audit("token.revoked", ["id": .string(id.text), "subject": .string(subject.text)] as JSONValue)
         return stamp
     }
@@ -117,7 +132,7 @@ extension Access {
     /// For each subject whose tokens are all revoked, the hybrid timestamp of the last revocation.
     @Sendable static func revocations(_ documents: DocumentMap) throws -> [Name: HybridTimestamp] {
         var (ended, accepted) = ([Name: HybridTimestamp](), Set<Name>())
-        for token in try Token.all(documents) {
+        for token in try Token.all(documents) where !token.isSuperseded {
             guard token.revokedMs != nil, let write = documents.write(to: "revoked", of: Token.document(token.id))
             else {
                 accepted.insert(token.subject)

@@ -38,6 +38,8 @@ struct Token: JSONView {
         static let lifetime = Stored<UInt64>(.access, "lifetime", .count)
         static let renewedUntil = Stored<UInt64>(.access, "renewed_until", .count)
         static let revoked = Stored<UInt64>(.access, "revoked", .count)
+        /// Set instead of `revoked` if the work continues, so that it cannot replace a concurrent full revocation.
+        static let superseded = Stored<UInt64>(.access, "superseded", .count)
         static let principal = Stored(.access, "principal", .anyName)
         static let audience = Stored(.access, "audience", .text)
     }
@@ -48,6 +50,8 @@ struct Token: JSONView {
     let grants: [String]
     let createdMs, untilMs: UInt64
     let revokedMs: UInt64?
+    /// Whether it was revoked only after it had expired and had a successor. That does not stop its work.
+    let isSuperseded: Bool
     /// The validity that each renewal by its holder gives it; nil if the holder may not renew it.
     let lifetimeMs: UInt64?
     /// The identity in another service for which the token was issued. Revoking that identity revokes the token.
@@ -85,8 +89,19 @@ struct Token: JSONView {
         (createdMs, lifetimeMs) = (try Field.created.value(in: fields) ?? 0, try Field.lifetime.value(in: fields))
         let renewedMs = lifetimeMs == nil ? nil : try Field.renewedUntil.value(in: fields)
         untilMs = max(try Field.until.value(in: fields) ?? .max, renewedMs ?? 0)
-        (revokedMs, principal) = (try Field.revoked.value(in: fields), try Field.principal.value(in: fields))
+        let (revoked, superseded) = (try Field.revoked.value(in: fields), try Field.superseded.value(in: fields))
+        (revokedMs, isSuperseded) = (revoked ?? superseded, revoked == nil && superseded != nil)
+        principal = try Field.principal.value(in: fields)
         audience = try Field.audience.value(in: fields)
+    }
+
+    var endMs: UInt64 { min(revokedMs ?? .max, untilMs) }
+
+    /// Whether it has all roles and grants of another token, and no further denial among its own grants.
+    func hasRights(of other: Token) -> Bool {
+        let added = Set(grants).subtracting(other.grants)
+        return Set(roles).isSuperset(of: other.roles) && Set(grants).isSuperset(of: other.grants)
+            && !added.contains { $0.hasPrefix("not ") }
     }
 
     func isOver(atMs now: UInt64) -> Bool { revokedMs != nil || untilMs <= now }

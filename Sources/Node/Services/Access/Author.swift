@@ -16,8 +16,8 @@ package struct Author: Hashable, JSONRecord {
     fileprivate var isAuthenticated = false
     fileprivate var roles: [Name] = []
     fileprivate var grants: [String] = []
-    /// The token whose revocation ends the author's access, and its expiry.
-    fileprivate var token: Name?, untilMs: UInt64?
+    /// The token whose revocation ends the author's access. Report it in `Access.tokensInUse`, or it is deleted.
+    package private(set) var token: Name?
     /// The ids of the signers that vouched for a JSON Web Token, a certificate or an anonymous agent. The author loses
     /// access if any of them is no longer trusted (see `SignerRecord`).
     fileprivate var signers: [String]?
@@ -29,7 +29,6 @@ package struct Author: Hashable, JSONRecord {
         .field("proven", \.isAuthenticated, .bool).omitting(json: "false"),
         .field("grants", \.grants, .list(of: .text)).omitting(json: "[]"),
         .field("token", \.token, .optional(.anyName)).omittingNull,
-        .field("until", \.untilMs, .optional(.count)).omittingNull,
         .field("signers", \.signers, .optional(.list(of: .text))).omittingNull,
     ]
 
@@ -46,7 +45,6 @@ package struct Author: Hashable, JSONRecord {
         case .token:
             guard let found = Access.token(of: caller, tx) else { return }
             (token, roles, grants) = (found.id, found.roles, found.grants)
-            untilMs = found.untilMs == .max ? nil : found.untilMs
         case .statement(let statement): (signers, roles) = (statement.signers, statement.roles.map { Name($0) })
         case .tenant, nil: break
         }
@@ -116,16 +114,15 @@ package struct Authors: Sendable {
     private static func isRevoked(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         if let signers = author.signers { return signers.contains { SignerRecord.isRemoved($0, tx) } }
         guard let id = author.token else { return false }
-        let (untilMs, nowMs) = (author.untilMs ?? .max, tx.nowMs)
-        // A token's document is deleted a week after the token ends. If it is gone before expiry, it was revoked.
-        if try Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
-        guard untilMs <= nowMs else { return false }
-        // The token expired without being revoked, so its work continues. To let operators stop that work, it counts as
+        // A token is kept while work depends on it (`TokenIndex`). Nothing shows that a missing one was not revoked.
+        guard let token = try Token(id, tx.documents), token.revokedMs == nil || token.isSuperseded else { return true }
+        guard token.isOver(atMs: tx.nowMs) else { return false }
+        // The token expired before any revocation, so its work continues. To let operators stop that work, it counts as
         // revoked once the subject's newer tokens have all been revoked.
         let all = try Token.all(tx.documents)
         tx.meter.charge(steps: 100 * all.count)
         let own = all.filter { $0.subject == author.subject }
-        guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= untilMs else { return false }
+        guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= token.endMs else { return false }
         return !own.contains { $0.revokedMs == nil && $0.untilMs > revokedMs }
     }
 }

@@ -7,17 +7,17 @@ import Kit
 /// Counts the valid tokens by the owner that has issued them, and finds the ended ones that can be deleted.
 ///
 /// A token stops counting as soon as it is revoked or expires. Its document stays for a week, so that lists and errors
-/// can say what has happened to it.
+/// can say what has happened to it, and for as long as `Authors` needs it to decide about stored work.
 struct TokenIndex: Sendable {
     static let limit = CountLimit("tokens", 10_000, remedy: "revoke unused ones")
     private static let keptMs: UInt64 = 7 * 86_400_000
-    /// Beyond this number of ended tokens, an owner that issues a token loses its own oldest ended one.
+    /// Beyond this number of ended tokens, an owner that issues a token loses its own oldest ended ones.
     private static let maximumEnded = 10_000
-    /// Even then it stays for an hour, because `Authors` takes a token that vanishes before its original expiry as revoked.
+    /// Even then they stay for an hour, so that their work at other nodes is known here.
     private static let shortestKeptMs: UInt64 = 3_600_000
     private static let deletionsPerRequest = 256
 
-    private typealias Entry = (owner: Owner, endMs: UInt64)
+    private typealias Entry = (owner: Owner, subject: Name, endMs: UInt64, revokedMs: UInt64?)
 
     private var valid: [Name: Entry] = [:], ended: [Name: Entry] = [:]
     private var counts: [Owner: Int] = [:]
@@ -57,7 +57,7 @@ struct TokenIndex: Sendable {
         }
         ended[id] = nil
         guard let token = try? Token(id, documents) else { return }
-        let entry: Entry = (Owner(documents.owner(of: Token.document(id))), min(token.revokedMs ?? .max, token.untilMs))
+        let entry: Entry = (Owner(documents.owner(of: Token.document(id))), token.subject, token.endMs, token.revokedMs)
         guard !token.isOver(atMs: nowMs) else { return ended[id] = entry }
         valid[id] = entry
         counts[entry.owner, default: 0] += 1
@@ -71,16 +71,37 @@ struct TokenIndex: Sendable {
     }
 
     /// The ended tokens to delete when `issuer` gets a new one.
-    func obsolete(for issuer: Owner, _ tx: borrowing Transaction) -> [Name] {
+    func obsolete(for issuer: Owner, inUse: () -> Set<Name>?, _ tx: borrowing Transaction) -> [Name] {
         guard tx.cluster.clockDoubtMs == nil else { return [] }
         tx.meter.charge(steps: ended.count)
-        let nowMs = tx.nowMs
-        let old = ended.filter { $0.value.endMs + Self.keptMs < nowMs }.keys.sorted()
-        guard old.isEmpty, ended.count >= Self.maximumEnded else { return Array(old.prefix(Self.deletionsPerRequest)) }
-        let oldest = ended.lazy.filter { $0.value.owner == issuer && $0.value.endMs + Self.shortestKeptMs < nowMs }.min
-        {
-            ($0.value.endMs, $0.key) < ($1.value.endMs, $1.key)
+        let (nowMs, excess) = (tx.nowMs, max(0, ended.count + 1 - Self.maximumEnded))
+        let mayMissWork =
+            tx.cluster.mayBePartitioned || tx.cluster.mayLackRevocations || !tx.cluster.quarantined.isEmpty
+        let old = ended.filter { !mayMissWork && $0.value.endMs + Self.keptMs < nowMs }.keys
+        guard !old.isEmpty || excess > 0, let needed = inUse().map(needed(by:)) else { return [] }
+        var found = old.filter { !needed.contains($0) }.sorted()
+        if found.isEmpty, excess > 0 {
+            let own = ended.filter { id, entry in
+                entry.owner == issuer && entry.endMs + Self.shortestKeptMs < nowMs && !needed.contains(id)
+            }
+            found = own.map { ($0.value.endMs, $0.key) }.sorted(by: <).prefix(excess).map(\.1)
         }
-        return oldest.map { [$0.key] } ?? []
+        return Array(found.prefix(Self.deletionsPerRequest))
+    }
+
+    /// The tokens in use, and for each of their subjects the last that was revoked and the last that has expired.
+    /// Deleting any other token changes no decision of `Authors`.
+    private func needed(by used: Set<Name>) -> Set<Name> {
+        typealias Latest = [Name: (ms: UInt64, id: Name)]
+        let subjects = Set(used.compactMap { ended[$0]?.subject })
+        var (revoked, expired) = (Latest(), Latest())
+        for (id, entry) in ended where subjects.contains(entry.subject) {
+            func note(_ ms: UInt64, in latest: inout Latest) {
+                if let known = latest[entry.subject], known > (ms, id) { return }
+                latest[entry.subject] = (ms, id)
+            }
+            if let ms = entry.revokedMs { note(ms, in: &revoked) } else { note(entry.endMs, in: &expired) }
+        }
+        return used.union(revoked.values.map(\.id)).union(expired.values.map(\.id))
     }
 }

@@ -59,7 +59,8 @@ extension Tasks {
     /// Input steers an agent, so only the task's owner or a manager may send it.
     private func checkMaySendInput(to state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
         let isStep = state.offer != nil
-        let isOwn = isStep ? try source?.isCallersOwn(state.id, tx) == true : tx.may(.act, .agent, state.terms.createdBy)
+        let isOwn =
+            isStep ? try source?.isCallersOwn(state.id, tx) == true : tx.may(.act, .agent, state.terms.createdBy)
         guard isOwn || tx.may(.manage, .task, state.subject) else {
             throw .forbidden(
                 "task \(state.id.shown) belongs to \(state.terms.createdBy.shown); to send it input, ask an operator for "
@@ -67,7 +68,9 @@ extension Tasks {
         }
         // A starter needs no access to a step's agent to answer its question. Other input could change approved work.
         if isOwn, !isStep || state.question != nil { return }
-        for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor { try tx.check(.write, .agent, agent) }
+        for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor {
+            try tx.check(.write, .agent, agent)
+        }
     }
 
     // MARK: - Waiting

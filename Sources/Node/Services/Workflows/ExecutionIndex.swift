@@ -35,6 +35,8 @@ struct ExecutionIndex: Sendable {
         let asks: Bool
         let bytes: Int
         let owner: Owner
+        /// The tokens of its authors. A finished execution needs them for a late undo or a fork.
+        let tokens: [Name]
         let parent: ParentLink?
         /// See `Execution.ending`.
         let ending: Basis?
@@ -71,6 +73,7 @@ struct ExecutionIndex: Sendable {
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             lostVersions = execution.lostStarts.map(\.terms.version)
             (bytes, owner) = (execution.byteCount, execution.terms.author.owner)
+            tokens = ([execution.terms.author] + execution.terms.definers).compactMap(\.token)
             (parent, ending) = (execution.parent, execution.ending)
             // The calls of a suspended execution show whether it is stuck.
             idleSinceMs =
@@ -81,6 +84,7 @@ struct ExecutionIndex: Sendable {
 
     private(set) var all = DocumentsByAge<Entry>()
     private var byVersion: [String: Int] = [:]
+    private(set) var byToken: [Name: Int] = [:]
     /// The size of all executions.
     private(set) var bytes = 0
     /// The number and the size of the unfinished executions.
@@ -172,11 +176,15 @@ struct ExecutionIndex: Sendable {
         if let entry { count(entry, 1) }
     }
 
-    /// Adds an entry to `byVersion`, `started` and `outcomes`, or with -1 removes it.
+    /// Adds an entry to `byVersion`, `byToken`, `started` and `outcomes`, or with -1 removes it.
     private mutating func count(_ entry: Entry, _ sign: Int) {
         for version in [entry.version] + entry.lostVersions {
             let users = byVersion[version, default: 0] + sign
             byVersion[version] = users > 0 ? users : nil
+        }
+        for token in entry.tokens {
+            let users = byToken[token, default: 0] + sign
+            byToken[token] = users > 0 ? users : nil
         }
         if entry.parent?.call == nil {
             let period = entry.createdMs - entry.createdMs % StatusCounts.periodMs

@@ -11,7 +11,7 @@ import Kit
 /// A check at the time of a write is not enough: on the other side of a partition the name may still be free, and the
 /// later write would win. So each caller writes to fields of its own, such as `current/ada`, and all managers to the
 /// plain ones. The managers' fields count if they are set, and otherwise those of the caller who took the name first.
-/// The next change deletes the others.
+/// The others are reported as conflicts, and the next change deletes them.
 struct Ownership: JSONRecord {
     private static let field = "author"
 
@@ -29,7 +29,10 @@ struct Ownership: JSONRecord {
 
     /// The ownership that counts; nil if the name is free.
     init?(of kind: DocumentKind, _ name: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        let all = try Self.all(kind, name, tx)
+        self.init(among: try Self.all(kind, name, tx))
+    }
+
+    init?(among all: [Ownership]) {
         guard let found = all.first(where: \.isManaged) ?? all.min(by: { $0.takenAt < $1.takenAt }) else { return nil }
         self = found
     }
@@ -41,8 +44,7 @@ struct Ownership: JSONRecord {
         if let old, old.author.isSame(as: tx.caller) { since = old.takenAt }
     }
 
-    private static func all(_ kind: DocumentKind, _ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Self]
-    {
+    static func all(_ kind: DocumentKind, _ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Self] {
         let stored = tx.documents.fields(of: kind.name(name), prefix: field)
         tx.meter.charge(steps: stored.parseSteps)
         var all: [Self] = []
@@ -60,7 +62,7 @@ struct Ownership: JSONRecord {
     }
 
     var isManaged: Bool { suffix.isEmpty }
-    private var takenAt: HybridTimestamp { since ?? definedAt }
+    var takenAt: HybridTimestamp { since ?? definedAt }
 
     /// The owner's copy of a field.
     subscript<Value>(field: Stored<Value>) -> Stored<Value> { field.suffixed(suffix) }

@@ -137,6 +137,7 @@ extension Workflows {
             basis: execution.basis(part),
             descendants: share - 1)
         try begin(id, terms, &tx)
+        if parent.call != nil { NameReservation.noteCall(of: name, by: parent.workflow, &tx) }
     }
 
 }

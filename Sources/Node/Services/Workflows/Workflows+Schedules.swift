@@ -106,11 +106,10 @@ extension Workflows {
         ) { (_, request: ByName, tx) -> Response<NoContent> in
             let old = try schedule(request.name, tx)
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
-            // Removing the document would also delete a schedule that another caller has created beyond a partition.
-            let mayHaveRival = tx.cluster.mayBePartitioned && !tx.may(.manage, .task, old.workflow)
+            // Removing the document would also delete another caller's schedule that this node has not received yet.
             let fields =
-                mayHaveRival
-                ? try Ownership.transfer(.schedule, request.name, to: nil, fields: ownedFields, tx) : [.remove]
+                tx.may(.manage, .task, old.workflow)
+                ? [.remove] : try Ownership.transfer(.schedule, request.name, to: nil, fields: ownedFields, tx)
             return .noContent(stamp: try change(request.name, from: old, .deleted, fields, &tx))
         },
         Route(
@@ -294,7 +293,7 @@ extension Workflows {
         return NextCheck(atMs: schedule.next(after: lastMs), isLive: true)
     }
 
-    /// Removes the empty document of a schedule that was deleted during a partition, once no member is away.
+    /// Removes the empty document of a schedule that its owner has deleted, once no member is away.
     private mutating func collectSchedule(_ name: Name, _ tx: inout Transaction) -> NextCheck {
         let (document, pauseMs) = (DocumentKind.schedule.name(name), UInt64(3_600_000))
         guard let created = tx.documents.created(document) else { return .onChange }

@@ -14,8 +14,8 @@ import Tasks
 /// (`StepSource`).
 package struct Workflows: Service {
     package static let reconcilers = [
-        Reconciler<Self>(\.definitions, decide: { (service, name, _, tx) in try service.collect(name, &tx) }),
-        Reconciler<Self>(\.schedules, decide: { try $0.checkSchedule($1, $2, &$3) }),
+        reconciler(ofOwned: .workflow, \.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
+        reconciler(ofOwned: .schedule, \.schedules) { try $0.checkSchedule($1, $2, &$3) },
         Reconciler<Self>(\.histories, decide: { try $0.checkHistory($1, &$3) }),
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) }),
@@ -61,6 +61,8 @@ package struct Workflows: Service {
     var index = ExecutionIndex()
 
     var authors = Authors()
+    /// The tokens of the owners of workflows and schedules, by document.
+    var ownerTokens: [String: [Name]] = [:]
     private var parsed = ParsedWorkflows()
     /// The executions that could not be read without their definition, each with the name of its workflow. A damaged
     /// disk may have lost that version. Defining it again restores it, so a change of the workflow counts as a change
@@ -88,7 +90,15 @@ package struct Workflows: Service {
     package init() {}
 
     package static func configure(_ services: ServiceDirectory) {
-        services[Tasks.self].service.source = StepSource(workflows: services[Self.self])
+        let workflows = services[Self.self]
+        services[Tasks.self].service.source = StepSource(workflows: workflows)
+        services[Access.self].service.tokensInUse = { workflows.service.tokensInUse }
+    }
+
+    /// Nil until all documents have been read.
+    private var tokensInUse: Set<Name>? {
+        guard documents.isIdle, definitions.isIdle, schedules.isIdle else { return nil }
+        return Set(index.byToken.keys).union(ownerTokens.values.joined())
     }
 
     // MARK: - Definitions
@@ -164,6 +174,7 @@ package struct Workflows: Service {
             )
         }
         try previous?.checkMayChange("workflow \(name.shown)", for: name, tx)
+        if previous == nil { try NameReservation.checkMayTake(name, tx) }
         try Mandate(callers: [tx.caller]).check(workflow, tx)
         let (document, version) = (DocumentKind.workflow.name(name), workflow.version)
         let known = tx.documents.fields(of: document, prefix: Self.versions.prefix)
@@ -231,8 +242,10 @@ package struct Workflows: Service {
     /// read yet.
     mutating func delete(_ name: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         _ = try workflow(name, tx)
-        try Ownership(of: .workflow, name, tx)?.checkMayChange("workflow \(name.shown)", for: name, tx)
-        let changes = try Ownership.transfer(.workflow, name, to: nil, fields: [Self.current.name], tx)
+        let owner = try Ownership(of: .workflow, name, tx)
+        try owner?.checkMayChange("workflow \(name.shown)", for: name, tx)
+        var changes = try Ownership.transfer(.workflow, name, to: nil, fields: [Self.current.name], tx)
+        if let owner { changes.append(NameReservation.formerOwner.set(owner.author)) }
         let stamp = try tx.put(DocumentKind.workflow.name(name), changes + [Self.deleted.set(tx.nowMs)])
         tx.audit("workflow.deleted", ["name": .name(name)] as JSONValue)
         return stamp
@@ -248,12 +261,15 @@ package struct Workflows: Service {
             return NextCheck(atMs: untilMs, isLive: false)
         }
         let used = index.versions
-        let isUsed = tx.documents.fields(of: document, prefix: Self.versions.prefix).contains {
-            used.contains(Self.version(storedIn: $0))
-        }
+        let versions = tx.documents.fields(of: document, prefix: Self.versions.prefix)
+        let isUsed = versions.contains { used.contains(Self.version(storedIn: $0)) }
         // After a restart, the index is incomplete until the executions have been read.
         if !isUsed, documents.isIdle, Self.coordinates(document, tx) {
-            _ = try? tx.cluster.forgetFinished(document)
+            if try NameReservation.callers(of: name, tx).isEmpty {
+                _ = try? tx.cluster.forgetFinished(document)
+            } else if !versions.isEmpty {
+                _ = try? tx.put(document, versions.prefix(Self.maximumVersions).map { .unset(field: $0.name) })
+            }
         }
         return NextCheck(atMs: tx.nowMs + pauseMs, isLive: false)
     }
@@ -534,7 +550,7 @@ package struct Workflows: Service {
         }
         switch change {
         case .everything:
-            (index, expiredWaits) = (ExecutionIndex(), ExpiredWaits())
+            (index, expiredWaits, ownerTokens) = (ExecutionIndex(), ExpiredWaits(), [:])
             (parsed, missingDefinitions) = (ParsedWorkflows(), [:])
             archivedWaits.restart()
             (cache, agendas) = (ExecutionCache(), [:])
