@@ -36,7 +36,7 @@ package func edits(from a: String, to b: String) -> Int {
     return previous[b.count]
 }
 
-/// `text` without spaces, tabs and carriage returns at either end.
+/// `text` without spaces, tabs and line breaks at either end.
 package func trimmed(_ text: some StringProtocol) -> String {
     let isBlank = { (byte: UInt8) in byte == 0x20 || byte == 0x09 || byte == 0x0a || byte == 0x0d }
     let bytes = Array(text.utf8)

@@ -47,7 +47,7 @@ extension Tasks {
         ) { try $0.follow($1, &$2) },
         Route(
             .delete, "/api/tasks/{id}", "Cancel a task",
-            about: "Only the agent that posted the task may cancel it. It stays readable for a week.",
+            about: "Only its poster, or a step's definer, may cancel it. It stays readable for a week.",
             tag: tag, needs: asPoster, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
                 try tasks.coordinator(of: target.task, needing: [.start, .read], tx)

@@ -60,7 +60,7 @@ extension Tasks {
     private func checkMaySendInput(to state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
         let isStep = state.offer != nil
         let isOwn =
-            isStep ? try source?.isCallersOwn(state.id, tx) == true : tx.may(.act, .agent, state.terms.createdBy)
+            isStep ? try source?.callersRole(in: state.id, tx) != nil : tx.may(.act, .agent, state.terms.createdBy)
         guard isOwn || tx.may(.manage, .task, state.subject) else {
             throw .forbidden(
                 "task \(state.id.shown) belongs to \(state.terms.createdBy.shown); to send it input, ask an operator for "

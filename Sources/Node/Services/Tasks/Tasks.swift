@@ -288,7 +288,14 @@ package struct Tasks: Service {
 
     mutating func cancel(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let state = try state(of: task, tx)
-        try Self.checkIsPoster(tx.caller.participant, of: state.terms, to: "cancel")
+        if state.offer == nil || tx.caller.isOperator {
+            try Self.checkIsPoster(tx.caller.participant, of: state.terms, to: "cancel")
+        } else if try source?.callersRole(in: task, tx) != .definer, !tx.may(.manage, .task, state.subject) {
+            // A starter could otherwise skip a check or an undo.
+            throw .forbidden(
+                "only the definer of workflow \(state.subject.shown) may cancel a single step; cancel its execution, "
+                    + "or ask an operator for the grant `manage task \(state.subject.shown)`")
+        }
         return try respond(deciding: .cancel(by: tx.caller.agent ?? Name(tx.settings.name)), state, &tx)
     }
 

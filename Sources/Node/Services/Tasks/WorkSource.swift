@@ -20,8 +20,8 @@ package protocol WorkSource: Sendable {
     /// Whether the grants for this name apply to tasks of the source.
     func hasSubject(_ name: Name, _ tx: borrowing Transaction) -> Bool
 
-    /// Whether the caller has started or defined the work that a task belongs to.
-    func isCallersOwn(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool
+    /// Nil unless the caller has started or defined the work that a task belongs to.
+    func callersRole(in task: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkRole?
 
     /// The current state of a task; nil if it has not been offered.
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState?
@@ -46,6 +46,9 @@ package protocol WorkSource: Sendable {
     /// The tasks whose state may have changed since the last call.
     func takeChanges() -> SourceChanges
 }
+
+/// A caller who is both counts as the definer.
+package enum WorkRole: Sendable { case starter, definer }
 
 package enum DispatchResponse: Sendable {
     case result(JSONValue)

@@ -44,9 +44,10 @@ struct StepSource: WorkSource {
         name == Workflows.unnamed || tx.documents.exists(DocumentKind.workflow.name(name))
     }
 
-    func isCallersOwn(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        guard let (execution, _) = try execution(of: task, tx) else { return false }
-        return execution.terms.author.isSame(as: tx.caller) || execution.terms.definer.isSame(as: tx.caller)
+    func callersRole(in task: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkRole? {
+        guard let (execution, _) = try execution(of: task, tx) else { return nil }
+        if execution.terms.definer.isSame(as: tx.caller) { return .definer }
+        return execution.terms.author.isSame(as: tx.caller) ? .starter : nil
     }
 
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
