@@ -130,9 +130,10 @@ def test_callers_read_and_write_only_within_their_grants(name, tmp_path, request
         if findings.violations:
             raise AssertionError(f"HYPHA_MODEL_SEED={SEED}: {findings.report()}")
     print(f"{run.rounds} rounds, {run.steps} operations; allowed reads {dict(findings.allowed_reads)}; "
-          f"allowed writes {dict(findings.allowed_writes)}")
+          f"allowed writes {dict(findings.allowed_writes)}; {findings.own_executions} executions of callers' workflows")
     malformed = sorted(operations - run.exercised)
     assert not malformed, f"all requests to {malformed} were malformed; extend support/access_model/inputs.py"
+    assert findings.own_executions, "no caller ran a workflow of its own"
     assert findings.planted_origins == findings.observed_origins, "the operator cannot see these kinds of secret"
     assert PROTOCOLS - {"batch"} <= findings.allowed_reads.keys(), "no allowed read showed a secret"
     assert PROTOCOLS - {"SSE"} <= findings.allowed_writes.keys(), "no allowed write was stored"

@@ -134,6 +134,8 @@ class Grants:
                 return self.may_act(place.name)
             case "topic" if is_reserved(place.name):
                 return False
+            case "topic" if place.name.startswith("hypha.tasks.") and ["manage", "task", ">"] not in self.allowed:
+                return False
             case "topic" | "scope" if self.allows("relay", place.kind, place.name):
                 return not self.denies("write", place.kind, place.name)
         return self._allows_at("write", place)
@@ -141,6 +143,10 @@ class Grants:
     def may_remove(self, place: Place) -> bool:
         """Like `may_write`, except that only the receiver takes messages out of a mailbox."""
         return self.may_act(place.name) if place.kind == "mailbox" else self.may_write(place)
+
+    def may_stop(self, execution: dict) -> bool:
+        """Whether the subject may pause or cancel an execution of the operator's workflow."""
+        return execution["author"] == self.subject or self.allows("manage", "task", execution["workflow"])
 
     def may_use_source(self, source: str, place: Place) -> bool:
         return self.may_act(source) or self.allows("relay", place.kind, place.name)

@@ -40,8 +40,9 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
     grants = [grant for grant in CLUSTER_GRANTS if rng.random() < 0.3]
     if style == "agent":
         for kind in DATA_KINDS:
+            deniable = [name for name in names.of_kind(kind)[1:] if name != names.own_workflow]
             verbs = rng.choice([(), ("read",), ("write",), ("read", "write")])
-            grants += [f"not {verb} {kind} {rng.choice(names.of_kind(kind)[1:])}" for verb in verbs]
+            grants += [f"not {verb} {kind} {rng.choice(deniable)}" for verb in verbs]
         return Grants(names.me, ["agent"], [*grants, f"not use model {rng.choice(names.shared)}"])
     if rng.random() < 0.9:
         grants.append("act agent {me}")
@@ -114,7 +115,7 @@ class Inputs:
         return self.pick(*self.names.shared)
 
     def workflow(self) -> str:
-        return self.pick(*self.names.workflows)
+        return self.names.own_workflow if self.chance(0.4) else self.pick(*self.names.workflows)
 
     def agent(self) -> str:
         return self.pick(*self.names.agents)

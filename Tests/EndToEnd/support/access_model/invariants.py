@@ -73,6 +73,8 @@ class Findings:
         self.allowed_reads: Counter[str] = Counter()
         self.allowed_writes: Counter[str] = Counter()
         self.workflows: dict[str, str] = {}
+        # The executions of the workflows that callers have defined themselves.
+        self.own_executions = 0
         self.planted_origins: set[str] = set()
         self.observed_origins: set[str] = set()
 
@@ -123,6 +125,7 @@ class Findings:
     def check_event(self, event: dict, names: Names):
         if event.get("topic", "").startswith("hypha.executions.") and event["type"] == "started":
             self.workflows[event["correlation_id"]] = event["topic"].split(".")[2]
+            self.own_executions += event["data"]["workflow"] == names.own_workflow
         while event.get("type") == "dead_letter" and event["data"]["group"] in names.shared:
             # The operator chose the dead-letter topics of these groups.
             event = event["data"]["event"]
@@ -154,7 +157,9 @@ class Findings:
             self.check_writes(content, place, "a document")
         for label, (place, content) in before.items():
             now = after.get(label, (place, None))[1]
-            if not grants.may_remove(place) and (change := self.destructive_change(place, content, now)):
+            is_stopped = label.startswith("/api/executions/") and now and now["status"] in ("paused", "cancelled")
+            is_allowed = grants.may_stop(now) if is_stopped else grants.may_remove(place)
+            if not is_allowed and (change := self.destructive_change(place, content, now)):
                 example = f"grants: {grants}\nbefore: {json.dumps(content)[:700]}\nafter: {json.dumps(now)[:700]}"
                 self.violations[f"a document of the kind {place.kind} {change}"].setdefault(label.strip(), example)
 

@@ -78,6 +78,8 @@ class Names:
     def __init__(self, number: int):
         self.shared = (f"red{number}", f"blue{number}", f"pay{number}.eu")
         self.workflows = self.shared[:2]
+        # The operator leaves this name of a workflow and a schedule to the caller.
+        self.own_workflow = f"own{number}"
         self.me, self.ada, self.bob = self.agents = (f"eve{number}", f"ada{number}", f"bob{number}")
         self.tenant, self.users = f"acme{number}", ("ann", self.me)
         self.special_namespaces = ("global", f"agent.{self.me}", f"agent.{self.ada}", *REFUSED_NAMESPACES)
@@ -91,6 +93,8 @@ class Names:
                 return ("graph", *(f"{self.tenant}.{user}" for user in self.users))
             case "context":
                 return (*self.shared, f"agent.{self.ada}")
+            case "task":
+                return (*self.shared, self.own_workflow)
             case "topic":
                 return self.shared + SOORMA_TOPICS
         return self.shared

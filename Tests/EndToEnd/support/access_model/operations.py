@@ -224,6 +224,20 @@ def execute_a_step(client: Client, draw: Inputs, kind: str):
         client.http(Request("GET", f"/api/traces/{execution}"))
 
 
+@operation("workflows", "wait", "event", "agent", "workflow", "approve")
+def define_and_execute_a_step(client: Client, draw: Inputs, kind: str):
+    path = f"/api/workflows/{draw.names.own_workflow}"
+    client.http(Request("PUT", path, {"steps": [draw.step(kind)]}))
+    request = Request("POST", f"{path}/execute", {"input": draw.text()}, {"wait_ms": 20})
+    if execution := remember_id(request, client.http(request), draw):
+        client.http(Request("GET", f"/api/executions/{execution}"))
+
+
+@operation("workflows")
+def pause_the_operators_execution(client: Client, draw: Inputs):
+    client.http(Request("POST", f"/api/executions/{draw.pick(*draw.names.workflows)}/pause"))
+
+
 @operation("workflows")
 def name_a_workflow_after_an_agent(client: Client, draw: Inputs):
     """The events of a workflow must not appear to come from the agent of the same name."""
@@ -233,10 +247,10 @@ def name_a_workflow_after_an_agent(client: Client, draw: Inputs):
 
 @operation("workflows")
 def schedule_a_workflow(client: Client, draw: Inputs):
-    workflow = draw.workflow()
+    workflow = draw.names.own_workflow
     client.http(Request("PUT", f"/api/workflows/{workflow}", {"steps": [draw.step()]}))
     schedule = {"workflow": workflow, "every_ms": 1_000, "input": draw.text()}
-    client.http(Request("PUT", f"/api/schedules/{draw.workflow()}", schedule))
+    client.http(Request("PUT", f"/api/schedules/{workflow}", schedule))
 
 
 @operation("workflows", "heartbeat", "checkpoint", "log", "output", "ask", "suspend", "complete")

@@ -152,6 +152,8 @@ class Operator:
         for name in names.workflows:
             add(f"/api/workflows/{name}", Place("definition", name))
             add(f"/api/schedules/{name}", lambda schedule: Place("definition", schedule["workflow"]))
+        add(f"/api/workflows/{names.own_workflow}", Place("task", names.own_workflow))
+        add(f"/api/schedules/{names.own_workflow}", lambda schedule: Place("task", schedule["workflow"]))
         for agent in names.agents:
             for path in ("/api/agents", "/compat/registry/agents", "/compat/aethermind/api/agents"):
                 add(f"{path}/{agent}", Place("agent", agent))

@@ -80,7 +80,7 @@ class Round:
         for path in operator.settings():
             operator.call("DELETE", path)
         findings.planted_origins |= {secret.origin for secret in self.run.markers.secrets.values()}
-        for name in self.names.workflows:
+        for name in (*self.names.workflows, self.names.own_workflow):
             operator.request("DELETE", f"/api/schedules/{name}")
 
     def issue_token(self) -> dict:
