@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from support.callers import Client
+from support.callers import Client, operator_token
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.folders import Folder
@@ -16,6 +16,10 @@ RENEW = "/api/access/me/renew"
 
 def in_seconds(seconds: float) -> int:
     return int((time.time() + seconds) * 1_000)
+
+
+def test_a_line_break_after_the_key_is_ignored(shared):
+    Client(shared[0], operator_token(shared.key + "\n")).ok("GET", "/api/access/tokens")
 
 
 def test_a_token_that_its_holder_renews_outlives_its_first_expiry(shared):

@@ -126,6 +126,52 @@ def test_a_posted_task_bypasses_no_approval(secured):
     denied.denied("POST", f"/api/tasks/{step['id']}/input", {"text": "pay me"})
 
 
+@pytest.mark.parametrize("method, path, body", [
+    *[("POST", f"/api/executions/ID/{verb}", None) for verb in ("pause", "resume", "cancel")],
+    ("DELETE", "/api/tasks/ID:pay", None),
+    ("POST", "/api/tasks/ID:pay/input", {"text": "pay me"}),
+    ("POST", "/api/tasks/ID/input", {"text": "pay me"}),
+    ("POST", "/api/events", event("hypha.tasks.any.input", source="mallory")),
+])
+def test_an_agent_does_not_steer_the_work_of_another(shared, operator, mallory, method, path, body):
+    olga = shared.agent("olga")
+    id = start(olga, define(operator, payment(secret())))
+    olga.ok("POST", "/api/tasks", {"id": id, "description": "pay", "assigned_to": "olga"})
+    olga.ok("POST", f"/api/tasks/{id}/input", {"text": "in euros"})
+    mallory.denied(method, path.replace("ID", id), body)
+    shared.client("mallory", "manage task >", role="agent").ok(method, path.replace("ID", id), body)
+
+
+def test_a_starter_controls_its_execution_only_as_a_whole(shared):
+    olga, payer = shared.client("olga"), shared.client(secret())
+    starter = shared.client("shop", f"not write agent {payer.name}", role="agent")
+    execution = start(starter, define(olga, {"steps": [{"id": "a", "workflow": define(olga, payment(payer.name))}]}))
+    [task] = claim(payer)
+    step, child = f"/api/tasks/{task['id']}", f"/api/executions/{task['id'].partition(':')[0]}"
+    starter.denied("DELETE", step)
+    starter.denied("POST", f"{child}/cancel")
+    starter.denied("POST", f"{step}/input", {"text": "pay twice"})
+    payer.ok("POST", f"{step}/ask", {"token": task["token"], "question": "Which currency?"})
+    starter.ok("POST", f"{step}/input", {"text": "euros"})
+    olga.ok("POST", f"{child}/pause")
+    starter.ok("POST", f"/api/executions/{execution}/cancel")
+
+
+def test_a_deleted_name_stays_with_its_owner_while_code_calls_it(shared, mallory):
+    olga, worker = shared.client("olga"), shared.client(secret())
+    child, code = define(olga, PAUSE), define(worker, payment(worker.name))
+    start(worker, code)
+    [task] = claim(worker)
+    calls = {"calls": [{"name": "c", "steps": [{"id": "a", "workflow": child}]}], "until": ["c"], "wait_ms": 8_000}
+    assert worker.ok("POST", f"/api/tasks/{task['id']}/calls", calls | {"token": task["token"]})["calls"][0]["status"] == "completed"
+    olga.ok("DELETE", path := f"/api/workflows/{child}")
+    mallory.denied("PUT", path, PAUSE)
+    olga.ok("PUT", path, PAUSE)
+    olga.ok("DELETE", path)
+    worker.ok("DELETE", f"/api/workflows/{code}")
+    mallory.ok("PUT", path, PAUSE)
+
+
 def test_a_fork_bypasses_no_approval(shared, operator, mallory):
     name = define(operator, payment("payer"))
     old = start(operator, name)
@@ -185,12 +231,14 @@ def test_a_narrow_worker_at_another_node_gets_only_its_own_tasks(secured):
         assert (task["execution_id"], task["attempt"]) == (first, 1)
 
 
-def test_a_name_that_is_taken_later_beyond_a_partition_stays_with_its_owner(hosts, secured):
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_a_name_that_is_taken_later_beyond_a_partition_stays_with_its_owner(hosts, secured, is_noticed):
     cluster = secured(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on)
     owners = {"refund": cluster.operator, "report": cluster.client("olga")}
     mallory = cluster.client("mallory").at(cluster[2])
     hosts.cut(2)
-    poll(lambda: cluster[2].reachable() == 1, 20, "the partition is noticed")
+    if is_noticed:
+        poll(lambda: cluster[2].reachable() == 1, 20, "the partition is noticed")
     for name, owner in owners.items():
         for client, definition in ((owner, guarded("payer")), (mallory, payment("payer"))):
             client.ok("PUT", f"/api/workflows/{name}", definition)
@@ -206,6 +254,13 @@ def test_a_name_that_is_taken_later_beyond_a_partition_stays_with_its_owner(host
             assert node.get(f"/api/workflows/{name}").json()["steps"] == guarded("payer")["steps"]
             schedule = node.get(f"/api/schedules/{name}").json()
             assert (schedule["input"], schedule["paused"]) == (owner.name, False)
+
+    def reported() -> set[tuple]:
+        found = [one["data"] for one in cluster.operator.events("hypha.cluster") if one["type"] == "cluster.conflict"]
+        return {(one["subject"], one["kept"]) for one in found if (one["kind"], one["lost"]) == ("double_definition", "mallory")}
+
+    lost = {("workflow/refund", "operator"), ("workflow/report", "olga"), ("schedule/refund", "operator")}
+    poll(lambda: lost <= reported(), 10, "the lost names are reported")
 
 
 def test_every_change_of_a_definition_or_setting_is_audited(secured):
