@@ -1,4 +1,4 @@
-"""Checks that three durable nodes stop growing under a steady load with ever new names.
+"""Checks that three durable nodes stop growing under a steady load, with both lasting and ever new names.
 
     python -m benchmarks.check_growth [DAYS [WARM_UP_DAYS [JUMP_HOURS]]]
 
@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 import uuid
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from websockets.sync.client import connect
@@ -28,11 +28,15 @@ from support.commands import hypha, succeeded
 from support.memory import resident_bytes
 from support.nats_wire import Wire, token, with_nats
 from support.rawsocket import request
+from support.stub_gateway import StubGateway
 from support.world import DAY, HOUR, World, call, respond, settle
 
 TEXT = "lorem ipsum dolor sit amet " * 8
 # The growth that counts as level. One leaked document in each round exceeds it several times.
 TOLERANCES = {"documents": 0.02, "tombstones": 0.10, "documents_bytes": 0.05, "rss": 0.05, "disk": 0.10, "descriptors": 0.10}
+# The sums in the lasting items, and the amount that each round adds.
+SUMS = [("/api/accounts/bank", "balance", 4), ("/api/accounts/clerk", "balance", 2), ("/api/agents/clerk/reputation", "score", 1),
+        ("/api/budgets/cluster", "tokens_spent", 1)]
 
 
 def events(topic: str, count: int) -> list[dict]:
@@ -46,7 +50,7 @@ def receive(socket, kind: str) -> dict:
 
 
 class Round:
-    """The requests between two jumps. All names contain the round's number."""
+    """The requests between two jumps. Most names contain the round's number."""
 
     def __init__(self, number: int, node, ahead: int):
         self.n, self.node, self.ahead = number, node, ahead
@@ -67,10 +71,14 @@ class Round:
         self.call("PUT", path, body)
         self.call("DELETE", path)
 
+    def complete_task(self, agent: str):
+        task = poll(lambda: self.call("POST", "/api/tasks/claim", {"agent_id": agent, "wait_ms": 5_000}), 30, "a task")[0]
+        self.call("POST", f"/api/tasks/{task['id']}/complete", {"agent_id": agent, "token": task["token"], "result": TEXT})
+
     def run(self):
         for agent in self.agents:
             self.call("PUT", f"/api/agents/{agent}", {"capabilities": [f"skill-{self.n}"]})
-        for part in self.publish, self.subscribe, self.talk, self.store, self.work, self.pay, self.manage, self.use_soorma:
+        for part in self.publish, self.subscribe, self.talk, self.store, self.work, self.pay, self.manage, self.use_soorma, self.use_lasting:
             part()
         for agent in self.agents:
             self.call("DELETE", f"/api/agents/{agent}")
@@ -134,19 +142,13 @@ class Round:
         for _ in range(2):
             self.call("POST", "/api/tasks", {"created_by": self.ada, "description": TEXT, "assigned_to": self.bob})
         for _ in range(4):
-            task = poll(lambda: self.call("POST", "/api/tasks/claim", {"agent_id": self.bob, "wait_ms": 5_000}), 30, "a task")[0]
-            self.call("POST", f"/api/tasks/{task['id']}/complete", {"agent_id": self.bob, "token": task["token"], "result": TEXT})
+            self.complete_task(self.bob)
         self.call("DELETE", workflow)
         self.put_and_delete(f"/api/schedules/brief-{self.n}", {"workflow": "nap", "cron": "0 0 1 1 *"})
 
     def pay(self):
-        # The credits pass from agent to agent. A lasting account would gain a field with each new log (docs/operations/sizing.md).
-        saver, previous = f"saver-{self.n}", f"saver-{self.n - 1}"
-        self.call("PUT", f"/api/agents/{saver}", {})
-        self.call("POST", f"/api/accounts/{saver}/grants", {"amount": 1, "id": str(uuid.uuid4())})
-        if self.n:
-            self.call("POST", f"/api/accounts/{previous}/transfers", {"to": saver, "amount": self.n})
-            self.call("DELETE", f"/api/agents/{previous}")
+        self.call("POST", f"/api/accounts/{self.ada}/grants", {"amount": 5, "id": str(uuid.uuid4())})
+        self.call("POST", f"/api/accounts/{self.ada}/transfers", {"to": "bank", "amount": 5})
         self.put_and_delete(f"/api/prices/model-{self.n}", {"input": 1, "output": 1})
         self.put_and_delete(f"/api/budgets/agent/{self.ada}", {"tokens": 1_000})
         self.call("POST", "/api/costs", {"agent_id": self.ada, "model": f"model-{self.n}", "prompt_tokens": 1})
@@ -174,6 +176,22 @@ class Round:
         self.call("POST", "/v1/schemas", {"schemaName": id, "version": "1", "jsonSchema": {}})
         self.call("DELETE", f"/v1/schemas/{id}/versions/1")
 
+    def use_lasting(self):
+        """Changes the items that stay for the whole run, and checks that their sums are exact."""
+        self.call("POST", "/api/accounts/bank/grants", {"amount": 1})
+        self.call("POST", "/api/tasks", {"created_by": "bank", "description": TEXT, "assigned_to": "clerk", "reward": 2})
+        self.complete_task("clerk")
+        with closing(StubGateway(self.node, lambda *_: {})):
+            self.call("POST", "/v1/chat/completions", {"model": "m", "messages": [], "max_tokens": 1}, "clerk")
+        self.call("POST", "/api/events", {"type": "proposal", "scope": "office", "trace_id": "office", "agent_id": "clerk", "payload": {"pattern": "p"}})
+        message = self.call("POST", "/api/chats/office/messages", {"content": TEXT}, "bank")
+        self.call("POST", f"/api/chats/office/messages/{message['id']}/read", agent="clerk")
+        self.call("POST", "/api/bus/messages", {"sender": "bank", "receiver": "clerk", "message_type": "note", "content": TEXT})
+        self.call("POST", "/api/bus/mailbox/clerk/take")
+        for path, field, each_round in SUMS:
+            expected = each_round * (self.n + 1)
+            poll(lambda: self.call("GET", path)[field] == expected, 30, f"{field} of {path} is {expected}")  # noqa: B023
+
 
 def start(world: World):
     key = world.directory / "cluster.key"
@@ -184,6 +202,11 @@ def start(world: World):
     for node in with_nats(world):
         node.start().session.headers.update(bearer(operator))
     settle(world.nodes)
+    for agent in "bank", "clerk":
+        call(world[0], "PUT", f"/api/agents/{agent}", {})
+    call(world[0], "POST", "/api/chats", {"id": "office", "chat_type": "group", "created_by": "bank", "participants": ["clerk"]})
+    call(world[0], "PUT", "/api/budgets/cluster", {"tokens": 1_000_000})
+    call(world[0], "PUT", "/api/budgets/agent/clerk", {"tokens": 1_000_000, "per": "day"})
     call(world[0], "PUT", "/api/workflows/nap", {"steps": [{"id": "nap", "wait": {"for_ms": 10}}]})
     call(world[0], "PUT", "/api/schedules/hourly", {"workflow": "nap", "cron": "@hourly"})
     for pattern in "%3E", "hypha.%3E", "hypha.chats.%3E", "hypha.direct_messages.%3E", "hypha.accounts", "hypha.audit", "hypha.cluster":
