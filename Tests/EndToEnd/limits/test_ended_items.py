@@ -4,11 +4,13 @@ benchmarks/check_growth.py checks the sum of these rules over 120 days.
 """
 
 import time
+from contextlib import closing
 
 import pytest
 
 from support.access import bearer
 from support.cluster import poll
+from support.stub_gateway import StubGateway
 from support.world import DAY, HOUR, call, respond, settle
 
 
@@ -210,3 +212,27 @@ def test_a_partition_delays_cleanups_and_leaves_nothing_behind(world):
     for node in nodes:
         assert balances(node) == {"ada": 3, "bank": 5}
         assert call(node, "GET", "/api/costs/summary")["total_tokens"] == 2
+
+
+def test_lasting_sums_stay_exact_and_do_not_grow_with_new_logs(world):
+    [node] = world.launch("a")
+    register(node, "ada", "bob")
+    call(node, "PUT", "/api/budgets/cluster", {"tokens": 1_000})
+    sizes = []
+    for _ in range(12):
+        call(node, "POST", "/api/accounts/ada/grants", {"amount": 3})
+        call(node, "POST", "/api/tasks", {"created_by": "ada", "description": "add", "assigned_to": "bob", "reward": 2})
+        [task] = call(node, "POST", "/api/tasks/claim", {"agent_id": "bob", "wait_ms": 30_000})
+        call(node, "POST", f"/api/tasks/{task['id']}/complete", {"agent_id": "bob", "token": task["token"], "result": 1})
+        with closing(StubGateway(node, lambda *_: {})):
+            call(node, "POST", "/v1/chat/completions", {"model": "m", "messages": [], "max_tokens": 1}, "bob")
+        # The node begins a new log after each jump.
+        world.elapse(31 * DAY)
+        sizes.append({kind["name"]: kind["memory_bytes"] for kind in call(node, "GET", "/api/usage")["kinds"]})
+    node.end()
+    settle([node.start()])
+    assert balances(node) == {"ada": 12, "bob": 24}
+    assert call(node, "GET", "/api/agents/bob/reputation")["score"] == call(node, "GET", "/api/budgets/cluster")["tokens_spent"] == 12
+    # A reputation still grows here, until it has its 20 reasons.
+    for kind in "account", "ledger":
+        assert sizes[-1][kind] < 1.25 * sizes[6][kind], [size[kind] for size in sizes]

@@ -41,7 +41,7 @@ package enum Merit: String, CaseIterable, Sendable {
 ///
 /// | field of `reputation/<agent>` | value |
 /// |---|---|
-/// | `<merit>/<log>` | the count, as decimal digits |
+/// | `<merit>/<node>/<log>` | the count, as decimal digits; `Subtotals` replace old ones |
 /// | `reason/<node>/<number>` | a `Reason`: one of the last 20 that the node has counted |
 ///
 /// A log writes only its own slots, and only higher numbers. So the last write to a slot is its highest, and the slots
@@ -54,7 +54,7 @@ package struct Reputation: Equatable, Sendable {
     private var total = PNCounter()
 
     init(_ fields: [DocumentMap.Field]) {
-        for field in fields {
+        for field in Subtotals.counted(fields) {
             let parts = field.name.split(separator: "/")
             guard parts.count >= 2, let node = ReplicaID(text: String(parts[1])),
                 let merit = Merit(rawValue: String(parts[0])), let count = Self.count(field.value)
@@ -85,19 +85,18 @@ package struct Reputation: Equatable, Sendable {
     /// a ring of `maximumReasons` fields that belongs to this node.
     fileprivate static func changes(
         _ merit: Merit, _ reason: Reason, of document: String, _ tx: borrowing Transaction
-    ) -> [DocumentMap.Change] {
-        let slot = "\(merit.rawValue)/\(tx.cluster.myLog)"
+    ) throws(NodeError) -> [DocumentMap.Change] {
+        func sum(_ fields: [DocumentMap.Field]) -> Int64 { fields.reduce(0) { $0 &+ (count($1.value) ?? 0) } }
+        let node = tx.cluster.me
+        let slot = "\(merit.rawValue)/\(node)/\(tx.cluster.myLog)"
         let before = tx.documents.value(of: slot, in: document).flatMap { count($0) } ?? 0
-        var number: Int64 = 0
-        for field in Merit.allCases.flatMap({ tx.documents.fields(of: document, prefix: $0.rawValue + "/") }) {
-            guard let log = ReplicaID(text: String(field.name.suffix(16))),
-                tx.cluster.node(of: log) == tx.cluster.me
-            else { continue }
-            number = (number + (count(field.value) ?? 0)) % Int64(maximumReasons)
-        }
-        return [
+        let own = Merit.allCases.flatMap { tx.documents.fields(of: document, prefix: "\($0.rawValue)/\(node)") }
+        let number = sum(Subtotals.counted(own)) % Int64(maximumReasons)
+        let subtotals = Subtotals(merit.rawValue, in: document, keptDays: 7, tx)
+        let replacing = try subtotals.changes(keeping: slot) { Array("\(sum($0))".utf8) }
+        return replacing + [
             .set(field: slot, value: Array("\(before + 1)".utf8)),
-            reasons["\(tx.cluster.me)/\(number)"].set(reason),
+            reasons["\(node)/\(number)"].set(reason),
         ]
     }
 }

@@ -17,6 +17,12 @@ package enum RetiredMark {
         tx.documents.field(field, of: document)?.stamp
     }
 
+    /// Whether another member may be deleting the document: it is marked, or some member may still see it so.
+    static func mayBeDeleted(_ document: String, _ tx: borrowing Transaction) -> Bool {
+        guard let stamp = stamp(in: document, tx) else { return false }
+        return isSet(in: document, tx) || stamp.milliseconds >= tx.cluster.stability.settledMs
+    }
+
     package static func isSet(in document: String, _ tx: borrowing Transaction) -> Bool {
         tx.documents.value(of: field, in: document) == JSONValue.bool(true).encoded()
     }

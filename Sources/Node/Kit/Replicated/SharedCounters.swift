@@ -8,7 +8,7 @@ import JSON
 ///
 /// A node's slot is the sum of one field per log, each holding the JSON `{added, spent, given, inherited}`. The field
 /// is `NAME/<node>` for the node's first log and `NAME/<node>/<log>` for later ones. A new log therefore has its node's
-/// share immediately, and a clone of a node cannot overwrite the original's spending.
+/// share immediately, and a clone of a node cannot overwrite the original's spending. `Subtotals` replace old fields.
 extension DocumentMap {
     /// Reads the bounded counter `name` from a document; nil if there is none.
     ///
@@ -17,8 +17,15 @@ extension DocumentMap {
     package func counter(
         _ name: String, of document: String, without skipped: String? = nil
     ) throws(NodeError) -> BoundedCounter? {
+        let counted = Subtotals.counted(fields(of: document, prefix: name + "/")).filter { $0.name != skipped }
+        return counted.isEmpty ? nil : try BoundedCounter(name, of: document, adding: counted)
+    }
+}
+
+extension BoundedCounter {
+    fileprivate init(_ name: String, of document: String, adding fields: [DocumentMap.Field]) throws(NodeError) {
         var slots: [ReplicaID: BoundedCounter.Slot] = [:]
-        for field in fields(of: document, prefix: name + "/") where field.name != skipped {
+        for field in fields {
             let stored = try StoredSlot.jsonType.read(stored: field.value, at: "\(field.name) of \(document)")
             let writer = field.name.dropping(bytes: name.utf8.count + 1).prefix(16)
             guard let node = ReplicaID(text: String(writer)) else {
@@ -31,7 +38,7 @@ extension DocumentMap {
             slot.inherited.merge(stored.slot.inherited, uniquingKeysWith: &+)
             slots[node] = slot
         }
-        return slots.isEmpty ? nil : BoundedCounter(slots)
+        self.init(slots)
     }
 }
 
@@ -59,11 +66,11 @@ extension BoundedCounter {
         Set(slots.keys).union(slots.values.flatMap(\.given.keys)).sorted().filter { share(of: $0) > 0 }
     }
 
-    /// The change that stores this node's totals (added, spent, given and inherited) of the counter in a document. It
-    /// writes the field of the node's current log, minus the amounts that the node's other fields already record.
-    package func change(
+    /// The changes that store this node's totals (added, spent, given and inherited) of the counter in a document.
+    /// They write the field of the node's current log, minus the amounts that the node's other fields already record.
+    package func changes(
         _ name: String, in document: String, _ tx: borrowing Transaction
-    ) throws(NodeError) -> DocumentMap.Change {
+    ) throws(NodeError) -> [DocumentMap.Change] {
         let (node, log) = (tx.cluster.me, tx.cluster.myLog)
         // The fields before a mark are deleted together, so none of them may change after it.
         let generation = RetiredMark.stamp(in: document, tx).map { "/\($0)" } ?? ""
@@ -74,7 +81,13 @@ extension BoundedCounter {
         slot.spent -= min(slot.spent, earlier.spent)
         for (other, all) in slot.given { slot.given[other] = all - min(all, earlier.given[other] ?? 0) }
         for (other, all) in slot.inherited { slot.inherited[other] = all - min(all, earlier.inherited[other] ?? 0) }
-        return .set(field: field, value: StoredSlot(slot: slot).encoded())
+        let own = DocumentMap.Change.set(field: field, value: StoredSlot(slot: slot).encoded())
+        // A subtotal would survive a concurrent deletion, and bring back this node's amounts without the other nodes'.
+        guard !RetiredMark.mayBeDeleted(document, tx) else { return [own] }
+        return try [own]
+            + Subtotals(name, in: document, tx).changes(keeping: field) { (fields) throws(NodeError) in
+                StoredSlot(slot: try BoundedCounter(name, of: document, adding: fields)[node]).encoded()
+            }
     }
 }
 
@@ -124,7 +137,7 @@ package struct ShareRequest: Sendable {
             let share = counter.share(of: tx.cluster.me)
             let part = min(share, amount + (share - min(share, amount)) / 2)
             guard part > 0, counter.give(part, from: tx.cluster.me, to: peer) else { continue }
-            changes.append(try counter.change(name, in: document, tx))
+            changes += try counter.changes(name, in: document, tx)
         }
         if !changes.isEmpty { try tx.put(document, changes) }
     }

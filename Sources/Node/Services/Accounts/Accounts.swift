@@ -68,14 +68,14 @@ package struct Accounts: Service {
         return credits.value - max(0, released - reserved)
     }
 
-    /// Returns the document change that adds `amount` to one of the account's totals. They have no shares, so any node
+    /// Returns the document changes that add `amount` to one of the account's totals. They have no shares, so any node
     /// may subtract from them.
     private static func count(
         _ amount: Int, in name: String, of account: String, _ tx: borrowing Transaction
-    ) throws(NodeError) -> DocumentMap.Change {
+    ) throws(NodeError) -> [DocumentMap.Change] {
         var slot = try tx.documents.counter(name, of: account)?[tx.cluster.me] ?? BoundedCounter.Slot()
         if amount < 0 { slot.spent += UInt64(-amount) } else { slot.added += UInt64(amount) }
-        return try BoundedCounter([tx.cluster.me: slot]).change(name, in: account, tx)
+        return try BoundedCounter([tx.cluster.me: slot]).changes(name, in: account, tx)
     }
 
     /// Records that an agent's reserved credits were paid out or refunded.
@@ -83,7 +83,7 @@ package struct Accounts: Service {
         _ amount: Int, of agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
         let name = DocumentKind.account.name(agent)
-        try tx.putOrCreate(name, [count(amount, in: releasedName, of: name, tx)])
+        try tx.putOrCreate(name, count(amount, in: releasedName, of: name, tx))
     }
 
     // MARK: - Moving credits
@@ -220,9 +220,9 @@ package struct Accounts: Service {
         _ tx: inout Transaction
     ) throws(NodeError) {
         let name = DocumentKind.account.name(agent)
-        var changes = [try counter.change("credits", in: name, tx)]
-        if reason.changesGranted { changes.append(try count(amount, in: grantedName, of: name, tx)) }
-        if reason.kind == .reserved { changes.append(try count(-amount, in: reservedName, of: name, tx)) }
+        var changes = try counter.changes("credits", in: name, tx)
+        if reason.changesGranted { changes += try count(amount, in: grantedName, of: name, tx) }
+        if reason.kind == .reserved { changes += try count(-amount, in: reservedName, of: name, tx) }
         try tx.putOrCreate(name, changes)
         let entry = Entry(amount: amount, balance: try balance(counter, of: name, tx), reason: reason)
         try tx.publish(
@@ -297,8 +297,8 @@ package struct Accounts: Service {
                 guard var counter = try BoundedCounter("credits", of: document, tx) else { continue }
                 let share = counter.share(of: tx.cluster.me)
                 guard share > 0, counter.give(share, from: tx.cluster.me, to: peer) else { continue }
-                let change = try counter.change("credits", in: document, tx)
-                try tx.put(document, [change])
+                let changes = try counter.changes("credits", in: document, tx)
+                try tx.put(document, changes)
             } catch {
                 if error.code == .unreadableValue { tx.report(error, while: "handing over \(document.shown)") }
             }

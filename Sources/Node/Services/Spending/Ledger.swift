@@ -45,6 +45,7 @@ extension Charge {
 ///
 /// Each log writes only its own field, which holds the net changes that it has made to the stakes of all nodes. The
 /// stakes are the sum of these fields and of the `Slots`, so any order of merges gives the same result.
+/// `Subtotals` replace the fields of old logs.
 struct Ledger: Sendable {
     private struct Entry: JSONRecord {
         struct Change: JSONRecord {
@@ -72,9 +73,18 @@ struct Ledger: Sendable {
         static let fields: [JSONField<Self>] = [
             .required("node", \.node, .replica), .field("slots", \.slots, bits), .field("changes", \.changes, .record),
         ]
+
+        mutating func add(_ change: Change) {
+            if let at = changes.firstIndex(where: { $0.node == change.node && $0.unit == change.unit }) {
+                changes[at].stake += change.stake
+            } else {
+                changes.append(change)
+            }
+        }
     }
 
-    private static let entries = Table(.ledger, "log", Entry.jsonType)
+    private static let entriesName = "log"
+    private static let entries = Table(.ledger, entriesName, Entry.jsonType)
     /// For each node, the part of its spending that running calls have reserved. It only tells peers that waiting for a
     /// refund may help, so the budget holds even if it is out of date.
     private static let running = Table(.ledger, "running", Charge.jsonType)
@@ -86,11 +96,13 @@ struct Ledger: Sendable {
     /// Reads a ledger. With `opening`, unclaimed slots count for their owners, and `write` claims those of
     /// this node.
     init(_ key: Name, opening: (slots: Slots, beganMs: UInt64)? = nil, _ tx: borrowing Transaction) throws(NodeError) {
-        let (me, myLog) = (tx.cluster.me, Name("\(tx.cluster.myLog)"))
+        let (me, ownName) = (tx.cluster.me, Self.ownField(tx).name)
         (self.key, own) = (key, Entry(node: me))
         var claims: [ReplicaID: UInt64] = [:]
-        for entry in try Self.entries.entries(of: key, tx) {
-            if entry.key == myLog { own = entry.value }
+        let fields = tx.documents.fields(of: DocumentKind.ledger.name(key), prefix: Self.entries.prefix)
+        tx.meter.charge(steps: fields.parseSteps)
+        for entry in try Self.entries.entries(in: Subtotals.counted(fields)) {
+            if entry.field.name == ownName { own = entry.value }
             claims[entry.value.node, default: 0] |= entry.value.slots
             for change in entry.value.changes {
                 stakes[change.unit, default: [:]][change.node, default: Shares.Stake()] += change.stake
@@ -107,6 +119,10 @@ struct Ledger: Sendable {
             let stake = Shares.Stake(parts: Int64(slots.nonzeroBitCount) * (Shares.whole / Int64(Slots.count)))
             for unit in Unit.allCases { stakes[unit, default: [:]][node, default: Shares.Stake()] += stake }
         }
+    }
+
+    private static func ownField(_ tx: borrowing Transaction) -> Stored<Entry> {
+        entries[Name("\(tx.cluster.me)/\(tx.cluster.myLog)")]
     }
 
     func shares(_ unit: Unit, amount: UInt64) -> Shares { Shares(stakes[unit] ?? [:], amount: amount) }
@@ -139,11 +155,7 @@ struct Ledger: Sendable {
     private mutating func change(_ node: ReplicaID, _ unit: Unit, by stake: Shares.Stake) {
         guard stake != Shares.Stake() else { return }
         stakes[unit, default: [:]][node, default: Shares.Stake()] += stake
-        if let at = own.changes.firstIndex(where: { $0.node == node && $0.unit == unit }) {
-            own.changes[at].stake += stake
-        } else {
-            own.changes.append(Entry.Change(node: node, unit: unit, stake: stake))
-        }
+        own.add(Entry.Change(node: node, unit: unit, stake: stake))
     }
 
     /// The amounts that the running calls of these nodes have reserved.
@@ -158,6 +170,16 @@ struct Ledger: Sendable {
     func write(running reserved: Charge? = nil, _ tx: inout Transaction) throws(NodeError) {
         let field = Self.running[Name("\(own.node)")]
         let note = reserved.map { [$0 == Charge() ? field.unset : field.set($0)] } ?? []
-        try tx.putOrCreate(DocumentKind.ledger.name(key), [Self.entries[Name("\(tx.cluster.myLog)")].set(own)] + note)
+        let (document, ownField) = (DocumentKind.ledger.name(key), Self.ownField(tx))
+        let subtotals = Subtotals(Self.entriesName, in: document, tx)
+        let replacing = try subtotals.changes(keeping: ownField.name) { (fields) throws(NodeError) in
+            var sum = Entry(node: own.node)
+            for entry in try Self.entries.entries(in: fields) {
+                sum.slots |= entry.value.slots
+                for change in entry.value.changes { sum.add(change) }
+            }
+            return sum.encoded()
+        }
+        try tx.putOrCreate(document, [ownField.set(own)] + note + replacing)
     }
 }

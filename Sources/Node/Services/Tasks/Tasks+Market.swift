@@ -49,7 +49,7 @@ extension Tasks {
         }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
-        var changes = [try reward.change(TaskField.reward, in: name, tx)]
+        var changes = try reward.changes(TaskField.reward, in: name, tx)
         if let worker { changes.append(TaskField.payments["\(me)"].set(TaskPayment(agent: worker, amount: price))) }
         let (task, poster) = (state.terms.id, pays ? state.terms.createdBy : owner(at: origins.first ?? me))
         do {

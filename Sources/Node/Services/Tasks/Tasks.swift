@@ -137,7 +137,7 @@ package struct Tasks: Service {
             }
             var reward = BoundedCounter()
             reward.add(UInt64(terms.reward), by: tx.cluster.me)
-            changes.append(try reward.change(TaskField.reward, in: name, tx))
+            changes += try reward.changes(TaskField.reward, in: name, tx)
             changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
         }
         let stamp = try tx.put(name, changes)
