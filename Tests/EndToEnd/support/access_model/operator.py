@@ -131,7 +131,7 @@ class Operator:
             """Adds the document at a path, or with `key` each item of a list. `place` may be a function of the item."""
             content = self.find(path, **options)
             for item in [] if content is None else content if key else [content]:
-                label = f"{path} {item[key] if key else ''} {options.get('headers', '')}"
+                label = f"{path} {item[key] if key else ''} {options or ''}"
                 found[label] = (place(item) if callable(place) else place, item)
 
         many = {"query": {"limit": 100}}
