@@ -71,12 +71,20 @@ struct Agenda: Sendable {
     var dueMs: UInt64?
     /// Whether all parts must be checked, because the agenda is new or an event has arrived.
     var isStale = true
+    /// Whether a limit has kept the child of a checked part from starting.
+    var awaitsCapacity = false
 
     var isEmpty: Bool { order.isEmpty }
     var next: ArraySlice<String> { order.prefix(Self.batchSize) }
 
     mutating func add(_ parts: some Sequence<String>) {
         for part in parts where queued.insert(part).inserted { order.append(part) }
+    }
+
+    /// Adds a part whose child has changed. The end of a child may leave capacity for its siblings.
+    mutating func noteChild(of part: String) {
+        add([part])
+        if exchange(&awaitsCapacity, with: false) { isStale = true }
     }
 
     mutating func removeNext() {

@@ -56,12 +56,19 @@ struct ExecutionDecider: Sendable {
     let nowMs: UInt64
     /// The next deadline of the execution or of the parts that `check` was given.
     private(set) var dueMs: UInt64?
+    private(set) var awaitsCapacity = false
 
     init(_ execution: Execution, me: ReplicaID, nowMs: UInt64) {
         (self.execution, self.me, self.nowMs) = (execution, me, nowMs)
     }
 
     private mutating func wake(at ms: UInt64) { if ms > 0 { dueMs = min(dueMs ?? ms, ms) } }
+
+    /// Records that a limit has kept a child from starting.
+    mutating func awaitCapacity(forMs pauseMs: UInt64) {
+        awaitsCapacity = true
+        wake(at: nowMs + pauseMs)
+    }
 
     /// Decides about the execution and some of its open parts. A part's outcome is set if its child has ended, its
     /// event has arrived, or its authors may not do it.

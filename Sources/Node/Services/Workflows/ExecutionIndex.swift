@@ -38,6 +38,7 @@ struct ExecutionIndex: Sendable {
         /// The tokens of its authors. A finished execution needs them for a late undo or a fork.
         let tokens: [Name]
         let parent: ParentLink?
+        let depth: Int
         /// See `Execution.ending`.
         let ending: Basis?
         /// For a running execution: its last change, or the end of a wait that it is known to have.
@@ -74,7 +75,7 @@ struct ExecutionIndex: Sendable {
             lostVersions = execution.lostStarts.map(\.terms.version)
             (bytes, owner) = (execution.byteCount, execution.terms.author.owner)
             tokens = ([execution.terms.author] + execution.terms.definers).compactMap(\.token)
-            (parent, ending) = (execution.parent, execution.ending)
+            (parent, depth, ending) = (execution.parent, execution.terms.depth, execution.ending)
             // The calls of a suspended execution show whether it is stuck.
             idleSinceMs =
                 execution.status == .running && !execution.areAllPartsSuspended || isAwaited
@@ -89,6 +90,8 @@ struct ExecutionIndex: Sendable {
     private(set) var bytes = 0
     /// The number and the size of the unfinished executions.
     private(set) var running = SharedPool(), runningBytes = SharedPool()
+    /// Their number by `ExecutionTerms.depth`.
+    private(set) var runningAtDepth: [Int: SharedPool] = [:]
 
     /// By the parent's id: the children that steps have started, and the calls that agents have made.
     private(set) var children: [Name: [Name: ParentLink]] = [:], calls: [Name: [Name: ParentLink]] = [:]
@@ -107,7 +110,7 @@ struct ExecutionIndex: Sendable {
     private var reserved: [Name: (bytes: Int, owner: Owner)] = [:]
 
     /// The executions that this node has started and not read yet.
-    private var starting: [Name: Owner] = [:]
+    private var starting: [Name: (owner: Owner, depth: Int)] = [:]
     /// The size of the executions that `oldestEnded` can return.
     private var endedBytes = SharedPool()
 
@@ -137,21 +140,21 @@ struct ExecutionIndex: Sendable {
     /// Counts a write to an execution until `release`. Many executions may be decided before any is read again.
     mutating func reserve(_ bytes: Int, for key: Name, of owner: Owner) {
         reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), owner)
-        add(bytes, executions: 0, to: owner)
+        runningBytes.add(bytes, to: owner)
     }
 
     /// Counts a new execution until `release`. One decision can start many before any of them is read.
-    mutating func reserveStart(of key: Name, for owner: Owner) {
+    mutating func reserveStart(of key: Name, depth: Int, for owner: Owner) {
         guard starting[key] == nil else { return }
-        starting[key] = owner
-        running.add(1, to: owner)
+        starting[key] = (owner, depth)
+        count(1, atDepth: depth, for: owner)
     }
 
     /// Ends a reservation, because the execution is read again.
     mutating func release(_ key: Name) {
-        if let owner = starting.removeValue(forKey: key) { running.add(-1, to: owner) }
+        if let (owner, depth) = starting.removeValue(forKey: key) { count(-1, atDepth: depth, for: owner) }
         guard let (bytes, owner) = reserved.removeValue(forKey: key) else { return }
-        add(-bytes, executions: 0, to: owner)
+        runningBytes.add(-bytes, to: owner)
     }
 
     /// Updates an execution's entry; nil removes it.
@@ -166,10 +169,8 @@ struct ExecutionIndex: Sendable {
             if link.call == nil { update(&children) } else { update(&calls) }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
-        if let before, before.isInUse { add(-before.bytes, executions: -1, to: before.owner) }
-        if let entry, entry.isInUse { add(entry.bytes, executions: 1, to: entry.owner) }
-        if let before, !before.isInUse { endedBytes.add(-before.bytes, to: before.owner) }
-        if let entry, !entry.isInUse { endedBytes.add(entry.bytes, to: entry.owner) }
+        if let before { charge(before, sign: -1) }
+        if let entry { charge(entry, sign: 1) }
         idleSinceMs[key] = entry?.idleSinceMs
         if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
         if let before { count(before, -1) }
@@ -200,8 +201,14 @@ struct ExecutionIndex: Sendable {
         }
     }
 
-    private mutating func add(_ bytes: Int, executions: Int, to owner: Owner) {
-        runningBytes.add(bytes, to: owner)
+    private mutating func charge(_ entry: Entry, sign: Int) {
+        guard entry.isInUse else { return endedBytes.add(sign * entry.bytes, to: entry.owner) }
+        runningBytes.add(sign * entry.bytes, to: entry.owner)
+        count(sign, atDepth: entry.depth, for: entry.owner)
+    }
+
+    private mutating func count(_ executions: Int, atDepth depth: Int, for owner: Owner) {
         running.add(executions, to: owner)
+        runningAtDepth[depth, default: SharedPool()].add(executions, to: owner)
     }
 }

@@ -123,6 +123,7 @@ extension Workflows {
             return NextCheck(atMs: tx.nowMs + 1_000, isLive: execution.end == nil)
         }
         agenda.removeNext()
+        if decider.awaitsCapacity { agenda.awaitsCapacity = true }
         agenda.dueMs = [agenda.dueMs, decider.dueMs].compactMap { $0 }.min()
         if !agenda.isEmpty { documents.recheck(key) }
         let dueMs = [keptUntilMs ?? agenda.dueMs, reportMs].compactMap { $0 }.min()
@@ -157,7 +158,9 @@ extension Workflows {
             try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
             let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
             let effects = decider.check(outcomes(of: parts, execution, mandate, tx))
-            return try carryOut(effects, of: decider, &tx)
+            if try carryOut(effects, of: decider, &tx) { return true }
+            if !effects.isEmpty { decider.awaitCapacity(forMs: capacityPauseMs) }
+            return false
         } catch {
             guard error.status != 503 else { throw error }
             return try carryOut([.end(ExecutionEnd(status: .failed, error: error.message))], of: decider, &tx)
@@ -241,7 +244,7 @@ extension Workflows {
             taskChanges.tasks.append("\(parent.id):\(parent.part)")
             return tx.wake(Self.callEnded(of: parent.id))
         }
-        agendas[parent.id]?.add([parent.part])
+        agendas[parent.id]?.noteChild(of: parent.part)
         documents.recheck(parent.id)
     }
 

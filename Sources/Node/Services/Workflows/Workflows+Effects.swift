@@ -30,7 +30,8 @@ extension Workflows {
     private static let maximumOtherBytes = 192 << 10
 
     /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds
-    /// the others again. A part whose effect is refused fails. Returns whether anything was written.
+    /// the others again. A part whose effect is refused fails, but one without capacity for its child stays as it is.
+    /// Returns whether anything was written.
     mutating func carryOut(
         _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider,
         _ tx: inout Transaction
@@ -45,17 +46,21 @@ extension Workflows {
     ) throws(NodeError) -> Bool {
         let (execution, slice) = (decider.execution, tx.meter.slice())
         var decided = Decided()
-        var (current, failed): (String?, String?) = (nil, nil)
-        for effect in effects where failed == nil || effect.part != failed {
+        var (current, skipped): (String?, String?) = (nil, nil)
+        for effect in effects where skipped == nil || effect.part != skipped {
             let isFull = decided.bytes > Self.maximumOtherBytes || tx.meter.isOver(slice)
             if effect.part != current, isFull, !decided.changes.isEmpty { break }
             current = effect.part
+            if case .begin(let part, _) = effect, awaitsCapacity(part, execution, tx) {
+                skipped = part.name
+                continue
+            }
             tx.meter.charge(steps: Self.stepsPerEffect)
             do throws(NodeError) {
                 try carryOut(effect, of: decider, &decided, &tx)
             } catch {
                 guard error.status != 503, let part = effect.part else { throw error }
-                failed = part
+                skipped = part
                 decided.set(
                     ExecutionField.claim.own(part, tx),
                     decider.fail(part, SecretScrubber.clean(error.message)).encoded())
@@ -83,7 +88,7 @@ extension Workflows {
         case .result(let part, let result):
             let value = try Self.limited(result.stored, "the result")
             try execution.checkCapacity(for: value, added: decided.weight)
-            if value.count > 1_024 { try checkCapacity(for: execution.terms.author, isNew: false, tx) }
+            if value.count > 1_024 { try checkMemory(for: execution.terms.author, isNew: false, tx) }
             decided.set(ExecutionField.result.own(part, tx), value)
 
         case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &tx)
@@ -110,6 +115,12 @@ extension Workflows {
         throw NodeError(
             .tooLarge,
             "\(subject) has \(text.count) bytes, and the limit is \(maximumValueBytes); pass a reference instead")
+    }
+
+    /// Whether a limit keeps the child of a part from starting.
+    func awaitsCapacity(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        if hasCapacity(forChildOf: execution.terms, tx) { return false }
+        return !tx.documents.exists(DocumentKind.execution.name(Self.child(for: part, execution)))
     }
 
     /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.

@@ -6,7 +6,7 @@ import Kit
 
 /// The limits that the owners of workflows, schedules and executions share.
 ///
-/// An execution is charged to its author, also if a schedule, a parent or a worker's call starts it. Work that is
+/// An execution is charged to its author, even if a schedule, a parent or a worker's call starts it. Work that is
 /// running may exceed the share at which new work is refused, so that it can finish.
 extension Workflows {
     private static let remedy = "wait until some end, or cancel some"
@@ -24,12 +24,40 @@ extension Workflows {
     /// The memory for all executions. Beyond it, the oldest finished ones are evicted.
     static func memoryLimit(_ settings: NodeSettings) -> Int { settings.documentsBytes / 4 }
 
-    /// Refuses a new execution, or more data for an unfinished one.
-    func checkCapacity(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
-        let (owner, limit) = (author.owner, Self.memoryLimit(tx.settings))
-        if isNew {
-            try tx.checkCapacity(Self.runningLimit, for: owner, held: index.running[owner], total: index.runningCount)
+    /// Refuses a new execution.
+    func checkCapacity(toStart terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) {
+        guard terms.parent == nil else {
+            // The child of a step is never refused. It waits for `hasCapacity(forChildOf:)`.
+            if terms.call != nil { try checkMemory(for: terms.author, isNew: false, tx) }
+            return
         }
+        let owner = terms.author.owner
+        try tx.checkCapacity(Self.runningLimit, for: owner, held: index.running[owner], total: index.runningCount)
+        try checkMemory(for: terms.author, isNew: true, tx)
+    }
+
+    /// Whether a step may start its child now.
+    ///
+    /// Parents that fill a limit would wait for each other forever. An owner may therefore always run one execution at
+    /// each depth: the deepest one can finish, and then its parent can. This exceeds a limit by at most `maximumDepth`.
+    func hasCapacity(forChildOf parent: ExecutionTerms, _ tx: borrowing Transaction) -> Bool {
+        let owner = parent.author.owner
+        guard index.runningAtDepth[parent.depth + 1]?[owner] ?? 0 > 0 else { return true }
+        do throws(NodeError) {
+            try checkCapacity(forCalls: 1, of: owner, tx)
+            try checkMemory(for: parent.author, isNew: true, tx)
+            return true
+        } catch {
+            return false
+        }
+    }
+
+    /// The pause before a parent looks for capacity again. It keeps these checks below 1,000 a second.
+    var capacityPauseMs: UInt64 { UInt64(max(1_000, index.runningCount)) }
+
+    /// Refuses the data of a new execution, or more data for an unfinished one.
+    func checkMemory(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
+        let (owner, limit) = (author.owner, Self.memoryLimit(tx.settings))
         // Running work can fill more than the limit. An owner who has little must still be able to start some.
         let isSmall = index.runningBytes[owner] < limit / 16
         let quota = isNew && !isSmall ? Quota(limit) : Quota(2 * limit, share: .granted(limit / 4 * 3))

@@ -175,6 +175,8 @@ extension Workflows {
             return "waiting for \(who) to answer: \(text.plain)"
         case (.pause, _?): return "resumes at \(ISOTime.text(milliseconds: decision?.untilMs ?? 0))"
         case (.event, _?): return "an event on \(part.target ?? "")"
+        case (.workflow(let name), nil) where awaitsCapacity(part, execution, tx):
+            return "workflow \(name), which starts when there is room under the limits on running executions"
         case (.workflow(let name), _): return "workflow \(name)"
         default: return "the coordinating node is about to start it"
         }

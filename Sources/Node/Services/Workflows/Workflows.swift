@@ -323,7 +323,7 @@ package struct Workflows: Service {
     mutating func begin(
         _ id: Name, _ terms: ExecutionTerms, fields: [DocumentMap.Change] = [], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        do throws(NodeError) { try checkCapacity(for: terms.author, isNew: terms.call == nil, tx) } catch {
+        do throws(NodeError) { try checkCapacity(toStart: terms, tx) } catch {
             counters.refused += 1
             throw error
         }
@@ -334,7 +334,8 @@ package struct Workflows: Service {
         let field = ExecutionField.termsPrefix + terms.key
         let stamp = try tx.create(
             DocumentKind.execution.name(id), [.set(field: field, value: text)] + fields, for: terms.author.owner)
-        index.reserveStart(of: id, for: terms.author.owner)
+        index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
+        if terms.parent != nil, terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
         counters.started += 1
         Self.publish("started", id, terms, [("by", .name(terms.by))], &tx)
         return stamp
@@ -347,7 +348,7 @@ package struct Workflows: Service {
         if value.count > 1_024 {
             let old = tx.documents.value(of: field, in: DocumentKind.execution.name(execution.id))
             try execution.checkCapacity(for: value, added: -(old.map { Meter.steps(toParse: $0.span.bytes) } ?? 0))
-            try checkCapacity(for: execution.terms.author, isNew: false, tx)
+            try checkMemory(for: execution.terms.author, isNew: false, tx)
         }
         index.reserve(value.count, for: execution.id, of: execution.terms.author.owner)
     }
