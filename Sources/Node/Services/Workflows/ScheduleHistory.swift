@@ -76,21 +76,21 @@ enum ScheduleHistory {
 
     /// Call it in the request that changes the schedule, so that peers apply both writes or neither.
     static func record(_ change: ScheduleChange, of schedule: Name, _ tx: inout Transaction) throws(NodeError) {
-        try write(change, to: changes, key: "\(change.stamp)", limit: maximumChanges, of: schedule, &tx)
+        try write(change, to: changes, key: "\(change.stamp)", limit: maximumChanges, of: schedule, for: tx.caller.owner, &tx)
     }
 
-    static func record(_ run: ScheduledRun, of schedule: Name, _ tx: inout Transaction) throws(NodeError) {
-        try write(run, to: runs, key: "\(tx.cluster.me)/\(run.version)", limit: maximumRuns, of: schedule, &tx)
+    static func record(_ run: ScheduledRun, of schedule: Name, for owner: Owner, _ tx: inout Transaction) throws(NodeError) {
+        try write(run, to: runs, key: "\(tx.cluster.me)/\(run.version)", limit: maximumRuns, of: schedule, for: owner, &tx)
     }
 
     /// Writes an entry, and deletes the oldest ones beyond `limit`.
     private static func write<Value>(
-        _ value: Value, to table: Table<Value>, key: Name, limit: Int, of schedule: Name, _ tx: inout Transaction
+        _ value: Value, to table: Table<Value>, key: Name, limit: Int, of schedule: Name, for owner: Owner, _ tx: inout Transaction
     ) throws(NodeError) {
         let (document, field) = (DocumentKind.scheduleHistory.name(schedule), table[key])
         let others = tx.documents.fields(of: document, prefix: table.prefix).filter { $0.name != field.name }
         let oldest = others.sorted { $0.stamp < $1.stamp }.dropLast(limit - 1)
         // Always create it, because another node may be deleting the history of an earlier schedule of this name.
-        try tx.put(document, [.create, field.set(value)] + oldest.map { .unset(field: $0.name) })
+        try tx.put(document, [.create, field.set(value)] + oldest.map { .unset(field: $0.name) }, for: owner)
     }
 }

@@ -336,7 +336,7 @@ extension Workflows {
             }
         }
         _ = try? tx.put(DocumentKind.schedule.name(name), [Self.ran["\(tx.cluster.me)"].set(lastMs)])
-        if let begunMs { try? ScheduleHistory.record(ScheduledRun(version: version, atMs: begunMs), of: name, &tx) }
+        if let begunMs { try? ScheduleHistory.record(ScheduledRun(version: version, atMs: begunMs), of: name, for: schedule.author.owner, &tx) }
         return lastMs
     }
 
