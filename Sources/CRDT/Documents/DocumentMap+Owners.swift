@@ -53,6 +53,27 @@ extension DocumentMap {
         return kinds[at]
     }
 
+    /// The memory of an owner's removed fields and documents.
+    package func tombstoneBytes(of owner: Owner, exceptKinds kinds: [String] = []) -> Int {
+        let (bytes, excluded) = (account(of: owner)?.tombstoneBytes ?? [], kinds.map { usage.kind(named: $0) })
+        return bytes.indices.reduce(0) { excluded.contains($1) ? $0 : $0 + bytes[$1] }
+    }
+
+    /// Counts the containers that an owner has created, and in which only the fields of others remain. This scans all
+    /// documents.
+    package func containerCount(ofKind kind: String, leftBy owner: Owner) -> Int {
+        guard let kind = usage.kind(named: kind), let number = usage.numbers[owner.bytes] else { return 0 }
+        return (0..<UInt32(documents.end)).count { slot in
+            let document = documents[slot]
+            guard document.owner == number, document.kind == kind, document.isContainer, document.exists else {
+                return false
+            }
+            var at = document.first
+            while at != noSlot, registers[at].isRemoved || registers[at].owner != number { at = registers[at].following }
+            return at == noSlot
+        }
+    }
+
     /// Calls `visit` for each pair of an owner and a kind that uses anything, in no particular order.
     package func forEachUsage(_ visit: (Owner?, _ kind: String, Usage) -> Void) {
         let kinds = usage.kindNames.map { String(decoding: $0, as: UTF8.self) }
@@ -103,13 +124,13 @@ extension DocumentMap {
     mutating func charge(_ register: Register, sign: Int) {
         let valueBytes = register.isRemoved ? 0 : texts.value(register.text) { $0.byteCount }
         let bytes = Self.overheadBytes + texts.name(register.text) { $0.byteCount } + valueBytes
-        usage.charge(Usage(bytes: sign * bytes), kind: documents[register.document].kind, owner: register.owner)
+        usage.charge(Usage(bytes: sign * bytes), kind: documents[register.document].kind, owner: register.owner, isTombstone: register.isRemoved)
     }
 
     /// Charges a document's own record to its owner, or releases it if `sign` is -1.
     mutating func charge(_ document: Document, sign: Int) {
         let bytes = Self.overheadBytes + texts.name(document.text) { $0.byteCount }
         let amount = Usage(count: document.exists ? sign : 0, bytes: sign * bytes)
-        usage.charge(amount, kind: document.kind, owner: document.owner)
+        usage.charge(amount, kind: document.kind, owner: document.owner, isTombstone: !document.exists)
     }
 }

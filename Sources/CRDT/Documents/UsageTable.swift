@@ -1,7 +1,7 @@
 /// The sums behind `DocumentMap.usage`, by kind of document and by owner.
 ///
-/// Records refer to kinds and owners by small numbers, which only this replica knows. Number zero stands for no kind
-/// and for no owner. An owner's number is reused once nothing is charged to it.
+/// Records refer to kinds and owners by small numbers, which only this replica knows. Number zero means no kind
+/// or no owner. An owner's number is reused once nothing is charged to it.
 struct UsageTable: Sendable {
     typealias Usage = DocumentMap.Usage
 
@@ -11,6 +11,8 @@ struct UsageTable: Sendable {
         var bytes = 0
         /// Indexed by kind. It ends after the last kind that the owner has used.
         var kinds: [Usage] = []
+        /// The part of the bytes in `kinds` that only garbage collection frees.
+        var tombstoneBytes: [Int] = []
     }
 
     private(set) var kindNames: [[UInt8]] = [[]]
@@ -56,14 +58,18 @@ struct UsageTable: Sendable {
         return number
     }
 
-    @inline(__always) mutating func charge(_ amount: Usage, kind: UInt8, owner: UInt32) {
+    @inline(__always) mutating func charge(_ amount: Usage, kind: UInt8, owner: UInt32, isTombstone: Bool) {
         totals[Int(kind)].add(amount)
         bytes += amount.bytes
-        if owner != 0 { charge(amount, kind: Int(kind), account: Int(owner)) }
+        if owner != 0 { charge(amount, kind: Int(kind), account: Int(owner), isTombstone: isTombstone) }
     }
 
-    private mutating func charge(_ amount: Usage, kind: Int, account: Int) {
-        while accounts[account].kinds.count <= kind { accounts[account].kinds.append(Usage()) }
+    private mutating func charge(_ amount: Usage, kind: Int, account: Int, isTombstone: Bool) {
+        while accounts[account].kinds.count <= kind {
+            accounts[account].kinds.append(Usage())
+            accounts[account].tombstoneBytes.append(0)
+        }
+        if isTombstone { accounts[account].tombstoneBytes[kind] += amount.bytes }
         accounts[account].kinds[kind].add(amount)
         accounts[account].bytes += amount.bytes
         if accounts[account].bytes == 0 { emptied.append(UInt32(account)) }

@@ -190,7 +190,7 @@ package struct Engine: ~Copyable, Sendable {
         receive(.tick, RawSpan(), &reaction)
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         removeOrphans(&reaction)
-        ledger.signalGrowth.advance(to: reaction.now)
+        ledger.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
         if journal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)

@@ -26,7 +26,7 @@ struct LedgerState: Sendable {
 ///
 /// Each document and each field records its `Owner`, so usage is the same on every node and after a restart. Every put
 /// passes through `admit`, so no service can forget a check. Signals have no single writer, so each node charges a
-/// caller for the growth that the caller's events have caused since the node started.
+/// caller for the growth that the caller's events have caused (`SignalGrowth`).
 ///
 /// `--documents-bytes` is shared at two levels by the same rule: a tenant is one owner of the node's memory, and its
 /// callers share the tenant's part.
@@ -61,9 +61,34 @@ extension Engine {
         else { return }
         let caller = currentRequest.caller
         let isManaging = caller.isOperator && declarations.managementKinds.contains(kind)
-        if currentRequest.isHandlingClient, !isManaging { return try checkMemory(isEnding: false) }
+        if currentRequest.isHandlingClient, !isManaging {
+            // Other kinds are not exempt, because a request may shorten one of their fields and then add documents.
+            if declarations.containerKinds.contains(kind), shrinks(document, changes, for: owner) { return }
+            return try checkMemory(isEnding: false)
+        }
         let isTrusted = caller.isNode || caller.isOperator && settings.tenant == nil
         if bytes > Self.smallWriteBytes, !isTrusted { try checkMemory(isEnding: true) }
+    }
+
+    /// Whether a put only replaces an owner's own values, and makes them smaller in total.
+    func shrinks(_ document: String, _ changes: [DocumentMap.Change], for owner: Owner) -> Bool {
+        var growth = 0
+        for case .set(let field, let value) in changes {
+            guard owner.isOperator || documents.owner(of: field, in: document) == owner.stored,
+                let old = documents.value(of: field, in: document)
+            else { return false }
+            growth += value.count - old.count
+        }
+        return growth < 0
+    }
+
+    /// Charges the growth of signals to the writer of the event at a position.
+    mutating func chargeSignals(_ bytes: Int, forEventAt position: Int, _ stamp: HybridTimestamp) {
+        // An entry has no role, and no name without a credential, so the current caller is the better source.
+        let isOfCaller = stamp.replica == cluster.log.me && !currentRequest.caller.isNode
+        if isOfCaller, currentRequest.caller.isOperator { return }
+        let owner = isOfCaller ? currentRequest.caller.owner : Owner(writer: cluster.log.writer(at: position))
+        ledger.signalGrowth.add(bytes, to: owner, atMs: stamp.milliseconds)
     }
 
     // MARK: - Memory
@@ -111,16 +136,32 @@ extension Engine {
         case .shareUsed(let share):
             throw refusal(
                 Self.memoryName,
-                "\(rights.owner.name.shown) has filled its share of \(share) bytes of --documents-bytes; delete some "
-                    + "of its data, or ask an operator for a role with a larger limits.documents_bytes; the names of "
-                    + "deleted items count for another day")
+                "\(rights.owner.name.shown) has filled its share of \(share) bytes of --documents-bytes; "
+                    + remedy(for: rights.owner, atShare: share))
         }
     }
+
+    /// The way back from a full share. Deleting frees neither tombstones nor signals, so it names their lifetimes.
+    private func remedy(for owner: Owner, atShare share: Int) -> String {
+        let work = declarations.workKinds.map(\.rawValue)
+        let deleted = owner.stored.map { documents.tombstoneBytes(of: $0, exceptKinds: work) } ?? 0
+        let growth = signalBytes(of: owner)
+        var text = deleted + growth < share ? "delete some of its data" : "wait"
+        text += ", or ask an operator for a role with a larger limits.documents_bytes"
+        if deleted > 0 {
+            text += "; \(deleted) bytes are the names of deleted items, which count for a day after their deletion, "
+            text += "and while a member is away"
+        }
+        if growth > 0 { text += "; \(growth) bytes are signals, which count for up to three hours" }
+        return text
+    }
+
+    private func signalBytes(of owner: Owner) -> Int { min(ledger.signalGrowth[owner], signals.byteCount) }
 
     private func bytes(inShareOf owner: Owner) -> Int {
         guard let stored = owner.stored else { return 0 }
         let work = declarations.workKinds.reduce(0) { $0 + documents.usage(ofKind: $1.rawValue, by: stored).bytes }
-        return documents.byteCount(of: stored) - work + min(ledger.signalGrowth[owner], signals.byteCount)
+        return documents.byteCount(of: stored) - work + signalBytes(of: owner)
     }
 
     // MARK: - Counts
@@ -132,7 +173,14 @@ extension Engine {
             return
         }
         if documents.exists(document), limit.isLive?(document, documents) ?? true { return }
-        let (held, total) = liveCounts(limit, of: owner)
+        var (held, total) = liveCounts(limit, of: owner)
+        // The creator of a container cannot be asked to delete the items of others.
+        if declarations.containerKinds.contains(kind), let stored = owner.stored,
+            case .shareUsed = quota.refusal(to: owner, held: held, total: total)
+        {
+            meter.charge(steps: documents.count / 8)
+            held -= documents.containerCount(ofKind: kind.rawValue, leftBy: stored)
+        }
         try checkCapacity(limit, for: owner, held: held, total: total)
     }
 

@@ -12,8 +12,9 @@ import JSON
 /// | 3 ids | per event whose entry is not sent: `EventKey` (24), log (8), sequence number (varint), hybrid timestamp (8) |
 /// | 4 unserved | held events below their log's floor, such as pinned ones, in the format of `entries` |
 /// | 5 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
+/// | 6 signal growth | per `SignalGrowth.Row`: window (varint), owner (varint length and UTF-8), bytes (varint) |
 struct SnapshotPart: Sendable {
-    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, unserved, entries }
+    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, unserved, entries, signalGrowth }
 
     /// The target size of a part, in bytes.
     static let byteCount = 64 << 10
@@ -54,6 +55,7 @@ struct Snapshot: Sendable {
     let heads: Heads
     private var documents: (map: DocumentMap, walk: DocumentMap.Walk)?
     private var signals: (map: SignalMap, walk: SignalMap.Walk)?
+    private var signalGrowth: [SignalGrowth.Row]
     private let log: ReplicatedLog
     /// The next positions to scan for ids, for unserved events and for entries.
     private var next: (id: Int, unserved: Int, entry: Int)
@@ -62,6 +64,7 @@ struct Snapshot: Sendable {
 
     init(_ engine: borrowing Engine, for base: VersionVector?) {
         (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals, SignalMap.Walk()))
+        signalGrowth = engine.ledger.signalGrowth.rows
         (heads, self.base) = (engine.cluster.log.heads, base)
         log = base == nil ? engine.cluster.log.withoutServedBodies : engine.cluster.log
         next = (log.remembered, log.nextStored(from: 0), base == nil ? log.end : log.start)
@@ -91,9 +94,12 @@ struct Snapshot: Sendable {
             appendUnserved(index, into: &out)
             return SnapshotPart(kind: .unserved, bytes: out)
         }
-        guard next.entry < log.end else { return nil }
-        appendEntries(into: &out)
-        return SnapshotPart(kind: .entries, bytes: out)
+        if next.entry < log.end {
+            appendEntries(into: &out)
+            return SnapshotPart(kind: .entries, bytes: out)
+        }
+        while out.count < SnapshotPart.byteCount, let row = signalGrowth.popLast() { row.encode(into: &out) }
+        return out.isEmpty ? nil : SnapshotPart(kind: .signalGrowth, bytes: out)
     }
 
     private func isNew(_ position: Int) -> Bool {

@@ -85,10 +85,7 @@ extension Engine {
     ) throws(NodeError) -> Bool {
         try admitToBacklogs(draft, bytes)
         let id = draft.id ?? newID()
-        let owner = patterns.isEmpty || currentRequest.caller.isOperator ? nil : currentRequest.caller.owner
-        let before = owner == nil ? 0 : signals.byteCount
         let position = try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction)
-        if let owner { ledger.signalGrowth.add(signals.byteCount - before, to: owner) }
         counters.accepted += 1
         return position != nil
     }
@@ -140,10 +137,7 @@ extension Engine {
         var touched: [[UInt8]] = []
         if let semp = draft as? SEMPDraft { touched = patterns(for: semp, bytes, now: reaction.now) }
         let (view, stamp) = render(draft, bytes, id: id, patterns: touched, reaction)
-        let before = signals.byteCount
         _ = write(view, isNew: draft.id == nil, at: stamp, &reaction)
-        let owner = touched.isEmpty || currentRequest.caller.isOperator ? nil : currentRequest.caller.owner
-        if let owner { ledger.signalGrowth.add(signals.byteCount - before, to: owner) }
     }
 
     /// Stamps an event and renders it into `scratch`.
@@ -351,10 +345,7 @@ extension Engine {
     mutating func apply(event position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ reaction: inout Reaction)
     {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
-        guard view.signals.count > 2 else { return apply(view, at: position, outcome, &reaction) }
-        let (before, writer) = (signals.byteCount, cluster.log.writer(at: position))
         apply(view, at: position, outcome, &reaction)
-        if !writer.isEmpty { ledger.signalGrowth.add(signals.byteCount - before, to: Owner(writer: writer)) }
     }
 
     /// Applies an indexed event to the signals, delivers it to subscribers, and reports it to the services.
@@ -434,7 +425,7 @@ extension Engine {
         guard known?.signals.count ?? 3 > 2 else { return }
         guard cluster.log.holds(position) else { return counters.unresolvedCopies += 1 }
         let (stamp, offset) = (cluster.log.stamp(at: position), index.jsonOffset(at: position) ?? 0)
-        let areWatched = !sessions.watchers.isEmpty
+        let (areWatched, before) = (!sessions.watchers.isEmpty, signals.byteCount)
         cluster.log.read(position) { entry in
             let json = entry.extracting(offset..<entry.byteCount)
             guard let view = known ?? EventView(json) else { return }
@@ -444,6 +435,7 @@ extension Engine {
                 if areWatched { signalFeed.changed.append(SignalWatch.Key(scope, pattern)) }
             }
         }
+        chargeSignals(signals.byteCount - before, forEventAt: position, stamp)
     }
 
     /// Corrects the signals after a duplicate event has arrived. Only the copy with the lowest timestamp (the canonical
