@@ -26,7 +26,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private var earlyStreams: [RequestID] = []
     /// List requests that wait until their service has indexed all earlier writes. `round` is the value of
     /// `Reconciler.backlog` when the request arrived.
-    private var earlyLists: [(id: RequestID, round: Int)] = []
+    private var earlyLists: [(id: RequestID, round: Int, owner: Owner)] = []
     private var postponed = PostponedInputs()
     /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
     private var changes: [Change] = []
@@ -201,12 +201,26 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
+    /// Queues the input of a client. Returns false for an input that must be handled at once.
+    @inline(never) private mutating func postpone(_ input: Input, _ bytes: RawSpan, now: Instant) -> Bool {
+        let sender: Owner? =
+            switch input {
+            case .request(_, _, let claim, _, _), .burst(_, let claim, _, _), .sessionOpened(_, let claim):
+                owner(of: claim.credential, now: now)
+            case .subjects(.opened(_, _, let credential)): owner(of: credential, now: now)
+            case .subjects(let input): service(Subjects.self).caller(of: input.session)?.owner
+            case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
+            default: nil
+            }
+        return postponed.keep(input, bytes, of: sender)
+    }
+
     /// Handles client inputs that were queued during a snapshot merge. While the merge lasts, it handles only those
     /// that exceed the queue's limit; afterwards, as many as the work budget allows.
     private mutating func resumeClients(_ reaction: inout Reaction) {
         let slice = engine.meter.slice()
         while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
-            let (input, bytes) = postponed.removeFirst()
+            let (input, bytes) = engine.postponesClients ? postponed.evict() : postponed.removeFirst()
             dispatch(input, bytes.span.bytes, &reaction)
             follow(&reaction)
         }
@@ -217,7 +231,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if case .turnEnded = input { return }
         engine.noteStall(now: reaction.now)
         engine.meter.begin(allowing: Meter.stepsPerUnit)
-        if !postponesClients || !postponed.keep(input, bytes) { dispatch(input, bytes, &reaction) }
+        if !postponesClients || !postpone(input, bytes, now: reaction.now) { dispatch(input, bytes, &reaction) }
         services.dispatcher.isPaused = !postponed.isEmpty
         if background.turn != reaction.now { background = (reaction.now, 0) }
         let before = engine.meter.total
@@ -255,9 +269,17 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
+    private mutating func addEarlyList(_ id: RequestID, round: Int) throws(NodeError) {
+        let (owner, quota) = (engine.currentRequest.caller.owner, Quota(Self.maximumEarly))
+        if let refusal = quota.refusal(to: owner, held: earlyLists.count { $0.owner == owner }, total: earlyLists.count) {
+            throw .poolIsFull("too many lists are waiting for an index", quota.describe(refusal, to: owner, unit: "requests"))
+        }
+        earlyLists.append((id, round, owner))
+    }
+
     /// Responds to list requests whose index now includes all earlier writes, until the meter is exhausted.
     private mutating func respondToEarlyLists(_ reaction: inout Reaction) {
-        while let at = earlyLists.firstIndex(where: { id, round in
+        while let at = earlyLists.firstIndex(where: { id, round, _ in
             waiting[id].flatMap { services.backlog(for: $0.request) }.map { $0 >= round + 2 } ?? true
         }) {
             let id = earlyLists.remove(at: at).id
@@ -420,8 +442,7 @@ package struct NodeCore: ~Copyable, Sendable {
             goal = try engine.goal(of: ack)
             if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
-                guard earlyLists.count < Self.maximumEarly else { throw .catchingUp }
-                earlyLists.append((id, round))
+                try addEarlyList(id, round: round)
                 waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: [], unmet: unmet)
                 return
             }

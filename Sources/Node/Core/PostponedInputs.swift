@@ -1,40 +1,95 @@
+import Engine
 import JSON
 
 /// The inputs of clients that arrive while the engine merges a snapshot, in their order.
 ///
-/// The state is inconsistent until the merge ends, which takes a few seconds at most. At the limit the oldest input is
-/// handled at once, and a request that needs the state gets 503.
+/// The state is inconsistent until the merge ends, which takes a few seconds at most. At the limit, the oldest input of
+/// the largest owner is handled at once, and a request that needs the state gets 503. The inputs of one connection
+/// never overtake each other.
 struct PostponedInputs: Sendable {
+    typealias Item = (input: NodeCore.Input, bytes: [UInt8])
+
+    private enum Connection: Hashable {
+        case request(RequestID)
+        case session(SessionID)
+    }
+
     private static let maximumInputs = 65_536
     private static let maximumBytes = 32 << 20
 
-    private var inputs: [(input: NodeCore.Input, bytes: [UInt8])] = []
-    private var first = 0
-    private var byteCount = 0
+    /// By their number of arrival.
+    private var entries: [Int: (item: Item, owner: Owner)] = [:]
+    /// Includes the numbers of all entries.
+    private var numbers = 0..<0
+    /// Queues of numbers. None is empty, and each starts with an entry that is still here.
+    private var byOwner: [Owner: ArraySlice<Int>] = [:], byConnection: [Connection: ArraySlice<Int>] = [:]
+    private var counts = SharedPool(), sizes = SharedPool()
 
-    var isEmpty: Bool { inputs.isEmpty }
-    var isOverfull: Bool { inputs.count - first > Self.maximumInputs || byteCount > Self.maximumBytes }
+    var isEmpty: Bool { counts.total == 0 }
+    var isOverfull: Bool { counts.total > Self.maximumInputs || sizes.total > Self.maximumBytes }
 
     /// Queues an input if it comes from a client and may need the state, or must not overtake one that does. Returns
-    /// whether it was queued.
-    mutating func keep(_ input: NodeCore.Input, _ bytes: RawSpan) -> Bool {
-        switch input {
-        case .request(_, let request, _, _, _) where request.isAboutNode: return false
-        case .request, .burst, .requestAbandoned, .requestClosing, .sessionOpened, .sessionAuthenticated, .sessionText,
-            .sessionBinary,
-            .sessionClosed, .subjects:
-            inputs.append((input, bytes.array))
-            byteCount += bytes.byteCount
-            return true
-        default: return false
-        }
+    /// whether it was queued. Without an owner, it is charged like the previous input of its connection.
+    mutating func keep(_ input: NodeCore.Input, _ bytes: RawSpan, of owner: Owner?) -> Bool {
+        let (connections, number) = (Self.connections(of: input), numbers.upperBound)
+        guard let first = connections.first else { return false }
+        let owner = owner ?? byConnection[first]?.last.flatMap { entries[$0]?.owner } ?? .anonymous
+        entries[number] = ((input, bytes.array), owner)
+        numbers = numbers.lowerBound..<number + 1
+        byOwner[owner, default: []].append(number)
+        for connection in connections { byConnection[connection, default: []].append(number) }
+        counts.add(1, to: owner)
+        sizes.add(bytes.byteCount, to: owner)
+        return true
     }
 
-    mutating func removeFirst() -> (input: NodeCore.Input, bytes: [UInt8]) {
-        let next = exchange(&inputs[first], with: (.tick, []))
-        first += 1
-        byteCount -= next.bytes.count
-        if first * 2 > inputs.count { (inputs, first) = (Array(inputs[first...]), 0) }
-        return next
+    /// Removes the oldest input. The queue must not be empty.
+    mutating func removeFirst() -> Item {
+        numbers = numbers.drop { entries[$0] == nil }
+        return remove(numbers.lowerBound)
+    }
+
+    /// Removes the oldest input of the largest owner, or one that must precede it. The queue must not be empty.
+    mutating func evict() -> Item {
+        let held = (sizes.total > Self.maximumBytes ? sizes : counts).held
+        let largest = held.max { ($0.value, $0.key) < ($1.value, $1.key) }
+        guard var number = largest.flatMap({ byOwner[$0.key]?.first }) else { return removeFirst() }
+        while let input = entries[number]?.item.input,
+            let oldest = Self.connections(of: input).compactMap({ byConnection[$0]?.first }).min(), oldest < number
+        {
+            number = oldest
+        }
+        return remove(number)
+    }
+
+    private mutating func remove(_ number: Int) -> Item {
+        guard let (item, owner) = entries.removeValue(forKey: number) else {
+            preconditionFailure("input \(number) is not among the \(entries.count) postponed ones")
+        }
+        byOwner[owner] = trimmed(byOwner[owner])
+        for connection in Self.connections(of: item.input) { byConnection[connection] = trimmed(byConnection[connection]) }
+        counts.add(-1, to: owner)
+        sizes.add(-item.bytes.count, to: owner)
+        if isEmpty { self = PostponedInputs() }
+        return item
+    }
+
+    private func trimmed(_ queue: ArraySlice<Int>?) -> ArraySlice<Int>? {
+        let rest = queue?.drop { entries[$0] == nil }
+        return rest?.isEmpty == false ? rest : nil
+    }
+
+    /// Empty for an input that is never postponed.
+    private static func connections(of input: NodeCore.Input) -> [Connection] {
+        switch input {
+        case .request(let id, let request, _, _, _): request.isAboutNode ? [] : [.request(id)]
+        case .burst(_, _, let items, _): items.map { .request($0.id) }
+        case .requestAbandoned(let id), .requestClosing(let id): [.request(id)]
+        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id), .sessionBinary(let id),
+            .sessionClosed(let id):
+            [.session(id)]
+        case .subjects(let input): [.session(input.session)]
+        default: []
+        }
     }
 }

@@ -42,6 +42,8 @@ struct ArchiveClient: Sendable {
     /// Dropped events that may still be in the files. The next store removes them, before the log can evict the record of their drop.
     var dropped = EntrySet()
     var jobs: [UInt64: Purpose] = [:]
+    /// The owners of the jobs that clients other than operators have started.
+    var readers: [UInt64: Owner] = [:]
     var lastTicket: UInt64 = 0
     var isStoring = false
     /// Whether a repair has removed entries since the last store was submitted.
@@ -66,6 +68,10 @@ struct ArchiveClient: Sendable {
 
     var acceptsReads: Bool { jobs.count < Self.maximumReads }
 
+    func acceptsRead(for owner: Owner) -> Bool {
+        Quota(Self.maximumReads).refusal(to: owner, held: readers.values.count { $0 == owner }, total: jobs.count) == nil
+    }
+
     var wake: Instant? { .earliest(.earliest(storeDue, maintenanceDue), copying.due) }
 
     func checkInvariants() {
@@ -87,12 +93,13 @@ extension Engine {
     }
 
     @discardableResult
-    mutating func submit(_ work: ArchiveJob.Work, for purpose: ArchiveClient.Purpose, _ reaction: inout Reaction)
+    mutating func submit(_ work: ArchiveJob.Work, for purpose: ArchiveClient.Purpose, by owner: Owner = .operator, _ reaction: inout Reaction)
         -> UInt64
     {
         let ticket = (history.archive?.lastTicket ?? 0) + 1
         history.archive?.lastTicket = ticket
         history.archive?.jobs[ticket] = purpose
+        if !owner.isOperator { history.archive?.readers[ticket] = owner }
         var context = ArchiveContext(limitBytes: settings.archiveBytes)
         (context.rules, context.usage, context.secrets) = (enforcedRules, history.usage, settings.secrets)
         context.declarations = declarations
@@ -183,7 +190,9 @@ extension Engine {
     // MARK: - Results
 
     package mutating func receive(_ result: ArchiveResult, _ reaction: inout Reaction) {
+        let wasFull = history.archive?.jobs.count ?? 0 >= Quota(ArchiveClient.maximumReads).unreserved
         guard let purpose = history.archive?.jobs.removeValue(forKey: result.ticket) else { return }
+        let reader = history.archive?.readers.removeValue(forKey: result.ticket)
         for (level, text) in result.log { reaction.log(level, text) }
         if let contents = result.contents { adopt(contents, now: reaction.now) }
         if !result.drops.isEmpty { notifications.occurrences.append(.backlogsDropped(result.drops)) }
@@ -231,7 +240,7 @@ extension Engine {
             if failure != nil { history.archive?.failedReads += 1 }
         case .store, .storeCopy, .maintain, .copy: break
         }
-        if history.archive?.jobs.count == ArchiveClient.maximumReads - 1 { notifications.wakeups.append(.archive) }
+        if wasFull || reader != nil { notifications.wakeups.append(.archive) }
     }
 
     private mutating func adopt(_ contents: ArchiveContents, now: Instant) {
@@ -254,9 +263,10 @@ extension Engine {
         if let answer = history.archive?.answers[query], answer.rulesVersion == version, answer.expires > reaction.now {
             return try answer.page.get()
         }
-        if history.archive?.acceptsReads == true, history.archive?.searching.insert(query).inserted == true {
+        let owner = currentRequest.caller.owner
+        if history.archive?.acceptsRead(for: owner) == true, history.archive?.searching.insert(query).inserted == true {
             history.archive?.reads += 1
-            submit(.search(query), for: .search(query, rulesVersion: version), &reaction)
+            submit(.search(query), for: .search(query, rulesVersion: version), by: owner, &reaction)
         }
         history.archive?.isAwaited = true
         throw .archiveIsSlow

@@ -58,7 +58,8 @@ extension Engine {
         }
         guard resume.replay != nil || resume.needsArchive || resume.next < cluster.log.start else { return false }
         resume.needsArchive = true
-        guard reportLost(session, &resume, &reaction), history.archive?.acceptsReads == true else { return true }
+        let owner = caller(of: session).owner
+        guard reportLost(session, &resume, &reaction), history.archive?.acceptsRead(for: owner) == true else { return true }
         if resume.replay == nil {
             let evicted = EntrySet(
                 cluster.log.gaps(behind: resume.covered).filter { cluster.log.isBelowFloor($0.replica, $0.to) })
@@ -79,7 +80,7 @@ extension Engine {
         guard let replay = resume.replay else { return true }
         history.archive?.reads += 1
         resume.replay?.ticket = submit(
-            .replay(replay.entries, filters, after: replay.next), for: .replay(session), &reaction)
+            .replay(replay.entries, filters, after: replay.next), for: .replay(session), by: owner, &reaction)
         return true
     }
 
