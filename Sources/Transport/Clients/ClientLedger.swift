@@ -22,7 +22,7 @@ package struct ClientAccount: Hashable, Sendable {
 /// Counts the connections and buffers of each account, and selects the account that must give way at a limit.
 ///
 /// A response cannot be refused before its size is known, nor a connection before its caller is. The server therefore
-/// lets anybody use what is free, and at a limit takes it back from the largest user: first the largest tenant, then
+/// lets any client use free capacity, and at a limit takes it back from the largest user: first the largest tenant, then
 /// the largest account in it. This is the policy "longest queue drop" of Suter et al., "Design considerations for
 /// supporting TCP with per-flow queueing" (INFOCOM 1998).
 final class ClientLedger {
@@ -45,7 +45,7 @@ final class ClientLedger {
         }
     }
 
-    /// The amounts that one connection or broadcast channel holds. Its owner must set them to zero when it ends.
+    /// The amounts held by one connection or broadcast channel. They must be set to zero when it closes.
     final class Holding {
         fileprivate(set) var account = ClientAccount.unverified
         fileprivate(set) var amounts = Amounts()

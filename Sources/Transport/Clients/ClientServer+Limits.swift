@@ -116,7 +116,7 @@ extension ClientServer {
         if ledger.total[.output] > settings.totalOutputBytes { hasTooMuchOutput = true }
     }
 
-    /// Charges a channel's ring to the subscriber that is furthest behind, since the ring is kept for that one.
+    /// Charges a channel's ring to its slowest subscriber, for which the ring is kept.
     func chargeOutput(_ fanout: Fanout) {
         ledger.set(.output, of: fanout.holding, to: fanout.ring.growth)
         guard fanout.ring.growth > 0 else { return }

@@ -22,7 +22,7 @@ struct ClientLedgerTests {
         #expect(largest(Dictionary(uniqueKeysWithValues: many + [(ada, 50)])) == many[4].0)
     }
 
-    @Test("An operator keeps a sixteenth, and clients without a credential count against nobody else")
+    @Test("An operator keeps a sixteenth, and clients without a credential count against no other account")
     func kinds() {
         let admin = ClientAccount(.operator, name: ""), other = ClientAccount(.caller, tenant: "acme", name: "x")
         #expect(largest([admin: 10, ada: 1]) == ada && largest([admin: 12, ada: 1]) == admin)

@@ -15,7 +15,7 @@ extension Dispatcher {
     ) throws(NodeError) {
         // Check the memory limit for documents before forwarding. Some requests are exempt from it, and only the node
         // that received the request knows which.
-        try engine.checkCapacity()
+        if !coordinator.freesMemory { try engine.checkCapacity() }
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
             throw NodeError(

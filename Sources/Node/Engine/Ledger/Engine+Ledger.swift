@@ -71,7 +71,7 @@ extension Engine {
     }
 
     /// Whether a put only replaces an owner's own values, and makes them smaller in total.
-    func shrinks(_ document: String, _ changes: [DocumentMap.Change], for owner: Owner) -> Bool {
+    private func shrinks(_ document: String, _ changes: [DocumentMap.Change], for owner: Owner) -> Bool {
         var growth = 0
         for case .set(let field, let value) in changes {
             guard owner.isOperator || documents.owner(of: field, in: document) == owner.stored,

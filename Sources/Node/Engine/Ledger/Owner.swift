@@ -22,11 +22,20 @@ package struct Owner: Hashable, Comparable, Sendable {
             self = .anonymous
             return
         }
-        let head = subject.utf8.prefix(37)
+        key = Self.tenant(of: subject) ?? Name(subject)
+    }
+
+    /// The tenant at the start of a name of the form `TENANT.NAME`.
+    package static func tenant(of name: String) -> Name? {
+        let head = name.utf8.prefix(37)
         let isQualified =
             head.last == UInt8(ascii: ".") && UUID(String(decoding: head.dropLast(), as: UTF8.self)) != nil
-        key = isQualified ? Name(bytes: head.dropLast()) : Name(subject)
+        return isQualified ? Name(bytes: head.dropLast()) : nil
     }
+
+    /// Whether a credential with this subject would pass for a built-in owner in logs and reports. Only an operator may
+    /// have one.
+    package static func isReserved(_ subject: Name) -> Bool { subject == Owner.operator.name || subject == anonymous.name }
 
     package init(_ stored: DocumentMap.Owner?) { key = Name(stored?.name ?? "") }
 

@@ -1,6 +1,7 @@
 import JSON
 
-/// The rule by which owners share a limit, in any unit. Every shared limit of the core uses it.
+/// The rule by which owners share a limit, in any unit. It applies wherever a request can be refused before it
+/// takes anything. Buffers and backlogs are taken back from the largest owner instead (docs/reference/usage.md).
 ///
 /// - Only operators may use the last sixteenth.
 /// - Any other owner may hold up to its share, which is half of the limit by default.

@@ -191,6 +191,8 @@ package struct Coordinator: Sendable {
     /// Whether the receiving node runs the handler itself if no decision arrives in time, as one side of a partition would. The
     /// handler's writes must then merge with the coordinator's. If it refuses the request, the client still gets 503.
     package var fallsBack = false
+    /// Whether the request makes the caller's data smaller, so that a memory limit must not refuse it.
+    package var freesMemory = false
 
     /// Whether the request waits for the majority's lease, which a node requests only once something needs it.
     package var needsLease: Bool { isStrict || checksLease }

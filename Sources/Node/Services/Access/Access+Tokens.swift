@@ -17,6 +17,9 @@ extension Access {
         guard (1...LogEntry.maximumByBytes).contains(subject.text.utf8.count) else {
             throw .invalid("a token's subject must have 1 to \(LogEntry.maximumByBytes) bytes")
         }
+        guard !Owner.isReserved(subject) || roles.contains("operator") else {
+            throw .invalid("the subject \(subject) is reserved; choose another one")
+        }
         for role in roles where try Role(role, tx.documents) == nil {
             throw .notFound("there is no role \(role.shown); `hypha role list` shows the roles")
         }

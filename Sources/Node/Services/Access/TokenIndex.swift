@@ -7,7 +7,7 @@ import Kit
 /// Counts the valid tokens by the owner that has issued them, and finds the ended ones that can be deleted.
 ///
 /// A token stops counting as soon as it is revoked or expires. Its document stays for a week, so that lists and errors
-/// can say what has happened to it, and for as long as `Authors` needs it to decide about stored work.
+/// can give the reason, and for as long as `Authors` needs it to decide about stored work.
 struct TokenIndex: Sendable {
     static let limit = CountLimit("tokens", 10_000, remedy: "revoke unused ones")
     private static let keptMs: UInt64 = 7 * 86_400_000

@@ -9,9 +9,17 @@ extension Contexts {
     private static let unknown = "The key does not exist.", changed = "The key does not meet the condition."
     private static let foreign = "`agent_id` is not the caller's agent.", tooLong = "The value exceeds 512 KiB."
 
-    private static let ifConditional = Coordination<Self, WriteRequest, EntryView> { _, request, tx in
+    private static func ifConditional(_ action: Action) -> Coordination<Self, WriteRequest, EntryView> {
+        Coordination { _, request, tx in
+        let (key, value) = (request.write.key, request.write.value)
         _ = try request.write.writer(tx)
-        return coordinator(of: request.write.key, request.condition, tx)
+        guard var found = coordinator(of: key, request.condition, tx) else { return nil }
+        if found.node != tx.cluster.me, tx.owns(key.field.name, in: key.document), let old = try key.entry(tx)?.value {
+            let new = action == .update ? old.merging(value) : value
+            found.freesMemory = new.encoded().count < old.encoded().count
+        }
+        return found
+        }
     }
 
     package static let routes: [Route<Self>] = [
@@ -60,7 +68,7 @@ extension Contexts {
             statuses: [
                 200: "The key existed, and has the new value.", 201: "The key is new.", 403: foreign, 412: changed,
                 413: tooLong, 507: "The limit of namespaces or keys is reached.",
-            ], coordinated: ifConditional
+            ], coordinated: ifConditional(.set)
         ) { try $0.write(.set, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
         // Also needs read access, because the response contains the whole value.
         Route(
@@ -68,7 +76,7 @@ extension Contexts {
             about: "`value` is a JSON merge patch (RFC 7396), which is applied to this node's current value.", tag: tag,
             needs: [write, read],
             statuses: [200: "The new value.", 403: foreign, 404: unknown, 412: changed, 413: tooLong],
-            coordinated: ifConditional
+            coordinated: ifConditional(.update)
         ) { try $0.write(.update, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
         Route(
             .delete, keyPath, "Delete a key", tag: tag, needs: [write],

@@ -3,7 +3,7 @@ import JSON
 
 /// The pending events that this node no longer pins, because their consumers are behind and may not refuse publishers.
 ///
-/// Such an event is not deleted, or a reader could destroy the history of a topic. It leaves the memory as if nobody
+/// Such an event is not deleted, or a reader could destroy the history of a topic. It leaves the memory as if no consumer
 /// waited for it, so each node decides for itself and nothing is written to the log.
 struct Losses: Sendable {
     /// The groups that must stop offering the events.

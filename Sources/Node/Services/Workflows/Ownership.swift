@@ -92,7 +92,7 @@ struct Ownership: JSONRecord {
     }
 
     /// Refuses a workflow whose name a stranger has taken after `user` referred to it, at `stamp`. Otherwise any agent
-    /// could stand in for a child workflow that is missing or was deleted.
+    /// could replace a child workflow that is missing or was deleted.
     func checkIsExpected(_ workflow: Name, by user: Author, at stamp: HybridTimestamp) throws(NodeError) {
         guard !isManaged, takenAt > stamp, author.account != user.account else { return }
         throw .forbidden(

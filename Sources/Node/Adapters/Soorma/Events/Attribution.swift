@@ -6,7 +6,7 @@ import Soorma
 /// The tenant and the user to whom an event belongs. All tenants share Soorma's topics, so this decides which streams get it.
 ///
 /// An agent that serves many tenants or users may respond without naming one. Such an event belongs to the publishers of
-/// the other events with its correlation id. Anybody can use a correlation id, so an ambiguous event reaches nobody.
+/// the other events with its correlation id. Any client can reuse that id, so an ambiguous event reaches no user.
 struct Attribution {
     /// A correlation id with this many events, in memory or in the archive, counts as ambiguous. Considering only the
     /// newest would let a tenant or user push out the request of another with many events of its own.

@@ -43,11 +43,7 @@ package struct TenantScope: Sendable {
     package static func grant(of tenant: Name) -> String { "act agent \(Grant.segment(tenant.text)).>" }
 
     /// The tenant at the start of a qualified name. The ids of tenants are UUIDs.
-    package static func tenant(of name: Name) -> Name? {
-        let head = name.text.utf8.prefix(37)
-        return head.last == UInt8(ascii: ".") && UUID(String(decoding: head.dropLast(), as: UTF8.self)) != nil
-            ? Name(bytes: head.dropLast()) : nil
-    }
+    package static func tenant(of name: Name) -> Name? { Owner.tenant(of: name.text) }
 
     /// The cluster's name for a name in a request.
     package func qualified(_ name: Name) -> Name {

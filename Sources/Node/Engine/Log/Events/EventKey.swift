@@ -7,7 +7,7 @@ import JSON
 /// it first and so suppress an event on a topic to which it has no access. All deduplication therefore compares keys.
 package struct EventKey: Hashable, Sendable {
     package let id: UUID
-    /// It stands for the kind and the address, which are unknown once the event has left the memory.
+    /// It represents the kind and the address, which are unknown once the event has left the memory.
     package let addressHash: UInt64
 
     init(_ id: UUID, addressHash: UInt64) { (self.id, self.addressHash) = (id, addressHash) }
