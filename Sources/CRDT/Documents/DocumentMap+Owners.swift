@@ -69,7 +69,9 @@ extension DocumentMap {
                 return false
             }
             var at = document.first
-            while at != noSlot, registers[at].isRemoved || registers[at].owner != number { at = registers[at].following }
+            while at != noSlot, registers[at].isRemoved || registers[at].owner != number {
+                at = registers[at].following
+            }
             return at == noSlot
         }
     }
@@ -124,7 +126,9 @@ extension DocumentMap {
     mutating func charge(_ register: Register, sign: Int) {
         let valueBytes = register.isRemoved ? 0 : texts.value(register.text) { $0.byteCount }
         let bytes = Self.overheadBytes + texts.name(register.text) { $0.byteCount } + valueBytes
-        usage.charge(Usage(bytes: sign * bytes), kind: documents[register.document].kind, owner: register.owner, isTombstone: register.isRemoved)
+        usage.charge(
+            Usage(bytes: sign * bytes), kind: documents[register.document].kind, owner: register.owner,
+            isTombstone: register.isRemoved)
     }
 
     /// Charges a document's own record to its owner, or releases it if `sign` is -1.

@@ -271,8 +271,10 @@ package struct NodeCore: ~Copyable, Sendable {
 
     private mutating func addEarlyList(_ id: RequestID, round: Int) throws(NodeError) {
         let (owner, quota) = (engine.currentRequest.caller.owner, Quota(Self.maximumEarly))
-        if let refusal = quota.refusal(to: owner, held: earlyLists.count { $0.owner == owner }, total: earlyLists.count) {
-            throw .poolIsFull("too many lists are waiting for an index", quota.describe(refusal, to: owner, unit: "requests"))
+        if let refusal = quota.refusal(to: owner, held: earlyLists.count { $0.owner == owner }, total: earlyLists.count)
+        {
+            throw .poolIsFull(
+                "too many lists are waiting for an index", quota.describe(refusal, to: owner, unit: "requests"))
         }
         earlyLists.append((id, round, owner))
     }

@@ -1,5 +1,6 @@
 import Engine
 import JSON
+import Kit
 
 /// The inputs of clients that arrive while the engine merges a snapshot, in their order.
 ///
@@ -67,7 +68,9 @@ struct PostponedInputs: Sendable {
             preconditionFailure("input \(number) is not among the \(entries.count) postponed ones")
         }
         byOwner[owner] = trimmed(byOwner[owner])
-        for connection in Self.connections(of: item.input) { byConnection[connection] = trimmed(byConnection[connection]) }
+        for connection in Self.connections(of: item.input) {
+            byConnection[connection] = trimmed(byConnection[connection])
+        }
         counts.add(-1, to: owner)
         sizes.add(-item.bytes.count, to: owner)
         if isEmpty { self = PostponedInputs() }
@@ -85,7 +88,8 @@ struct PostponedInputs: Sendable {
         case .request(let id, let request, _, _, _): request.isAboutNode ? [] : [.request(id)]
         case .burst(_, _, let items, _): items.map { .request($0.id) }
         case .requestAbandoned(let id), .requestClosing(let id): [.request(id)]
-        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id), .sessionBinary(let id),
+        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id),
+            .sessionBinary(let id),
             .sessionClosed(let id):
             [.session(id)]
         case .subjects(let input): [.session(input.session)]

@@ -11,7 +11,8 @@ struct PostponedInputsTests {
         var queue = PostponedInputs()
         for (index, sender) in senders.enumerated() {
             let bytes = [UInt8](repeating: UInt8(index), count: sender.mebibytes << 20)
-            _ = queue.keep(.sessionText(SessionID(sender.session)), bytes.span.bytes, of: sender.owner.map(Owner.init(key:)))
+            _ = queue.keep(
+                .sessionText(SessionID(sender.session)), bytes.span.bytes, of: sender.owner.map(Owner.init(key:)))
         }
         return queue
     }

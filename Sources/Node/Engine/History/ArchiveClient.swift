@@ -69,7 +69,8 @@ struct ArchiveClient: Sendable {
     var acceptsReads: Bool { jobs.count < Self.maximumReads }
 
     func acceptsRead(for owner: Owner) -> Bool {
-        Quota(Self.maximumReads).refusal(to: owner, held: readers.values.count { $0 == owner }, total: jobs.count) == nil
+        Quota(Self.maximumReads).refusal(to: owner, held: readers.values.count { $0 == owner }, total: jobs.count)
+            == nil
     }
 
     var wake: Instant? { .earliest(.earliest(storeDue, maintenanceDue), copying.due) }
@@ -93,7 +94,10 @@ extension Engine {
     }
 
     @discardableResult
-    mutating func submit(_ work: ArchiveJob.Work, for purpose: ArchiveClient.Purpose, by owner: Owner = .operator, _ reaction: inout Reaction)
+    mutating func submit(
+        _ work: ArchiveJob.Work, for purpose: ArchiveClient.Purpose, by owner: Owner = .operator,
+        _ reaction: inout Reaction
+    )
         -> UInt64
     {
         let ticket = (history.archive?.lastTicket ?? 0) + 1

@@ -59,7 +59,9 @@ extension Engine {
         guard resume.replay != nil || resume.needsArchive || resume.next < cluster.log.start else { return false }
         resume.needsArchive = true
         let owner = caller(of: session).owner
-        guard reportLost(session, &resume, &reaction), history.archive?.acceptsRead(for: owner) == true else { return true }
+        guard reportLost(session, &resume, &reaction), history.archive?.acceptsRead(for: owner) == true else {
+            return true
+        }
         if resume.replay == nil {
             let evicted = EntrySet(
                 cluster.log.gaps(behind: resume.covered).filter { cluster.log.isBelowFloor($0.replica, $0.to) })

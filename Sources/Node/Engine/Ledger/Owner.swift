@@ -35,7 +35,9 @@ package struct Owner: Hashable, Comparable, Sendable {
 
     /// Whether a credential with this subject would pass for a built-in owner in logs and reports. Only an operator may
     /// have one.
-    package static func isReserved(_ subject: Name) -> Bool { subject == Owner.operator.name || subject == anonymous.name }
+    package static func isReserved(_ subject: Name) -> Bool {
+        subject == Owner.operator.name || subject == anonymous.name
+    }
 
     package init(_ stored: DocumentMap.Owner?) { key = Name(stored?.name ?? "") }
 

@@ -143,9 +143,9 @@ package struct Access: Service {
             found = try Self.rights(
                 Name(statement.subject), roles: statement.roles.map { Name($0) }, untilMs: statement.untilMs,
                 tx.documents)
-        guard !Owner.isReserved(Name(found.subject)) || found.isOperator else {
-            throw refusal("has the reserved subject \(found.subject); ask its issuer for another one")
-        }
+            guard !Owner.isReserved(Name(found.subject)) || found.isOperator else {
+                throw refusal("has the reserved subject \(found.subject); ask its issuer for another one")
+            }
         }
         known[credential] = found
         return found

@@ -11,14 +11,16 @@ extension Contexts {
 
     private static func ifConditional(_ action: Action) -> Coordination<Self, WriteRequest, EntryView> {
         Coordination { _, request, tx in
-        let (key, value) = (request.write.key, request.write.value)
-        _ = try request.write.writer(tx)
-        guard var found = coordinator(of: key, request.condition, tx) else { return nil }
-        if found.node != tx.cluster.me, tx.owns(key.field.name, in: key.document), let old = try key.entry(tx)?.value {
-            let new = action == .update ? old.merging(value) : value
-            found.freesMemory = new.encoded().count < old.encoded().count
-        }
-        return found
+            let (key, value) = (request.write.key, request.write.value)
+            _ = try request.write.writer(tx)
+            guard var found = coordinator(of: key, request.condition, tx) else { return nil }
+            if found.node != tx.cluster.me, tx.owns(key.field.name, in: key.document),
+                let old = try key.entry(tx)?.value
+            {
+                let new = action == .update ? old.merging(value) : value
+                found.freesMemory = new.encoded().count < old.encoded().count
+            }
+            return found
         }
     }
 

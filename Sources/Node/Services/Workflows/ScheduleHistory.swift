@@ -76,16 +76,21 @@ enum ScheduleHistory {
 
     /// Call it in the request that changes the schedule, so that peers apply both writes or neither.
     static func record(_ change: ScheduleChange, of schedule: Name, _ tx: inout Transaction) throws(NodeError) {
-        try write(change, to: changes, key: "\(change.stamp)", limit: maximumChanges, of: schedule, for: tx.caller.owner, &tx)
+        try write(
+            change, to: changes, key: "\(change.stamp)", limit: maximumChanges, of: schedule, for: tx.caller.owner, &tx)
     }
 
-    static func record(_ run: ScheduledRun, of schedule: Name, for owner: Owner, _ tx: inout Transaction) throws(NodeError) {
-        try write(run, to: runs, key: "\(tx.cluster.me)/\(run.version)", limit: maximumRuns, of: schedule, for: owner, &tx)
+    static func record(_ run: ScheduledRun, of schedule: Name, for owner: Owner, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        try write(
+            run, to: runs, key: "\(tx.cluster.me)/\(run.version)", limit: maximumRuns, of: schedule, for: owner, &tx)
     }
 
     /// Writes an entry, and deletes the oldest ones beyond `limit`.
     private static func write<Value>(
-        _ value: Value, to table: Table<Value>, key: Name, limit: Int, of schedule: Name, for owner: Owner, _ tx: inout Transaction
+        _ value: Value, to table: Table<Value>, key: Name, limit: Int, of schedule: Name, for owner: Owner,
+        _ tx: inout Transaction
     ) throws(NodeError) {
         let (document, field) = (DocumentKind.scheduleHistory.name(schedule), table[key])
         let others = tx.documents.fields(of: document, prefix: table.prefix).filter { $0.name != field.name }

@@ -336,7 +336,10 @@ extension Workflows {
             }
         }
         _ = try? tx.put(DocumentKind.schedule.name(name), [Self.ran["\(tx.cluster.me)"].set(lastMs)])
-        if let begunMs { try? ScheduleHistory.record(ScheduledRun(version: version, atMs: begunMs), of: name, for: schedule.author.owner, &tx) }
+        if let begunMs {
+            try? ScheduleHistory.record(
+                ScheduledRun(version: version, atMs: begunMs), of: name, for: schedule.author.owner, &tx)
+        }
         return lastMs
     }
 
