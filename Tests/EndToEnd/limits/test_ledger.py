@@ -150,6 +150,67 @@ def test_children_that_start_together_stay_within_the_share(secured):
     cluster.client("bob").ok("POST", "/api/workflows/nap/execute?wait_ms=0", {})
 
 
+def test_children_wait_at_the_share_and_nested_ones_finish(secured):
+    cluster = secured(flags=["--limit", "running_executions=16"])
+    cluster.operator.ok("PUT", "/api/workflows/leaf", {"steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+    cluster.operator.ok("PUT", "/api/workflows/branch", {"steps": [{"id": "a", "workflow": "leaf"}]})
+    ada, steps = cluster.client("ada"), [{"id": "a", "for_each": "input", "workflow": "branch"}]
+    ada.ok("POST", "/api/executions?wait_ms=0", {"id": "tree", "steps": steps, "input": [1] * 13})
+    poll(lambda: ada.ok("GET", "/api/executions/tree")["status"] != "running", 60, "the tree ends")
+    assert ada.ok("GET", "/api/executions/tree")["status"] == "completed"
+
+
+def test_a_caller_at_its_share_shortens_only_its_own_values(secured):
+    cluster = secured(2, flags=["--documents-bytes", "2MiB"])
+    ada, shorter = cluster.client("ada"), {"value": VALUE["value"][100:]}
+    cluster.client("bob").ok("PUT", "/api/context/big/his", VALUE)
+    count, _ = fill(ada)
+    ada.ok("PUT", "/api/context/big/k0", shorter)
+    # The peer coordinates some of these.
+    for path in (f"/api/context/big/k{number}" for number in range(1, count)):
+        ada.ok("PUT", path, shorter, {"If-Match": ada.get(path).headers["ETag"]})
+    assert ada.request("PUT", "/api/context/big/k0", VALUE).status_code == 507
+    assert ada.request("PUT", "/api/context/big/his", shorter).status_code == 507
+
+
+def test_a_share_that_is_full_of_tombstones_names_the_time_to_wait(shared):
+    shared.role("tiny", "act agent tim", "write context >", documents_bytes=1 << 20)
+    tim = shared.client("tim", role="tiny")
+    for number in range(1_000):
+        path = f"/api/context/{number:01000}/{'k' * 1_000}"
+        if not (response := tim.request("PUT", path, {"value": 0})).ok:
+            break
+        tim.ok("DELETE", path)
+    assert response.status_code == 507
+    assert "delete some" not in response.text and "; wait" in response.text and "for a day" in response.text
+
+
+def test_a_namespace_leaves_the_share_of_a_creator_without_keys_in_it(secured):
+    cluster = secured(flags=["--limit", "namespaces=32"])
+    ada, bob = cluster.client("ada"), cluster.client("bob")
+    for number in range(16):
+        ada.ok("PUT", f"/api/context/n{number}/hers", {"value": 0})
+    bob.ok("PUT", "/api/context/n0/his", {"value": 0})
+    assert ada.request("PUT", "/api/context/new/k", {"value": 0}).status_code == 507
+    ada.ok("DELETE", "/api/context/n0/hers")
+    assert [ada.request("PUT", f"/api/context/{name}/k", {"value": 0}).status_code for name in ("new", "more")] == [201, 507]
+
+
+def test_the_history_of_a_schedule_is_charged_to_its_author(secured):
+    cluster = secured()
+    ada = cluster.client("ada")
+    ada.ok("PUT", "/api/workflows/tick", {"steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+    ada.ok("PUT", "/api/schedules/often", {"workflow": "tick", "every_ms": 1_000})
+    poll(lambda: "execution" in kinds(ada, "ada"), 10, "a run starts")
+    assert "schedule-history" in kinds(ada, "ada").keys() - kinds(cluster.operator, "operator").keys()
+
+
+@pytest.mark.parametrize("subject", ["operator", "anonymous"])
+def test_an_agent_cannot_have_the_name_of_a_built_in_owner(shared, subject):
+    response = shared.operator.request("POST", "/api/access/tokens", {"subject": subject, "roles": ["agent"]})
+    assert response.status_code == 400 and "reserved" in response.text
+
+
 def test_a_scheduled_run_that_a_limit_has_refused_starts_later(secured):
     cluster = secured(flags=["--limit", "running_executions=16"])
     operator = cluster.operator
@@ -182,6 +243,19 @@ def test_signals_are_charged_at_every_node(secured):
     ada.ok("POST", "/api/events", {"type": "proposal", "scope": "ui", "trace_id": "t", "agent_id": "ada", "payload": {"pattern": "p"}})
     there = ada.at(cluster[1])
     poll(lambda: kinds(there, "ada").get("signal") == kinds(ada, "ada")["signal"], 10, "the peer charges the same")
+
+
+def test_signals_stay_charged_after_a_restart_and_at_a_node_that_gets_a_snapshot(secured):
+    cluster = secured(2, flags=["--log-bytes", "1MiB"], durable=True)
+    ada = cluster.client("ada")
+    cluster[1].kill()
+    ada.ok("POST", "/api/events", {"type": "proposal", "scope": "ui", "trace_id": "t", "agent_id": "ada", "payload": {"pattern": "p"}})
+    charged = kinds(ada, "ada")["signal"]["memory_bytes"]
+    for _ in range(10):
+        cluster.operator.ok("POST", "/api/events", event("filler", "x" * 300_000))
+    cluster.restart()
+    for node in cluster:
+        poll(lambda: kinds(ada.at(node), "ada").get("signal", {}).get("memory_bytes") == charged, 10, f"{node.name} charges the same")
 
 
 @pytest.mark.parametrize("value, advice", [("chat=100", "chats"), ("chats", "NAME=COUNT"), ("groups=5000", "1024")])

@@ -5,8 +5,9 @@ import time
 
 from support.clocks import token
 from support.cluster import poll
-from support.exhaustion.table import Section
+from support.exhaustion.table import Section, move
 from support.probes.agents import PROCESSOR, chat, chat_message, join
+from support.probes.events import mail
 from support.probes.inputs import GET, KIB, MIB, POST, PUT, bus, introduce, publish
 from support.probes.models import occupy, prompt
 from support.probes.peers import conditional_write
@@ -74,6 +75,21 @@ def open_connection(c, _):
     return c.t.exchange(c.signed(GET("/api/events")), connect(c))
 
 
+def compute(c, _):
+    """Until it slows down, the first caller sends expensive requests. The node needs a core of its own to reach the limit."""
+    data = c.signed(POST("/api/logs", {"level": "info", "message": "x", "metadata": {"a": ["É "] * 20_000}}))
+    if c.name != "first" or c.place != "shared":
+        return c.t.exchange(data)
+    wires = [connect(c) for _ in range(8)]
+
+    def refusals():
+        for wire in wires:
+            wire.send(data)
+        return [response for wire in wires if (response := wire.response()).status >= 300]
+
+    return poll(refusals, PATIENCE_S, "a request is refused", every=0)[0]
+
+
 case = Section("Requests and connections")
 case("connections", "connections", node={"open_files": 256}, share=range(150, 177), status=503,
      take=open_connection, says="close some connections", back=close_all)
@@ -84,7 +100,8 @@ case("client_output_bytes", "unread responses and events of all clients", share=
      says="closed", back=close_all, slow=True)
 case("rate", "requests of one caller", status=429, prepare=limit_rate,
      take=lambda c, _: c.t.exchange(c.signed(GET("/api/events"))), says="retry in", back=lambda _: None)
-case.exempt("The result depends on the speed of the machine: see limits/test_processor_time.py.", "processor time of one caller; of one tenant")
+case("processor_time", "processor time of one caller; of one tenant", flags=("--log-bytes", "16MiB"), share=0, status=429, slow=True,
+     take=compute, says="processor time at this node; retry in", back=move)
 case.exempt("Each connection has its own, and it ends with the connection.", "a connection without a valid credential")
 
 
@@ -126,6 +143,41 @@ def find_remote_key(c):
         freeze_peer(c.t)
 
 
+def take_mail(c) -> bytes:
+    return POST(f"/api/bus/mailbox/{c.place}/take", by=c.place)
+
+
+def find_remote_mailbox(c):
+    before = c.t.metric("forwards_total")
+    for agent in map(c.item, range(64)):
+        c.place = agent
+        c.t.send(mail(agent))
+        c.must(take_mail(c))
+        if c.t.metric("forwards_total") > before:
+            break
+    if c.name == "first":
+        freeze_peer(c.t)
+
+
+def grant_at_peer(c):
+    for agent in c.name, c.item(0):
+        c.t.send(introduce(agent))
+    poll(lambda: c.t.cluster[1].post(f"/api/accounts/{c.name}/grants?ack=mem:2", {"amount": 1_000}).ok, PATIENCE_S, "the peer has credits")
+    if c.name == "first":
+        freeze_peer(c.t)
+
+
+def await_credits(c, _):
+    """A wait ends with 409 after 1.5 s, so the first caller fills its share of the bytes at once in each attempt."""
+    body = f'{{"to": "{c.item(0)}", "amount": 1}}'.ljust(1_000_000).encode()
+    data = c.signed(request("POST", f"/api/accounts/{c.name}/transfers", body, (f"Hypha-Agent: {c.name}",)))
+    wires = [connect(c).send(data[:-1]) for _ in range(40 if c.name == "first" and c.place == "shared" else 1)]
+    for wire in wires:
+        wire.send(data[-1:])
+    response = poll(lambda: answered(wires), PATIENCE_S, "a request ends")[0].response()
+    return Response(200) if response.status == 409 and b"not reachable" in response.body else response
+
+
 def join_processed_chat(c):
     creation = chat(by=c.name, processor={"topic": "probe", "timeout_ms": 60_000})
     c.must(introduce(c.name), creation if c.name == "operator" else join(c.name))
@@ -145,15 +197,16 @@ case("coordinator_waits", "requests that wait for a coordinator", prepare=find_r
 case = Section("Messages and requests")
 case("reply_waits", "requests that wait for a reply", slow=True,
      **waits(5_000, 'requests_waiting{route="request"}', lambda c: POST("/api/request?timeout_ms=600000", bus(source=c.name))))
-case.exempt("It is the pool of the case `coordinator_waits`.", "take requests waiting for another node")
+case("take_waits", "take requests waiting for another node", prepare=find_remote_mailbox, **WITH_PEER,
+     **waits(2_048, "forwards_waiting", take_mail))
 
 Section("Tasks")("work_waits", "requests that wait for work or the end of an execution, at one node", slow=True,
                  **waits(5_000, 'requests_waiting{route="tasks"}', lambda c: POST("/api/tasks/claim", {"wait_ms": 600_000}, by=c.name), 250))
 Section("Chats and turns")("chat_processing", PROCESSOR, prepare=join_processed_chat,
                            **waits(32, "chat_processing", lambda c: chat_message(LARGE, by=c.name)))
-Section("Accounts and votes").exempt("They end after 1.5 s, and are shared by the same code as `reply_waits`.",
-                                     "requests that wait for credits of other nodes")
-Section("Log and replication").exempt("It fills only during the seconds of a merge, which no caller can cause.",
+Section("Accounts and votes")("credit_waits", "requests that wait for credits of other nodes", prepare=grant_at_peer, **WITH_PEER,
+                              share=0, status=503, take=await_credits, says="first has filled its share", back=move)
+Section("Log and replication").exempt("No caller can start or prolong a merge. PostponedInputsTests shows that the largest gives way.",
                                       "inputs of clients that wait for a merge")
 
 
