@@ -64,7 +64,7 @@ extension [HealthWarning] {
             }
     }
 
-    /// The cluster's own metrics include the warnings of all tenants, so that one alert covers them.
+    /// The cluster's own metrics include the warnings of all tenants, so a single alert covers them.
     package func writeMetrics(in tenant: String?, into out: inout MetricsWriter) {
         let counted = filter { tenant == nil || $0.id.tenant == nil || $0.id.tenant == tenant }
         out.family("warnings", .gauge, "Current warnings, which /health describes.")

@@ -3,6 +3,7 @@
 import select
 import time
 
+from support.callers import paused
 from support.clocks import token
 from support.cluster import poll
 from support.exhaustion.table import Section, move
@@ -168,12 +169,13 @@ def grant_at_peer(c):
 
 
 def await_credits(c, _):
-    """A wait ends with 409 after 1.5 s, so the first caller fills its share of the bytes at once in each attempt."""
-    body = f'{{"to": "{c.item(0)}", "amount": 1}}'.ljust(1_000_000).encode()
-    data = c.signed(request("POST", f"/api/accounts/{c.name}/transfers", body, (f"Hypha-Agent: {c.name}",)))
-    wires = [connect(c).send(data[:-1]) for _ in range(40 if c.name == "first" and c.place == "shared" else 1)]
-    for wire in wires:
-        wire.send(data[-1:])
+    """A wait ends with 409 after 1.5 s. Until it slows down, the first caller therefore exceeds its share at once in each attempt."""
+    close_all(c)
+    data = c.signed(POST(f"/api/accounts/{c.name}/transfers", {"to": c.item(0), "amount": 1}, by=c.name))
+    wires = [connect(c).send(data[:-1]) for _ in range(5_001 if c.name == "first" and c.place == "shared" else 1)]
+    with paused(c.t.node):
+        for wire in wires:
+            wire.send(data[-1:])
     response = poll(lambda: answered(wires), PATIENCE_S, "a request ends")[0].response()
     return Response(200) if response.status == 409 and b"not reachable" in response.body else response
 
@@ -205,7 +207,7 @@ Section("Tasks")("work_waits", "requests that wait for work or the end of an exe
 Section("Chats and turns")("chat_processing", PROCESSOR, prepare=join_processed_chat,
                            **waits(32, "chat_processing", lambda c: chat_message(LARGE, by=c.name)))
 Section("Accounts and votes")("credit_waits", "requests that wait for credits of other nodes", prepare=grant_at_peer, **WITH_PEER,
-                              share=0, status=503, take=await_credits, says="first has filled its share", back=move)
+                              share=0, status=503, take=await_credits, says="first has filled its share of 5000", back=move)
 Section("Log and replication").exempt("No caller can start or prolong a merge. PostponedInputsTests shows that the largest gives way.",
                                       "inputs of clients that wait for a merge")
 
