@@ -8,7 +8,7 @@ import re
 import pytest
 
 from support.cluster import poll
-from support.exhaustion import CASES, EXEMPT, Caller
+from support.exhaustion import CASES, EXEMPT, Caller, Steps
 from support.exhaustion.soorma import event_type, schema
 from support.probes import documented_rows, running
 from support.probes.inputs import DELETE, POST
@@ -44,6 +44,8 @@ def test_one_caller_exhausts_a_limit(case, tmp_path):
             if request := case.prepare(caller):
                 caller.must(request)
 
+        if isinstance(case.take, Steps):
+            case.take.fill(first, share.start)
         while (refusal := take(first)).status < 300:
             assert len(first.taken) < share.stop, "the caller has exceeded its share"
         assert refusal.status == case.status and case.says in refusal.body.decode(), refusal

@@ -4,6 +4,6 @@ To cover a new row of docs/reference/limits.md, add a case under its section. If
 """
 
 from support.exhaustion import connections, events, exempt, management, soorma, work
-from support.exhaustion.table import CASES, EXEMPT, Caller
+from support.exhaustion.table import CASES, EXEMPT, Caller, Steps
 
-__all__ = ["CASES", "EXEMPT", "Caller", "connections", "events", "exempt", "management", "soorma", "work"]
+__all__ = ["CASES", "EXEMPT", "Caller", "Steps", "connections", "events", "exempt", "management", "soorma", "work"]

@@ -1,7 +1,7 @@
 """Cases for Soorma's events, memory and registry."""
 
 from support.exhaustion.management import first_id
-from support.exhaustion.table import Section, move
+from support.exhaustion.table import Section, Steps, move
 from support.probes.inputs import DELETE, KIB, POST, PUT, fields, names
 from support.probes.soorma import knowledge, plan, plan_context, task_context, vector
 from support.readers import EventStream
@@ -45,7 +45,7 @@ case("state_keys", "sub-tasks of a task; keys of its state", share=2, prepare=la
 case("context_bytes", "a context, plan or session as a whole", share=2, status=413,
      take=lambda c, n: task_context(c.name, state={str(n): "x" * 400 * KIB}), says="working memory", back=move_to_working_memory)
 case("working_keys", "keys of a plan's working memory", share=5_000, slow=True,
-     take=lambda c, n: PUT(f"/v1/memory/working/shared/{c.item(n)}", {"value": 0}),
+     take=Steps(lambda c, n: PUT(f"/v1/memory/working/shared/{c.item(n)}", {"value": 0})),
      says="delete or combine some", back=lambda c: DELETE(f"/v1/memory/working/shared/{c.item(0)}"))
 
 
@@ -64,7 +64,7 @@ case.count("knowledge_entries", "pieces of knowledge and procedures together", t
 case.count("conversations", "conversations", take=converse,
            says="DELETE /v1/memory/admin/user", back=lambda c: DELETE(f"/v1/memory/admin/user/t/t/{c.name}0"))
 case("vectors", "vectors of all indexes", flags=("--documents-bytes", "8GiB"), share=range(15_000, 16_384), slow=True,
-     take=lambda c, n: knowledge(c.item(n), embedding=vector(n)), says="delete some knowledge", back=delete_knowledge)
+     take=Steps(lambda c, n: knowledge(c.item(n), embedding=vector(n))), says="delete some knowledge", back=delete_knowledge)
 
 
 def event_type(name: str, topic: str) -> bytes:

@@ -54,6 +54,38 @@ class Caller:
         for request in requests:
             self.t.require(self.attempt(request), None)
 
+    def pipeline(self, requests: list[bytes]) -> list[Response]:
+        """Like `must`, for independent requests that fit into the socket buffers together."""
+        self.t.note(requests[0])
+        wire = self.t.connection.send(b"".join(map(self.signed, requests)))
+        responses = [wire.response() for _ in requests]
+        for at, request in enumerate(requests):
+            if responses[at].status == 429:
+                responses[at] = self.attempt(request)
+            self.t.require(responses[at], None)
+        return responses
+
+
+class Steps:
+    """A `take` that consists of one request from each `step(caller, number)`, so that many units can be pipelined."""
+
+    WINDOW = 100
+
+    def __init__(self, *steps: Callable):
+        self.steps = steps
+
+    def __call__(self, caller: Caller, number: int) -> Response:
+        for step in self.steps:
+            if (response := caller.attempt(step(caller, number))).status >= 300:
+                break
+        return response
+
+    def fill(self, caller: Caller, count: int):
+        for first in range(0, count, self.WINDOW):
+            for step in self.steps:
+                responses = caller.pipeline([step(caller, number) for number in range(first, min(count, first + self.WINDOW))])
+            caller.taken += responses
+
 
 @dataclass(frozen=True)
 class Case:
@@ -62,6 +94,8 @@ class Case:
     The refusal has `status`, and its body contains `says`. `back(caller)` does what that text says, and may return a request too.
     `prepare(caller)` runs first for each caller, beginning with the operator. `share` is the exact number of units that the first
     caller gets, or a range. `limit` is a name for `--limit`, and `node` has options of `Probe`.
+
+    For a large share, `take` is a `Steps`.
 
     If only operators can use a limit, `callers` names just the operator.
     """

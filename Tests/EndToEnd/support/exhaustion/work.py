@@ -3,7 +3,7 @@
 import signal
 
 from support.exhaustion.events import to_shared_context
-from support.exhaustion.table import Section, move
+from support.exhaustion.table import Section, Steps, move
 from support.probes.agents import chat
 from support.probes.inputs import DAY, DELETE, HOUR, PATCH, POST, PUT, WEEK, fields, introduce, names
 from support.probes.work import CAPABILITIES, WORK, WORKFLOW_SIZES, execute, includes
@@ -11,6 +11,10 @@ from support.probes.work import CAPABILITIES, WORK, WORKFLOW_SIZES, execute, inc
 
 def register(c) -> bytes:
     return introduce(c.name)
+
+
+def new_agent(c, number: int) -> bytes:
+    return PUT(f"/api/agents/{c.item(number)}", {}, by=c.item(number))
 
 
 def agent(c, number: int, size: int = 0) -> str:
@@ -29,7 +33,7 @@ def drop_dialogue(c) -> bytes:
 
 
 case = Section("Agents")
-case.count("agents", "agents", take=lambda c, n: PUT(f"/api/agents/{c.item(n)}", {}, by=c.item(n)),
+case.count("agents", "agents", take=new_agent,
            says="DELETE /api/agents/{agent_id}", back=lambda c: DELETE(f"/api/agents/{c.item(0)}", by=c.item(0)))
 case.count("prompt_agents", "prompt agents", take=lambda c, n: POST("/compat/aethermind/api/agents", {"name": c.item(n), "model": "m"}),
            says="delete some", back=lambda c: DELETE(f"/compat/aethermind/api/agents/{c.item(0)}"))
@@ -50,21 +54,16 @@ def containers(create):
     return lambda c: c.must(register(c), *map(create, ("shared", "other") if c.name == "operator" else ()))
 
 
-def join(c, name: str) -> bytes:
-    return PUT(f"/api/chats/{c.place}/members/{name}", {}, by=name)
+def join(c, number: int) -> bytes:
+    return PUT(f"/api/chats/{c.place}/members/{c.item(number)}", {}, by=c.item(number))
 
 
-def leave(c, name: str) -> bytes:
-    return DELETE(f"/api/chats/{c.place}/members/{name}", by=name)
-
-
-def visit(c, number: int):
-    response = c.attempt(join(c, agent(c, number)))
-    return leave(c, c.item(number)) if response.status < 300 else response
+def leave(c, number: int) -> bytes:
+    return DELETE(f"/api/chats/{c.place}/members/{c.item(number)}", by=c.item(number))
 
 
 def request_turn(c, number: int) -> bytes:
-    c.must(join(c, agent(c, number)))
+    c.must(new_agent(c, number), join(c, number))
     return POST("/api/chats/shared/speaker/request", {}, by=c.item(number))
 
 
@@ -85,12 +84,12 @@ case = Section("Chats and turns")
 case.count("chats", "chats", prepare=register, take=lambda c, n: chat(c.item(n), by=c.name),
            says="DELETE /api/chats/{id}", back=lambda c: DELETE(f"/api/chats/{c.item(0)}"))
 case("chats_of_agent", "chats of one agent", share=5_000, status=409, slow=True, prepare=register,
-     take=lambda c, n: chat(c.item(n), by=agent(c, n), participants=["second"]),
+     take=Steps(new_agent, lambda c, n: chat(c.item(n), by=c.item(n), participants=["second"])),
      says="it must leave one", back=lambda c: c.t.send(DELETE(f"/api/chats/{c.item(0)}/members/second", by="second")))
 case("members", "members of a chat", share=5_000, status=409, slow=True, prepare=CHATS,
-     take=lambda c, n: join(c, agent(c, n)), says="remove one", back=lambda c: leave(c, c.item(0)))
+     take=Steps(new_agent, join), says="remove one", back=lambda c: leave(c, 0))
 case("former_members", "agents that were ever in a chat", share=16_384, status=409, slow=True, prepare=CHATS,
-     take=visit, says="create a new chat", back=move)
+     take=Steps(new_agent, join, leave), says="create a new chat", back=move)
 # The first agent gets the turn and does not wait.
 case("turn_queue", "agents that wait for a turn", share=501, status=409, slow=True, prepare=long_turns,
      take=request_turn, says="after a turn has ended", back=end_turn)
@@ -131,7 +130,7 @@ case.count("schedules", "schedules", prepare=lambda c: define(c.name),
            says="DELETE /api/schedules/{name}", back=lambda c: DELETE(f"/api/schedules/{c.name}0"))
 case("unsettled_versions", "versions of a workflow that may not have reached all members", share=1_000, slow=True,
      node={"peer": True, "durable": True}, prepare=lambda c: c.t.cluster[1].child.send_signal(signal.SIGSTOP),
-     take=lambda c, n: define(c.name, n), says="retry later", back=lambda c: c.t.cluster[1].child.send_signal(signal.SIGCONT))
+     take=Steps(lambda c, n: define(c.name, n)), says="retry later", back=lambda c: c.t.cluster[1].child.send_signal(signal.SIGCONT))
 case("bids", "agents that bid for a task", share=500, status=409, slow=True, prepare=containers(auction),
      take=lambda c, n: POST(f"/api/tasks/{c.place}/bids", {"price": 0}, by=agent(c, n)), says="bid for another task", back=move)
 case("relations", CAPABILITIES, share=5, take=lambda c, n: includes(c.item(n), names(1_000 if c.name == "first" else 10)),
@@ -148,6 +147,6 @@ case = Section("Accounts and votes")
 case.count("votes", "votes", node={"shifted_clock": True}, prepare=register, take=lambda c, n: vote(c.item(n), c.name),
            says="a week after they end", back=end_and_wait_a_week("votes"))
 case("ballots", "options of a vote; agents that vote", share=5_000, slow=True, **BALLOTS,
-     take=lambda c, n: POST(f"/api/votes/{c.place}/ballots", {"option": "a"}, by=agent(c, n)))
+     take=Steps(new_agent, lambda c, n: POST(f"/api/votes/{c.place}/ballots", {"option": "a"}, by=c.item(n))))
 case("ballot_bytes", "options of a vote; agents that vote", share=256, slow=True, **BALLOTS,
      take=lambda c, n: POST(f"/api/votes/{c.place}/ballots", {"option": "a"}, by=agent(c, n, 1_024)))
