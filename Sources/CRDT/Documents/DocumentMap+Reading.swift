@@ -119,6 +119,43 @@ extension DocumentMap {
         return documents[slot].created
     }
 
+    /// Calls `body` for the fields that this replica has changed after the last one that `isKnown` accepts, in the
+    /// order of the changes. The time is linear in their number. Removed fields are skipped.
+    package func readFields(
+        of document: String,
+        after isKnown: (_ name: RawSpan, _ stamp: HybridTimestamp) -> Bool,
+        _ body: (_ name: RawSpan, _ value: RawSpan, _ stamp: HybridTimestamp) -> Void
+    ) {
+        var (at, changed) = (existing(document).map { documents[$0].last } ?? noSlot, [Register]())
+        while at != noSlot {
+            let register = registers[at]
+            at = register.previous
+            guard !register.isRemoved else { continue }
+            if texts.name(register.text, { isKnown($0, register.stamp) }) { break }
+            changed.append(register)
+        }
+        for register in changed.reversed() {
+            texts.name(register.text) { name in texts.value(register.text) { body(name, $0, register.stamp) } }
+        }
+    }
+
+    /// Tells a reader whether a document has changed since it has last read it.
+    package struct Revision: Equatable, Sendable {
+        let created: HybridTimestamp, removed: HybridTimestamp, sum: UInt64
+
+        /// Whether the document was neither created nor removed between two revisions.
+        package func continues(_ earlier: Revision?) -> Bool {
+            created == earlier?.created && removed == earlier?.removed
+        }
+    }
+
+    /// Nil if the document does not exist.
+    package func revision(of document: String) -> Revision? {
+        existing(document).map {
+            Revision(created: documents[$0].created, removed: documents[$0].removed, sum: documents[$0].sum)
+        }
+    }
+
     /// Returns the UTF-8 names of the documents that start with `prefix`, sorted and with the prefix removed. This
     /// scans all documents.
     public func names(prefix: String) -> [[UInt8]] {

@@ -31,7 +31,9 @@ struct Chat: Sendable {
 
     static let maximumParticipants = 65_536
 
-    private(set) var exists = false
+    /// The revision of the document that was read last.
+    private var revision: DocumentMap.Revision?
+    var exists: Bool { revision != nil }
     private(set) var type = ChatType.group
     private(set) var join = ChatJoin.invite
     private(set) var creator: Name = ""
@@ -100,16 +102,14 @@ struct Chat: Sendable {
     private mutating func findLeaders() {
         (owner, actingAdmin, memberCount) = (nil, nil, 0)
         var hasAdmin = false
-        var senior: Int?
-        for (number, participant) in participants.values.enumerated() where participant.isMember {
+        for number in participants.values.indices where participants.values[number].isMember {
             memberCount += 1
-            if participant.role == .owner, owner.map({ self[$0].roleStamp < participant.roleStamp }) ?? true {
-                owner = number
-            }
-            if participant.role == .admin { hasAdmin = true }
-            if senior.map({ isSenior(number, to: $0) }) ?? true { senior = number }
+            let role = participants.values[number].role
+            if role == .owner, owner.map({ self[$0].roleStamp < self[number].roleStamp }) ?? true { owner = number }
+            if role == .admin { hasAdmin = true }
         }
-        if owner == nil, !hasAdmin { actingAdmin = senior }
+        guard owner == nil, !hasAdmin else { return }
+        actingAdmin = participants.values.indices.filter { self[$0].isMember }.min { isSenior($0, to: $1) }
     }
 
     /// Orders members by join time, with guests last.
@@ -187,36 +187,48 @@ struct Chat: Sendable {
     init(_ id: Name, _ tx: borrowing Transaction) { _ = read(id, tx) }
 
     /// Reloads the chat's document. Returns the participants whose membership has changed.
+    ///
+    /// Unless the document was created, removed or replaced, it reads only the members that were written after the last
+    /// known membership. This relies on memberships never being unset, and on roles being unset only with one.
     mutating func read(_ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
         var changed: [Int] = []
-        var isListed = Array(repeating: false, count: participants.count)
+        let document = DocumentKind.chat.name(id)
+        let earlier = exchange(&revision, with: tx.documents.revision(of: document))
+        let isUpdate = !isAnew && createdAt != 0 && revision?.continues(earlier) == true
+        if isUpdate, revision == earlier { return [] }
+        var isListed = Array(repeating: false, count: isUpdate ? 0 : participants.count)
         func setting<Value>(_ field: Stored<Value>) -> Value? { Self.reporting(id, tx) { try field.value(of: id, tx) } }
         func parse<Value>(_ bytes: [UInt8], as type: JSONType<Value>) -> Value? {
             Self.reporting(id, tx) { try type.read(stored: bytes, at: "of a chat member") }
         }
         (type, join) = (setting(Field.type) ?? .group, setting(Field.join) ?? .invite)
         (creator, topic, processor) = (setting(Field.creator) ?? "", setting(Field.topic), setting(Field.processor))
-        (createdAt, createdMs) = (.max, setting(Field.createdMs) ?? 0)
-        for number in participants.values.indices { participants.values[number].role = nil }
-        let name = Array(DocumentKind.chat.name(id).utf8)
-        exists =
-            tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
-                if let agent = field.range(after: Field.members.prefix) {
-                    guard let number = number(of: field.extracting(agent)) else { return }
-                    while isListed.count <= number { isListed.append(false) }
-                    isListed[number] = true
-                    guard isAnew || self[number].changed != stamp else { return }
-                    changed.append(number)
-                    set(number, parse(value.array, as: .record), stamp)
-                    participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
-                } else if let agent = field.range(after: Field.roles.prefix) {
-                    guard let number = number(of: field.extracting(agent)) else { return }
-                    participants.values[number].role = parse(value.array, as: .record)
-                    participants.values[number].roleStamp = stamp
-                } else if field.range(after: Field.bornPrefix) != nil {
-                    createdAt = min(createdAt, value.packedTime ?? .max)
-                }
-            } != nil
+        (createdAt, createdMs) = (isUpdate ? createdAt : .max, setting(Field.createdMs) ?? 0)
+        for number in isListed.indices { participants.values[number].role = nil }
+        func isKnown(_ field: RawSpan, _ stamp: HybridTimestamp) -> Bool {
+            guard isUpdate, let agent = field.range(after: Field.members.prefix) else { return false }
+            return participants.index(of: field.extracting(agent)).map { self[$0].changed } == stamp
+        }
+        tx.documents.readFields(of: document, after: isKnown) { field, value, stamp in
+            if let agent = field.range(after: Field.members.prefix) {
+                guard let number = number(of: field.extracting(agent)) else { return }
+                if number < isListed.count { isListed[number] = true }
+                guard isAnew || self[number].changed != stamp else { return }
+                changed.append(number)
+                set(number, parse(value.array, as: .record), stamp)
+                participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
+            } else if let agent = field.range(after: Field.roles.prefix) {
+                guard let number = number(of: field.extracting(agent)) else { return }
+                participants.values[number].role = parse(value.array, as: .record)
+                participants.values[number].roleStamp = stamp
+            } else if field.range(after: Field.bornPrefix) != nil {
+                createdAt = min(createdAt, value.packedTime ?? .max)
+            }
+        }
+        for number in changed
+        where isUpdate && tx.documents.value(of: Field.roles[name(of: number)].name, in: document) == nil {
+            participants.values[number].role = nil
+        }
         for number in isListed.indices where !isListed[number] && self[number].membership != nil {
             changed.append(number)
             set(number, nil, HybridTimestamp(time: 0, replica: ReplicaID(0)))

@@ -30,14 +30,15 @@ extension Models {
         counters.calls += 1
         // The call continues in `serveCalls`, once the engine has deferred its response.
         waiting.insert(id)
-        isDirty = true
+        arrived.append(id)
     }
 
-    /// Continues the waiting calls in the order of their arrival.
-    mutating func continueWaiting(_ tx: inout Transaction) {
+    /// Continues waiting calls in the order of their arrival.
+    mutating func continueWaiting(_ ids: [RequestID], _ tx: inout Transaction) {
         // If a call waits for a budget, so do later ones of the same agent and task.
         var blocked: Set<[Name]> = []
-        for id in waiting.sorted(by: { calls[$0]?.number ?? 0 < calls[$1]?.number ?? 0 }) {
+        let numbered = ids.map { (id: $0, number: calls[$0]?.number ?? 0) }
+        for (id, _) in numbered.sorted(by: { $0.number < $1.number }) {
             guard let phase = calls[id]?.phase else { continue }
             tx.meter.beginUnit()
             do throws(CallError) {

@@ -44,6 +44,8 @@ package struct Models: Service {
     var attempts: [UInt64: Attempt] = [:]
     /// The calls that wait for something other than a gateway's frame.
     var waiting: Set<RequestID> = []
+    /// The waiting calls that have not been examined yet. An arrival cannot let any other call continue.
+    var arrived: [RequestID] = []
     /// Whether something has happened that may let a waiting call continue.
     var isDirty = false
     var openCalls = RequestPool(count: maximumCalls, bytes: maximumBytes)
@@ -61,7 +63,7 @@ package struct Models: Service {
 
     package init() {}
 
-    private var wake: Instant? { isDirty && !waiting.isEmpty ? Instant(microseconds: 0) : nextTick }
+    private var wake: Instant? { isDirty && !waiting.isEmpty || !arrived.isEmpty ? Instant(microseconds: 0) : nextTick }
 
     /// Whether a gateway has a route under this very name, as opposed to a wildcard.
     package func serves(_ model: Name) -> Bool {
@@ -218,7 +220,8 @@ package struct Models: Service {
             (nextTick, isDirty) = (nil, true)
             checkGateways(&tx)
         }
-        if exchange(&isDirty, with: false), !waiting.isEmpty { continueWaiting(&tx) }
+        if exchange(&isDirty, with: false), !waiting.isEmpty { arrived = Array(waiting) }
+        if !arrived.isEmpty { continueWaiting(exchange(&arrived, with: []), &tx) }
         if isLeaving, calls.isEmpty, exchange(&isLeaving, with: false) {
             tx.clients.postponeLeaving(to: tx.now, for: Self.self)
         }

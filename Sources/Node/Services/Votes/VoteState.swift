@@ -71,7 +71,7 @@ struct VoteState: JSONView {
     /// partition accept ballots.
     static let maximumBallotBytes = 512 << 10
     /// The size of the voters' names as JSON, where an escape takes up to six bytes.
-    var ballotBytes: Int { ballots.reduce(0) { $0 + $1.key.canonical.count } }
+    private(set) var ballotBytes = 0
 
     enum Status: String, CaseIterable, Sendable { case open, decided, undecided, cancelled }
 
@@ -103,10 +103,24 @@ struct VoteState: JSONView {
         ballots = try Self.ballotTable.entries(in: fields).compactMap { entry in
             options[entry.value].map { (entry.key, $0) }
         }
+        ballotBytes = ballots.reduce(0) { $0 + $1.key.canonical.count }
         results = try Self.resultTable.entries(in: fields).compactMap { entry in
             let ballots = entry.value.ballots.filter { $0.value < options.count }
             return ReplicaID(text: entry.key.text).map { VoteResult(log: $0, ballots: ballots, atMs: entry.value.atMs) }
         }
+    }
+
+    /// The position of an agent's ballot, or the one at which it would be inserted.
+    private func position(of agent: Name) -> Int { ballots.partitionPoint { $0.key >= agent } }
+
+    func hasBallot(of agent: Name) -> Bool { ballots[position(of: agent)...].first?.key == agent }
+
+    /// Adds or replaces a ballot, with the same result as reading the document again.
+    mutating func record(_ ballot: Ballot) {
+        let at = position(of: ballot.key)
+        guard !hasBallot(of: ballot.key) else { return ballots[at] = ballot }
+        ballots.insert(ballot, at: at)
+        ballotBytes += ballot.key.canonical.count
     }
 
     /// The winning result. If both sides of a partition have one, the result with more ballots wins, then the earlier
@@ -130,6 +144,7 @@ struct VoteState: JSONView {
     }
     /// Agents whose ballots, cast on another side of a partition, missed the early end of the vote.
     var late: [Name] {
+        guard result != nil else { return [] }
         let counted = Set(counted.map(\.key))
         return ballots.map(\.key).filter { !counted.contains($0) }
     }

@@ -80,7 +80,7 @@ extension Votes {
         Route(
             .post, "/api/votes/{id}/ballots", "Vote, or change your vote", tag: tag, needs: [],
             statuses: [200: current, 403: "The agent may not vote here.", 404: unknown, 409: ended]
-        ) { try cast($1, &$2) },
+        ) { try $0.cast($1, &$2) },
         Route(
             .delete, "/api/votes/{id}", "Cancel a vote", about: "For the agent that opened it.", tag: tag, needs: [],
             statuses: [200: current, 403: "Another agent opened the vote.", 404: unknown, 409: ended]

@@ -32,6 +32,8 @@ package struct Votes: Service {
 
     private var documents = ReconcileQueue(.vote, maximumHeld: Votes.maximum / 2)
     private var all = DocumentsByAge<Entry>()
+    /// The vote that has received the latest ballot at this node. Without it, each ballot would parse all earlier ones.
+    private var latest: (state: VoteState, revision: DocumentMap.Revision)?
 
     package init() {}
 
@@ -132,28 +134,42 @@ package struct Votes: Service {
         }
     }
 
-    static func cast(_ ballot: NewBallot, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
-        let (id, state, agent) = (ballot.path.id, try state(of: ballot.path.id, tx), try tx.agent(or: ballot.agent))
+    /// `latest`, if it is this vote and its document has not changed since.
+    private func cached(_ id: Name, _ tx: borrowing Transaction) -> VoteState? {
+        guard let latest, latest.state.terms.id == id else { return nil }
+        return latest.revision == tx.documents.revision(of: DocumentKind.vote.name(id)) ? latest.state : nil
+    }
+
+    mutating func cast(_ ballot: NewBallot, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
+        let (id, document) = (ballot.path.id, DocumentKind.vote.name(ballot.path.id))
+        var state = if let known = cached(id, tx) { known } else { try Self.state(of: id, tx) }
+        try Self.check(.read, state.terms.motion.chat, tx)
+        let agent = try tx.agent(or: ballot.agent)
         let motion = state.terms.motion
         try tx.agents.check(agent)
-        try check(.write, motion.chat, tx)
+        try Self.check(.write, motion.chat, tx)
         if !motion.voters.isEmpty {
             guard motion.voters.contains(agent) else {
                 throw .forbidden("\(agent.shown) is not among the voters of vote \(id.shown)")
             }
         } else if let chat = motion.chat {
-            try checkIsMember(agent, of: chat, tx)
+            try Self.checkIsMember(agent, of: chat, tx)
         }
-        guard motion.options.contains(ballot.option) else {
+        guard let option = motion.options.firstIndex(of: ballot.option) else {
             let options = motion.options.prefix(20).map(\.text).joined(separator: ", ")
             throw .invalid(field: "option", "expected one of \(options), found \(ballot.option.shown)")
         }
         guard state.status == .open, tx.nowMs < state.terms.deadlineMs else {
             throw .conflict("vote \(id.shown) has ended; the ballot of \(agent.shown) is too late")
         }
-        if !state.ballots.contains(where: { $0.key == agent }) { try checkCapacity(of: state, tx) }
+        if !state.hasBallot(of: agent) { try Self.checkCapacity(of: state, tx) }
         let stamp = try tx.set(VoteState.ballotTable[agent], in: id, to: ballot.option)
-        return .ok(try self.state(of: id, tx), stamp: stamp)
+        latest = nil
+        if tx.documents.field(VoteState.ballotTable[agent].name, of: document)?.stamp == stamp {
+            state.record((agent, option))
+        }
+        latest = tx.documents.revision(of: document).map { (state, $0) }
+        return .ok(state, stamp: stamp)
     }
 
     /// Refuses a new ballot at a limit. Owners have shares only if any agent may vote, because a closed electorate
@@ -194,13 +210,15 @@ package struct Votes: Service {
     // MARK: - Following the log
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        if case .everything = change { all = DocumentsByAge() }
+        if case .everything = change { (all, latest) = (DocumentsByAge(), nil) }
     }
 
     private mutating func load(_ id: Name, _ tx: borrowing Transaction) throws(NodeError)
         -> Reconciler<Self>.Finding<VoteState>
     {
-        guard let state = try VoteState(id, tx.documents) else {
+        var state = cached(id, tx)
+        if state == nil { state = try VoteState(id, tx.documents) }
+        guard let state else {
             _ = all.note(id, nil)
             return .settled(.onChange)
         }
