@@ -45,8 +45,6 @@ extension Cluster {
         }
     }
 
-    package var evictedCount: Int { secrets?.ring.evicted.count ?? 0 }
-
     /// Adds a key, which is used as soon as all linked peers have it. With `evicting`, all other keys are dropped
     /// immediately and the evicted member does not receive the new one.
     package mutating func rotate(

@@ -71,16 +71,22 @@ package struct KeyRing: Equatable, Sendable {
     /// The maximum number of keys including dropped ones. The oldest dropped keys are forgotten first.
     private static let maximumKnown = 64
 
-    /// The maximum number of evicted members. A node refuses to evict more.
-    package static let evictionLimit = 1_024
-    /// The maximum length of `evicted` after a merge. It exceeds `evictionLimit`, because several nodes can evict
-    /// concurrently. Beyond it, only the highest ids are kept.
-    private static let maximumEvicted = 2 * evictionLimit
+    /// The number of evictions that are remembered. The dropped keys lock a member out, and its record only keeps a new
+    /// key from reaching it over a link that is still open. So the oldest records can be forgotten.
+    static let maximumEvictions = 1_024
+
+    package struct Eviction: Equatable, Sendable {
+        package let member: ReplicaID
+        /// Higher than the numbers of all evictions that the evicting node knew.
+        package let number: UInt64
+    }
 
     /// All keys, by id.
     package private(set) var keys: [ClusterKey] = []
-    /// Evicted members, sorted by id. They are never sent keys.
-    package private(set) var evicted: [ReplicaID] = []
+    /// The latest eviction of each member, oldest first.
+    package private(set) var evictions: [Eviction] = []
+    /// These members are never sent keys.
+    var evicted: [ReplicaID] { evictions.map(\.member) }
 
     package init(_ keys: [ClusterKey] = []) { for key in keys { add(key) } }
 
@@ -124,12 +130,16 @@ package struct KeyRing: Equatable, Sendable {
         if let at = keys.firstIndex(where: { $0.id == id }) { keys[at].secret = [] }
     }
 
-    /// Excludes a member from all future key exchanges.
-    package mutating func evict(_ member: ReplicaID) {
-        guard !evicted.contains(member) else { return }
-        evicted.append(member)
-        evicted.sort()
-        if evicted.count > Self.maximumEvicted { evicted.removeFirst() }
+    /// Excludes a member from future key exchanges. Pass `number` to restore an earlier eviction.
+    package mutating func evict(_ member: ReplicaID, number: UInt64? = nil) {
+        let number = number ?? (evictions.last?.number ?? 0) &+ 1
+        if let known = evictions.firstIndex(where: { $0.member == member }) {
+            guard evictions[known].number < number else { return }
+            evictions.remove(at: known)
+        }
+        let before = evictions.lastIndex { ($0.number, $0.member) < (number, member) } ?? -1
+        evictions.insert(Eviction(member: member, number: number), at: before + 1)
+        if evictions.count > Self.maximumEvictions { evictions.removeFirst() }
     }
 
     /// Merges another ring into this one, and returns whether anything changed.
@@ -137,7 +147,7 @@ package struct KeyRing: Equatable, Sendable {
     package mutating func merge(_ other: KeyRing) -> Bool {
         let before = self
         for key in other.keys { add(key) }
-        for member in other.evicted { evict(member) }
+        for eviction in other.evictions { evict(eviction.member, number: eviction.number) }
         while keys.count > Self.maximumKnown {
             guard let oldest = keys.filter(\.isDropped).min(by: { ($0.createdMs, $0.id) < ($1.createdMs, $1.id) }),
                 let at = keys.firstIndex(of: oldest)
@@ -162,7 +172,7 @@ package struct KeyRing: Equatable, Sendable {
     var namesOnly: KeyRing { deriving { [UInt8](repeating: 0, count: $0.count) } }
 
     /// Encodes the ring. Each key has its id (4 bytes), its creation time (varint), and its secret and content key,
-    /// each prefixed with its length. The evicted members follow.
+    /// each prefixed with its length. The evicted members follow, each with its number (varint).
     func encode(into out: inout [UInt8]) {
         out.append(varint: UInt64(keys.count))
         for key in keys {
@@ -173,8 +183,11 @@ package struct KeyRing: Equatable, Sendable {
             out.append(UInt8(key.content.count))
             out += key.content
         }
-        out.append(varint: UInt64(evicted.count))
-        for member in evicted { out.append(replica: member) }
+        out.append(varint: UInt64(evictions.count))
+        for eviction in evictions {
+            out.append(replica: eviction.member)
+            out.append(varint: eviction.number)
+        }
     }
 
     private static func secret(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> [UInt8] {
@@ -192,6 +205,8 @@ package struct KeyRing: Equatable, Sendable {
             key.content = try Self.secret(&cursor, bytes)
             add(key)
         }
-        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumEvicted)) { evict(try cursor.replica(bytes)) }
+        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumEvictions)) {
+            evict(try cursor.replica(bytes), number: try cursor.varint(bytes))
+        }
     }
 }

@@ -211,6 +211,16 @@ def test_an_evicted_node_cannot_rejoin(machines):
     poll(lambda: set(cluster[0].members()) == {"m0", "m1", "m3"}, 20, "the new key lets a machine in")
 
 
+def test_a_member_can_be_evicted_after_its_removal(machines):
+    cluster = three(machines)
+    old = cluster[0].operate("key", "show").strip()
+    cluster[2].kill()
+    poll(lambda: cluster[0].operate("members", "remove", "m2"), 40, "m2 is removed", every=0.5)
+    new = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "m2 is evicted", every=0.5).split()[-1]
+    poll(lambda: cluster[1].operate("key", "show").strip() == new, 10, "the other member has the new key")
+    machines(3, "--lan", "--join", cluster[0].address, key=old).wait_for_output("none of this node's keys", 20)
+
+
 def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
     key = tmp_path / "key"
     key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout)

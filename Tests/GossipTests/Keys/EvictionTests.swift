@@ -42,11 +42,15 @@ struct EvictionTests {
         #expect(world.states[...2] == [["secret"], [], ["forged"]])
     }
 
-    @Test("An eviction is remembered after many others, whatever the member's id")
+    @Test("The newest evictions are remembered, whatever their ids, and a merge does not restore older ones")
     func manyEvictions() {
         var ring = KeyRing()
-        for replica in (1...UInt64(KeyRing.evictionLimit)).reversed() { ring.evict(ReplicaID(replica)) }
-        #expect(ring.evicted.count == KeyRing.evictionLimit)
+        let members = (1...UInt64(KeyRing.maximumEvictions + 1)).reversed().map { ReplicaID($0) }
+        ring.evict(members[0])
+        let early = ring
+        for member in members[1...] { ring.evict(member) }
+        ring.merge(early)
+        #expect(ring.evicted == Array(members[1...]))
     }
 
     @Test("A link that opens under a dropped key is closed before its hello", arguments: [(0, 3), (3, 0)])

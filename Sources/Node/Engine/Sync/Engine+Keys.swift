@@ -13,12 +13,7 @@ extension Engine {
         guard cluster.keys.count < KeyRing.limit || name != nil else {
             throw .conflict("the limit of \(KeyRing.limit) keys is reached; drop one first: hypha key drop ID")
         }
-        guard name == nil || cluster.evictedCount < KeyRing.evictionLimit else {
-            throw .conflict(
-                "the limit of \(KeyRing.evictionLimit) evicted members is reached; move the data to a new cluster")
-        }
-        let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
-        let evicted = member?.replica
+        let evicted = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         // In a full mesh, a member without a link would miss the new key and be locked out along with the evicted one.
         // In a larger cluster, neighbours relay the key.
         let unlinked = cluster.membership.members.first { member in
@@ -33,7 +28,11 @@ extension Engine {
         // The evicted member may be part of this majority, so `confirmDroppedKeys` might not find one afterwards.
         let isMajorityEviction = evicted != nil && majority.isHere
         // Remove the member first, so that it receives the entry and learns the reason before its link closes.
-        if let member { try removeFromRoster(member, force: force, &reaction) }
+        if let member = listedMembers.first(where: { $0.replica == evicted }) {
+            try removeFromRoster(member, force: force, &reaction)
+        } else if let name {
+            try checkMayRemove(name, force: force)
+        }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         if isMajorityEviction { cluster.confirmDrops() }
@@ -110,16 +109,18 @@ extension Engine {
                 + "with --key-file")
     }
 
-    /// Finds another member by name or id. Throws if there is none, or if the name is ambiguous.
-    private func member(named name: String) throws(NodeError) -> Member {
-        let named = others(named: name)
+    /// Finds another member by name or id, or else a removed one, which still has the keys. Throws if there is none, or if
+    /// the name is ambiguous.
+    private func member(named name: String) throws(NodeError) -> ReplicaID {
+        let listed = others(named: name).map(\.replica)
+        let named = listed.isEmpty ? removedMembers(named: name) : listed
         guard let member = named.first else {
             throw .notFound("no other member is named \(name.shown); `hypha members` lists the members")
         }
         guard named.count == 1 else {
             throw .conflict(
                 "\(named.count) members are named \(name.shown); use one of the replica ids: "
-                    + named.map(\.replica.description).joined(separator: ", "))
+                    + named.map(\.description).joined(separator: ", "))
         }
         return member
     }

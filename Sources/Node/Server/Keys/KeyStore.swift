@@ -120,7 +120,7 @@ struct KeyStore {
         return
             (secrets.liveKeys.map { "\($0.text) \($0.createdMs)" }
             + dropped.map { "dropped \($0.id) \($0.createdMs) \(Base64URL.encode($0.content))" }
-            + secrets.ring.evicted.map { "evicted \($0)" }).map { $0 + "\n" }.joined()
+            + secrets.ring.evictions.map { "evicted \($0.member) \($0.number)" }).map { $0 + "\n" }.joined()
     }
 
     private static func read(_ text: String, _ path: String) throws(Problem) -> (KeyRing, ClusterKey.ID?) {
@@ -137,8 +137,10 @@ struct KeyStore {
                 // Keep the dropped key's content, so that data encrypted with it stays readable.
                 let content = words.count > 3 ? try? Base64URL.decode(Array(words[3].utf8).span.bytes) : nil
                 ring.addDropped(id, content: content ?? [], createdMs: UInt64(words[2]) ?? 0)
-            } else if word == "evicted", let member = UInt64(last, radix: 16) {
-                ring.evict(ReplicaID(member))
+            } else if word == "evicted", words.count == 3, let member = UInt64(words[1], radix: 16),
+                let order = UInt64(last)
+            {
+                ring.evict(ReplicaID(member), number: order)
             } else {
                 throw Problem(
                     "\(path):\(number + 1): invalid key; restore the file, or provide the key again with HYPHA_KEY")
