@@ -182,3 +182,37 @@ def test_shares_and_the_operators_reserve_outlast_revocations_and_a_restart(make
     assert [fill(subject) for subject in ("mallory", "a", "b", "c", "d")] == [(n, n) for n in (0, 10, 3, 1, 0)]
     create_group(node, "payroll", "mine")
     assert [send("mallory") for _ in range(3)] == [201, 201, 507]
+
+
+def revoke(node, subject: str):
+    for one in call(node, "GET", "/api/access/tokens"):
+        if one["subject"] == subject:
+            call(node, "DELETE", f"/api/access/tokens/{one['id']}")
+
+
+def when_full(node, group: str) -> str:
+    return call(node, "GET", f"/api/groups/{group}")["when_full"]
+
+
+def test_the_group_of_a_revoked_caller_stops_refusing_until_a_publisher_joins(make_cluster):
+    node = make_cluster(1, extra=SMALL_LOG).start()[0]
+    assert subscribe(node, token(node, "mallory"), "mine", "orders") == "refuse"
+    publish_until_refused(node, "orders")
+    revoke(node, "mallory")
+    poll(lambda: node.post("/api/events", bus("orders")).ok, 15, "publishers are accepted again", every=0.2)
+    assert subscribe(node, reader(node), "mine", "orders") == "drop"
+    assert subscribe(node, token(node, "shop"), "mine", "orders", when_full="refuse") == "refuse"
+
+
+def test_a_connected_publisher_or_an_operator_keeps_a_group_refusing(make_cluster):
+    cluster = make_cluster(1, durable=True).start()
+    node, groups = cluster[0], ("idle", "used", "confirmed")
+    creator, worker = token(node, "creator"), token(node, "worker")
+    for group in groups:
+        subscribe(node, creator, group, "orders")
+    call(node, "PATCH", "/api/groups/confirmed", {"when_full": "refuse"})
+    with EventStream(node, {"topic": "orders"}, group="used", headers=[f"Authorization: {worker['Authorization']}"]):
+        revoke(node, "creator")
+        poll(lambda: [when_full(node, group) for group in groups] == ["drop", "refuse", "refuse"], 10, "one drops", every=0.2)
+    revoke_all_and_restart(cluster)
+    assert [when_full(node, group) for group in groups] == ["drop", "drop", "refuse"]

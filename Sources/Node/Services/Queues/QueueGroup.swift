@@ -32,6 +32,7 @@ struct QueueGroup: Sendable {
     var filter: Filter
     /// Its creator, to whom its backlog is charged.
     var owner = Owner.operator
+    var sponsorship = Sponsorship.unneeded
     /// The group's starting points, keyed by the log that created it. There are several if both sides of a partition,
     /// or a node and its clone, each created the group.
     var since: [ReplicaID: Since] = [:] { didSet { decider.creatorVectors = since.values.map(\.read) } }

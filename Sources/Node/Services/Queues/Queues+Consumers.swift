@@ -92,6 +92,9 @@ extension Queues {
         try tx.events.checkMayRead(all: filter)
         followNodeID(tx)
         if !stale.isEmpty { readGroups(&tx) }
+        if groups[name]?.filter == filter, overrides.whenFull != .drop {
+            try replaceSponsor(of: name, from: [tx.caller], &tx)
+        }
         guard let group = groups[name] else { return try make(name, filter, overrides, &tx) }
         if group.filter == filter, overrides.conflict(with: group.options) == nil { return }
         // The request conflicts with the existing group. The error message reveals the group's filter or options, so
@@ -130,7 +133,7 @@ extension Queues {
         QueueGroup.startingPoint(tx).encode(into: &since)
         try tx.put(
             Self.document(name),
-            [.create, Self.storedOptions.set(options), .set(field: "since/\(tx.cluster.myLog)", value: since)])
+            [.create, .set(field: "since/\(tx.cluster.myLog)", value: since)] + Self.storing(options, of: name, tx))
         readGroup(name, &tx)
         guard groups[name] != nil else {
             throw .conflict("group \(name) could not be created: a node whose clock is ahead has removed its document")
@@ -139,12 +142,14 @@ extension Queues {
 
     /// Changes whether a group's full backlog refuses publishers.
     mutating func setWhenFull(
-        _ wanted: RetentionPolicy.WhenFull, of name: String, _ tx: inout Transaction
+        _ wanted: RetentionPolicy.WhenFull?, of name: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         var (options, filter) = (try group(name).options, try group(name).filter)
-        guard wanted != options.whenFull else { return nil }
+        let sponsorship = try group(name).sponsorship
+        let endsSponsorship = sponsorship == .lapsed || sponsorship == .valid && tx.caller.isOperator
+        guard let wanted, wanted != options.whenFull || endsSponsorship else { return nil }
         options.whenFull = try whenFull(wanted, for: name, filter, tx)
-        let stamp = try tx.put(Self.document(name), [Self.storedOptions.set(options)])
+        let stamp = try tx.put(Self.document(name), Self.storing(options, of: name, tx))
         readGroup(name, &tx)
         return stamp
     }

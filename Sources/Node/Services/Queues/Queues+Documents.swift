@@ -28,14 +28,19 @@ extension Queues {
                 touched.insert(name)
             }
         }
-        for key in keys { readGroup(key.text, mayHaveSkipped: isEverything, &tx) }
+        for key in keys {
+            readGroup(key.text, mayHaveSkipped: isEverything, &tx)
+            findSponsor(of: key.text, &tx)
+        }
         tx.retention.confirmHolds()
     }
 
     /// Pass `mayHaveSkipped` if the log may have skipped entries for a snapshot since the last call.
     mutating func readGroup(_ name: String, mayHaveSkipped: Bool = false, _ tx: inout Transaction) {
         guard GroupName.isValid(name) else { return }
-        guard let (options, filter) = Self.options(of: name, tx) else { return drop(name, &tx) }
+        guard case (var options, let filter)? = Self.options(of: name, tx) else { return drop(name, &tx) }
+        let sponsorship = sponsorship(of: name, options, filter, tx)
+        if sponsorship == .lapsed { options.whenFull = .drop }
         var since: [ReplicaID: QueueGroup.Since] = [:]
         var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
         var spilled = VersionVector()
@@ -74,6 +79,7 @@ extension Queues {
         if pagesMore { seenLogs = -1 }
         groups[name]?.filter = filter
         groups[name]?.options = options
+        groups[name]?.sponsorship = sponsorship
         groups[name]?.owner = Self.owner(of: name, tx)
         groups[name]?.decider.options = options
         readDelays(of: name, tx)

@@ -53,7 +53,7 @@ extension Queues {
             try queues.checkMayChange(name, tx)
             let options = try queues.group(name).options
             try patch.fixed.check(against: options.json, advice: "delete the group and create it again")
-            let stamp = try queues.setWhenFull(patch.whenFull ?? options.whenFull, of: name, &tx)
+            let stamp = try queues.setWhenFull(patch.whenFull, of: name, &tx)
             return .ok(GroupView(name, try queues.group(name), isDetailed: true, tx), stamp: stamp)
         },
         Route(

@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import Gossip
@@ -46,6 +47,8 @@ package struct Queues: Service {
     var dropCount = 0
     var reportedDropCount = 0
 
+    /// The current rights of the groups' sponsors.
+    var authors = Authors()
     /// Groups whose documents have changed.
     var stale = StaleDocuments()
     /// Events that were not offered to the groups yet. Beyond `maximumArrived`, a scan of the log finds them instead.
@@ -149,11 +152,16 @@ package struct Queues: Service {
         switch change {
         case .document(.group, let key): stale.note(key)
         case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
+        case .document(.access, _):
+            guard authors.note(change) else { break }
+            for (name, group) in groups where group.sponsorship != .unneeded { stale.note(Name(name)) }
         case .document: break
         case .event(let event):
             arrived.append(event)
             if arrived.count > Self.maximumArrived { scanLater(from: exchange(&arrived, with: [])[0].position) }
-        case .everything: stale.noteEverything()
+        case .everything:
+            authors = Authors()
+            stale.noteEverything()
         }
     }
 

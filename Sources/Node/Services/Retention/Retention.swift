@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import Gossip
@@ -84,6 +85,8 @@ package struct Retention: Service {
             scheduleSweep(at: mayResweep)
             (overflows.isStale, recordCounts) = (true, nil)
         case .document(.retention, _): recordCounts = nil
+        // A consumer may have lost the right to refuse publishers.
+        case .document(.access, _) where last.hasPending: scheduleSweep(at: mayResweep)
         case .document(.overflow, _): overflows.isStale = true
         case .document(let kind, _) where last.hasPending && Consumer.Kind(rawValue: kind.rawValue) != nil:
             scheduleSweep(at: mayResweep)
