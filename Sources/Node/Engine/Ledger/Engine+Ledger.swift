@@ -181,7 +181,8 @@ extension Engine {
             meter.charge(steps: documents.count / 8)
             held -= documents.containerCount(ofKind: kind.rawValue, leftBy: stored)
         }
-        try checkCapacity(limit, for: owner, held: held, total: total)
+        // An owner at its share can still create the one item that has its name, such as its own mailbox.
+        try checkCapacity(limit, for: owner, held: document.isSame(as: kind.name(owner.key)) ? 0 : held, total: total)
     }
 
     /// Whether an owner could create another document even if all existing ones count.

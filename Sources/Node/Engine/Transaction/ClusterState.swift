@@ -256,6 +256,9 @@ package struct ClusterState: ~Copyable, EngineView {
             bytesForAbsent: engine.bytesForAbsent, isLargeCluster: engine.cluster.replication.isRelaying)
     }
 
+    /// Whether the roster has no other node.
+    package var isOnlyMember: Bool { engine.cluster.roster.members.allSatisfy { $0.replica == me } }
+
     /// Whether this node has applied all writes up to a stamp, including those of absent members.
     package func hasAllWrites(through stamp: HybridTimestamp) -> Bool { stamp.time <= engine.cluster.completeTime }
 

@@ -19,6 +19,7 @@ extension DocumentKind {
 /// | `o/<log>` | 8 bytes: the hybrid clock time at which that log's node opened the mailbox; the earliest counts |
 /// | `p/<log>/<node>`, plus `/<its log>` after a restart | `Settled`: taken or dropped messages; the union counts |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
+/// | `unclaimed` | until the agent uses the mailbox: the subject of its only sender, or nothing if there are several |
 struct Mailbox: Sendable {
     /// One message, by its position in the log of this node.
     struct Entry: BitwiseCopyable, Sendable {
@@ -55,6 +56,7 @@ struct Mailbox: Sendable {
     var received = 0
 
     static let coordinatorField = "owner"
+    static let unclaimedField = "unclaimed"
     static let openedPrefix = "o/"
     static let settledPrefix = "p/"
     static let droppedPrefix = "d/"
@@ -155,6 +157,33 @@ extension Mailbox.Entry {
 }
 
 extension [Mailbox.Entry] {
+    /// The messages to drop so that `limit` remain. Owners with more than half of the limit lose their oldest ones
+    /// first, so that one sender cannot displace all others. After that, the oldest of all go.
+    func surplus(over limit: Int) -> [Mailbox.Entry] {
+        guard count > limit, contains(where: { $0.owner != self[0].owner }) else { return Array(dropLast(limit)) }
+        var remaining: [UInt64: Int] = [:]
+        for entry in self { remaining[entry.owner, default: 0] += 1 }
+        var (beyondShare, others) = (Self(), Self())
+        for entry in self where beyondShare.count < count - limit {
+            if remaining[entry.owner, default: 0] > limit / 2 {
+                beyondShare.append(entry)
+            } else {
+                others.append(entry)
+            }
+            remaining[entry.owner, default: 0] -= 1
+        }
+        return Array((beyondShare + others).prefix(count - limit))
+    }
+
+    /// Removes the `surplus`, and returns its size.
+    mutating func trim(to limit: Int) -> Int {
+        let dropped = surplus(over: limit)
+        for entry in dropped {
+            if let at = firstIndex(where: { $0.position == entry.position }) { remove(at: at) }
+        }
+        return dropped.count
+    }
+
     /// Inserts a message in timestamp order, which is nearly always at the end.
     mutating func insert(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         var at = count

@@ -161,9 +161,7 @@ struct MailboxIndex: Sendable {
 
     private mutating func broadcast(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         broadcasts.insert(entry, tx)
-        guard broadcasts.count > tx.settings.mailboxSlack else { return }
-        broadcasts.removeFirst()
-        forgotten += 1
+        forgotten += broadcasts.trim(to: tx.settings.mailboxSlack)
     }
 
     private mutating func add(_ entry: Mailbox.Entry, at place: Int, _ tx: borrowing Transaction) {
@@ -176,8 +174,7 @@ struct MailboxIndex: Sendable {
             Mailboxes.dropsOldest(Name(bytes: boxes.keys[place]), tx)
         {
             remove(at: place) { !tx.events.holds($0.position) }
-            let excess = max(0, boxes.values[place].direct.count - tx.settings.mailboxSlack)
-            boxes.values[place].direct.removeFirst(excess)
+            let excess = boxes.values[place].direct.trim(to: tx.settings.mailboxSlack)
             directCount -= excess
             forgotten += excess
         }

@@ -64,12 +64,12 @@ extension Mailboxes {
         }
     }
 
-    /// The waiting messages, without copies, that a full mailbox drops: the oldest above its size. Unless its policy drops
+    /// The waiting messages, without copies, that a full mailbox drops. Unless its policy drops
     /// the oldest, only broadcasts are dropped, because they cannot be refused.
     static func excess(_ waiting: [Mailbox.Entry], of receiver: Name, _ tx: borrowing Transaction) -> [Mailbox.Entry] {
         guard waiting.count > tx.settings.mailboxSize else { return [] }
         let (dropsAny, name) = (dropsOldest(receiver, tx), Mailbox.Entry.hash(receiver))
         return waiting.filter { (dropsAny || $0.receiver != name) && $0.isOffered }
-            .dropLast(tx.settings.mailboxSize)
+            .surplus(over: tx.settings.mailboxSize)
     }
 }

@@ -44,25 +44,11 @@ extension Mailboxes {
 
     /// Removes the mark of a mailbox whose agent has connected, or has asked for messages.
     mutating func reinstate(_ key: Name, _ tx: inout Transaction) {
-        if retired.owners[key] != nil, tx.cluster.allows(.write) { renew(key, isRetired: false, &tx) }
+        if retired.owners[key] != nil, tx.cluster.allows(.write) { renew(key, RetiredMark.set(false), &tx) }
     }
 
     mutating func postponeClosing(_ key: Name, _ tx: inout Transaction) {
-        if retired.owners[key] != nil { renew(key, isRetired: true, &tx) }
-    }
-
-    /// Writes the mark, and creates the mailbox again with its opening time. So the mailbox and its messages survive if
-    /// another node closes it concurrently, although taken messages may then be delivered again.
-    private mutating func renew(_ key: Name, isRetired: Bool, _ tx: inout Transaction) {
-        guard let opened = index.mailbox(of: key, tx)?.opened else { return }
-        let name = DocumentKind.mailbox.name(key)
-        let changes: [DocumentMap.Change] = [
-            .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: opened) },
-            RetiredMark.set(isRetired),
-        ]
-        do throws(NodeError) { try tx.put(name, changes, for: retired.owners[key]) } catch {
-            tx.log(.warning, "\(name.shown): \(error.message)")
-        }
+        if retired.owners[key] != nil { renew(key, RetiredMark.set(true), &tx) }
     }
 
     mutating func checkRetired(_ key: Name, _ tx: inout Transaction) throws -> NextCheck {

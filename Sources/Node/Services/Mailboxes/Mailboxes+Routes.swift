@@ -38,8 +38,16 @@ extension Mailboxes {
             coordinated: coordination()
         ) { (mailboxes, take: Take, tx) in try mailboxes.take(take, &tx) },
         Route(
-            .delete, "/api/bus/mailbox/{agent_id...}", "Close a mailbox", about: "Its waiting messages are discarded.",
-            tag: tag, needs: owner, statuses: [204: "The mailbox is closed.", 404: "The agent has no mailbox."]
+            .delete, "/api/bus/mailbox/{agent_id...}", "Close a mailbox",
+            about: """
+                Its waiting messages are discarded. It needs `act agent {agent_id}`, except for the sender that has \
+                opened the mailbox, until the agent or another sender uses it.
+                """,
+            tag: tag, needs: [],
+            statuses: [
+                204: "The mailbox is closed.", 403: "The caller may not close it.", 404: "The agent has no mailbox.",
+                503: "A sender must wait for the writes of all members; try again.",
+            ]
         ) { (mailboxes, path: MailboxPath, tx) in try mailboxes.close(path.agent, &tx) },
         Route(
             .get, "/api/bus/peek", "List waiting messages", about: "The messages stay in the mailbox.", tag: tag,

@@ -10,7 +10,8 @@ package struct Mailboxes: Service {
     package static let declarations = Declarations(limits: [limit])
     static let limit = CountLimit(
         "mailboxes", MailboxIndex.maximum, ceiling: MailboxIndex.maximum, of: [.mailbox],
-        remedy: "a message to a new name opens one, so ask its agent or an operator to close an unused one with "
+        remedy:
+            "a message to a new name opens one, so close an unused one, as its only sender, its agent or an operator, with "
             + "DELETE /api/bus/mailbox/{agent_id}")
     package static let reconcilers = [Reconciler<Self>(\.retired.queue, decide: { try $0.checkRetired($1, &$3) })]
 
@@ -54,14 +55,17 @@ package struct Mailboxes: Service {
         } else if !isRepeated, !tx.documents.exists(DocumentKind.mailbox.name(receiver)) {
             // Validate first, so that a rejected message does not open a mailbox.
             try tx.posting.check(draft, bytes)
-            try open(receiver, &tx)
+            try create(receiver, with: Self.unclaimedMark(of: receiver, tx), &tx)
         } else if !isRepeated, let message = refusal(by: receiver, tx) {
             // Validate first, so that only a permitted sender learns that the mailbox is full.
             try tx.posting.check(draft, bytes)
             throw tx.retention.refusal(message)
         }
         let posted = try tx.posting.post(draft, bytes)
-        if !isRepeated { postponeClosing(receiver, &tx) }
+        if !isRepeated {
+            postponeClosing(receiver, &tx)
+            noteSender(to: receiver, &tx)
+        }
         return posted
     }
 
@@ -102,6 +106,10 @@ package struct Mailboxes: Service {
     }
 
     mutating func close(_ agent: Name, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        do throws(NodeError) { try tx.check([.act(as: agent)]) } catch {
+            guard try closeAsSender(agent, &tx) else { throw error }
+            return .noContent()
+        }
         let key = try Self.key(of: agent)
         guard tx.documents.exists(DocumentKind.mailbox.name(key)) else {
             throw .notFound("\(agent.shown) has no mailbox at this node")
@@ -110,11 +118,18 @@ package struct Mailboxes: Service {
         return .noContent()
     }
 
-    /// Opens an agent's mailbox if it is not open yet. From then on, the mailbox also collects broadcasts.
+    /// Opens a mailbox for its agent if it is not open yet. From then on, the mailbox also collects broadcasts.
     mutating func open(
         _ agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard !tx.documents.exists(DocumentKind.mailbox.name(agent)) else { return reinstate(agent, &tx) }
+        guard tx.documents.exists(DocumentKind.mailbox.name(agent)) else { return try create(agent, with: [], &tx) }
+        reinstate(agent, &tx)
+        claim(agent, &tx)
+    }
+
+    private mutating func create(_ agent: Name, with marks: [DocumentMap.Change], _ tx: inout Transaction)
+        throws(NodeError)
+    {
         try tx.cluster.checkWritable()
         index.refresh(tx)
         makeRoom(&tx)
@@ -123,8 +138,23 @@ package struct Mailboxes: Service {
             .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: time) },
             Self.setCoordinator(tx.cluster.coordinator(of: agent.text, preferred: nil)),
         ]
-        try tx.put(DocumentKind.mailbox.name(agent), changes)
+        try tx.put(DocumentKind.mailbox.name(agent), changes + marks)
         index.note(agent)
+    }
+
+    /// Changes a mark, and creates the mailbox again with its opening time. So the mailbox and its messages survive if
+    /// another node expires it concurrently, although taken messages may then be delivered again. By default, it keeps
+    /// its owner.
+    mutating func renew(_ key: Name, _ mark: DocumentMap.Change, for owner: Owner? = nil, _ tx: inout Transaction) {
+        guard let opened = index.mailbox(of: key, tx)?.opened else { return }
+        let name = DocumentKind.mailbox.name(key)
+        let own = Mailbox.openedPrefix + "\(tx.cluster.myLog)"
+        var changes: [DocumentMap.Change] = [.create, .set(field: own) { $0.append(littleEndian: opened) }, mark]
+        changes += NodeFields(in: name, prefix: Mailbox.openedPrefix).expiring(allBut: own, tx)
+        let owner = owner ?? Owner(tx.documents.owner(of: name))
+        do throws(NodeError) { try tx.put(name, changes, for: owner) } catch {
+            tx.log(.warning, "\(name.shown): \(error.message)")
+        }
     }
 
     static func setCoordinator(_ node: ReplicaID) -> DocumentMap.Change {
