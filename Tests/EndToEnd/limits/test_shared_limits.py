@@ -57,7 +57,8 @@ def test_one_caller_exhausts_a_limit(case, tmp_path):
 
         if request := case.back(first):
             first.must(request)
-        poll(lambda: target.require(take(first), None) is None, 30, "the first caller succeeds again")
+        # A node learns only every 38 s which writes have reached all members.
+        poll(lambda: target.require(take(first), None) is None, 90, "the first caller succeeds again", every=0.2)
 
 
 def test_a_caller_deletes_only_its_own_definitions_unless_they_are_enforced(tmp_path):

@@ -86,16 +86,20 @@ struct RetentionRemoveCommand: AsyncCommand {
 struct RetentionPurgeCommand: AsyncCommand {
     var settings = OperatorOptions()
     var topic = ""
+    var before: String?
 
     static let page = HelpPage(
         name: "retention purge", summary: "Delete all events of the matching topics, at every node.",
         detail: "This includes pending events, and cannot be undone. Later events are not affected.",
         examples: [("retention purge 'staging.>'", "delete the events of all staging topics")])
     static var operands: [Operand<Self>] { [Operand("TOPIC", \.topic, topicSummary)] }
-    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
+    static var flags: [Flag<Self>] {
+        [.value("before", "TIME", \.before, "Delete only events before this ISO 8601 time", variable: false, Read.text)]
+            + OperatorOptions.flags(\.settings)
+    }
 
     func execute() async throws {
-        let body = JSONValue.members(["topic": .string(topic)])
+        let body = JSONValue.members(["topic": .string(topic), "before": before.map { .string($0) }])
         let purge = try await settings.client().request(.post, "/api/purges", body: body)
         printOutput(settings.options.json ? line(purge) : "purged \(printable(topic))\n")
     }

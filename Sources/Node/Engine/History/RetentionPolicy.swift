@@ -80,6 +80,9 @@ package struct TopicPattern: Equatable, Sendable {
         return !startsWithWildcard || !Self.isSystem(address)
     }
 
+    /// Whether this pattern matches every event that another one matches. A leading wildcard excludes system topics.
+    func covers(_ other: TopicPattern) -> Bool { pattern.covers(other.pattern) && isSystem == other.isSystem }
+
     /// Whether some event of this kind can match.
     package func applies(to kind: EventKind) -> Bool { addresses[Int(kind.rawValue)] != nil }
 

@@ -12,9 +12,11 @@ extension DocumentKind {
 /// |---|---|---|
 /// | `retention/policies` | a pattern | `RetentionPolicy` as JSON |
 /// | `retention/purges` | a pattern | none; the field's stamp is the time of the purge |
+/// | `retention/purges` | `.TIME.` and a pattern | none; the purge applies up to that hybrid time |
 /// | `retention/erasures` | an event's id | none; the field's stamp is the time of the erasure |
 ///
-/// Purges and erasures are never removed, because an absent node or an old backup may still hold their events.
+/// A log, an absent node or an old backup may still hold deleted events. So a record is removed only when a wider purge
+/// deletes all of its events too.
 package struct RetentionRules: Sendable {
     package static let policies = "retention/policies", purges = "retention/purges", erasures = "retention/erasures"
 
@@ -29,10 +31,36 @@ package struct RetentionRules: Sendable {
         package let isProtected: Bool
     }
 
-    struct Purge: Equatable, Sendable {
+    package struct Purge: Equatable, Sendable {
         let pattern: TopicPattern
         /// Events up to this hybrid time are deleted.
         let time: UInt64
+
+        package init(_ pattern: TopicPattern, through time: UInt64) { (self.pattern, self.time) = (pattern, time) }
+
+        package init?(_ field: DocumentMap.Field) {
+            var (topic, time) = (field.name, UInt64?.some(field.stamp.time))
+            if let rest = topic.dropping(prefix: ".") {
+                let digits = String(decoding: rest.utf8.prefix { $0 != UInt8(ascii: ".") }, as: UTF8.self)
+                (topic, time) = (rest.dropping(bytes: digits.utf8.count + 1), UInt64(digits))
+            }
+            guard let time, let pattern = TopicPattern(Name(topic)) else { return nil }
+            self.init(pattern, through: time)
+        }
+
+        /// The name of a purge's field. An explicit time is part of it, so that it cannot overwrite a later time.
+        package static func field(_ topic: Name, through time: UInt64?) -> String {
+            time.map { ".\($0).\(topic.text)" } ?? topic.text
+        }
+
+        /// Whether this purge deletes every event that another one deletes.
+        package func covers(_ other: Purge) -> Bool { time >= other.time && pattern.covers(other.pattern) }
+
+        /// The hybrid time up to which these purges together delete all events; zero if there is none.
+        package static func timeOfAllTopics(_ purges: [Purge]) -> UInt64 {
+            let halves = fallbacks.keys.compactMap { TopicPattern($0) }
+            return halves.map { half in purges.filter { $0.pattern.covers(half) }.map(\.time).max() ?? 0 }.min() ?? 0
+        }
     }
 
     private static let fallbacks: [Name: RetentionPolicy] = [">": RetentionPolicy(), "hypha.>": RetentionPolicy()]
@@ -86,9 +114,7 @@ package struct RetentionRules: Sendable {
                     isProtected: protected.contains { $0.covers(pattern.pattern) })
             }
         }.sorted { $0.pattern.isMoreSpecific(than: $1.pattern) }
-        let purges = documents.fields(of: Self.purges).compactMap { field in
-            TopicPattern(Name(field.name)).map { Purge(pattern: $0, time: field.stamp.time) }
-        }
+        let purges = documents.fields(of: Self.purges).compactMap { Purge($0) }
         var erasures: [UUID: UInt64] = [:]
         for field in documents.fields(of: Self.erasures) {
             if let id = UUID(field.name) { erasures[id] = field.stamp.time }

@@ -90,14 +90,7 @@ extension Engine {
     mutating func removeFromRoster(
         _ member: Member, force: Bool, _ reaction: inout Reaction
     ) throws(NodeError) -> Removal {
-        try checkWritable()
-        let majority = majority
-        guard force || majority.isHere else {
-            throw .conflict(
-                "this node reaches \(majority.reachable) of the \(majority.needed) nodes that a majority needs, so "
-                    + "\(member.name.shown) may be running on the other side of a partition; use a node on that side, "
-                    + "or, if the unreachable members have stopped for good, add --force (force=true)")
-        }
+        try checkMayRemove(member.name, force: force)
         let wasOnRoster = cluster.roster.contains(member.replica)
         let removal = try write(removalOf: member, isForced: !majority.isHere, &reaction)
         reaction.effects.append(
@@ -105,6 +98,26 @@ extension Engine {
                 RemovedNode(
                     name: member.name, address: member.gossip, wasOnRoster: wasOnRoster, isForced: removal.isForced)))
         return removal
+    }
+
+    /// Throws 409 if this node has no majority, unless `force` is set.
+    mutating func checkMayRemove(_ name: String, force: Bool) throws(NodeError) {
+        try checkWritable()
+        let majority = majority
+        guard force || majority.isHere else {
+            throw .conflict(
+                "this node reaches \(majority.reachable) of the \(majority.needed) nodes that a majority needs, so "
+                    + "\(name.shown) may be running on the other side of a partition; use a node on that side, "
+                    + "or, if the unreachable members have stopped for good, add --force (force=true)")
+        }
+    }
+
+    /// The other nodes with this name or id that an operator has removed.
+    func removedMembers(named name: String) -> [ReplicaID] {
+        let named = removalState.removals.counting.filter {
+            $0.member.description == name || $0.place.dropping(prefix: name + " ")?.contains(" " as Character) == false
+        }
+        return Set(named.map(\.member)).subtracting([replica]).sorted()
     }
 
     /// Removes the members that a removed node ran in this tenant.

@@ -5,12 +5,20 @@ import Kit
 
 extension Retention {
     private static let tag = Tag("Retention", label: "retention", readsAgent: false)
+    /// This many patterns of the maximum length fit into one log entry.
+    private static let removalsPerPut = 512
     /// The limit on the fields of each document of `RetentionRules`.
     static let limits: KeyValuePairs<String, CountLimit> = [
         RetentionRules.policies: CountLimit(
             "retention_policies", 256, ceiling: 256, remedy: "remove one with DELETE /api/retention/{topic}"),
-        RetentionRules.purges: CountLimit("purged_patterns", 4_096, remedy: "purge one of the earlier patterns again"),
-        RetentionRules.erasures: CountLimit("erased_ids", 100_000, remedy: "purge the event's topic instead"),
+        RetentionRules.purges: CountLimit(
+            "purged_patterns", 4_096,
+            remedy: "purge a wider pattern, which replaces those that it covers; with `before`, it spares newer events"),
+        RetentionRules.erasures: CountLimit(
+            "erased_ids", 100_000,
+            remedy:
+                "purge both > and hypha.> with a time in `before`, which deletes all older events and frees the older erasures"
+        ),
     ]
 
     package static let routes: [Route<Self>] = [
@@ -33,9 +41,9 @@ extension Retention {
             tag: tag,
             needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."], audit: "retention.set"
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
-            let stamp = try set(
-                new.target.topic.text, to: new.policy.encoded(), in: RetentionRules.policies,
-                &tx)
+            let field = new.target.topic.text
+            try checkCapacity(for: field, in: RetentionRules.policies, tx)
+            let stamp = try tx.putOrCreate(RetentionRules.policies, [.set(field: field, value: new.policy.encoded())])
             return .ok(try PolicyView(of: new.target.topic, tx), stamp: stamp)
         },
         Route(
@@ -53,9 +61,9 @@ extension Retention {
         Route(
             .post, "/api/purges", "Purge topics",
             about:
-                "Deletes the events that were accepted until now on all matching topics, at every node. This includes pending events.",
+                "Deletes the events that were accepted until now on all matching topics, at every node. This includes pending events. Earlier purges that it covers stop counting towards their limit.",
             tag: tag, needs: [.manage("retention")], traits: .end, statuses: [200: "The purge."], audit: "topic.purged"
-        ) { (retention, target: Target, tx) in try retention.purge(target.topic, &tx) },
+        ) { (retention, new: NewPurge, tx) in try retention.purge(new, &tx) },
         Route(
             .delete, "/api/events/{id}", "Erase an event",
             about:
@@ -72,8 +80,10 @@ extension Retention {
             .required("topic", \.topic, .name, "A topic, or a pattern with `*` and `>`.")
         ]
 
-        func validate() throws(NodeError) {
-            guard TopicPattern(topic) == nil else { return }
+        func validate() throws(NodeError) { _ = try pattern() }
+
+        func pattern() throws(NodeError) -> TopicPattern {
+            if let pattern = TopicPattern(topic) { return pattern }
             throw .invalid(
                 field: "topic", "expected dot-separated segments; * matches one segment, and a final > the rest")
         }
@@ -83,6 +93,18 @@ extension Retention {
         var target = Target(), policy = RetentionPolicy()
 
         static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.policy), .readOnly(PolicyView.fieldNames)]
+
+        func validate() throws(NodeError) { try target.validate() }
+    }
+
+    private struct NewPurge: JSONRecord {
+        var target = Target(), beforeMs: UInt64?
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.target),
+            .field(
+                "before", \.beforeMs, .optional(.time), "Delete only the events that were accepted before this time."),
+        ]
 
         func validate() throws(NodeError) { try target.validate() }
     }
@@ -122,24 +144,52 @@ extension Retention {
         .notFound("no retention policy is stored for \(topic.shown); GET /api/retention lists the policies")
     }
 
-    private static func set(
-        _ field: String, to value: [UInt8], in document: String, _ tx: inout Transaction
-    ) throws(NodeError) -> HybridTimestamp {
+    private static func checkCapacity(for field: String, in document: String, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         if tx.documents.value(of: field, in: document) == nil, let limit = limits.first(where: { $0.key == document }) {
             let (held, total) = tx.documents.fieldCounts(of: document, by: tx.caller.owner.stored)
             try tx.checkCapacity(limit.value, for: tx.caller.owner, held: held, total: total)
         }
-        return try tx.putOrCreate(document, [.set(field: field, value: value)])
     }
 
-    private mutating func purge(_ topic: Name, _ tx: inout Transaction) throws(NodeError) -> Response<Purge> {
-        let positions = TopicPattern(topic).map { tx.retention.positions(matching: $0) } ?? []
-        let stamp = try delete(positions, topic.text, in: RetentionRules.purges, &tx)
+    private mutating func purge(_ new: NewPurge, _ tx: inout Transaction) throws(NodeError) -> Response<Purge> {
+        let (topic, pattern, document) = (new.target.topic, try new.target.pattern(), RetentionRules.purges)
+        let (now, leads) = (tx.cluster.uniqueStamp().time, tx.documents.leads)
+        let through = new.beforeMs.map { min(now, max(1, leads.stampMs(atWallMs: $0) << 16) - 1) }
+        let purge = RetentionRules.Purge(pattern, through: through ?? now)
+        let field = RetentionRules.Purge.field(topic, through: through)
+        // An expiry spares a record that another node writes again meanwhile.
+        let replaced: [DocumentMap.Change] = tx.documents.fields(of: document)
+            .filter { !$0.name.isSame(as: field) && RetentionRules.Purge($0).map(purge.covers) == true }
+            .map { .expire(field: $0.name, written: $0.stamp) }
+        if replaced.isEmpty { try Self.checkCapacity(for: field, in: document, tx) }
+        let positions = tx.retention.positions(matching: pattern).filter {
+            tx.events.stamp(at: $0).time <= through ?? .max
+        }
+        let stamp = try delete(positions, field, in: document, &tx)
+        for start in stride(from: 0, to: replaced.count, by: Self.removalsPerPut) {
+            try tx.put(document, Array(replaced[start...].prefix(Self.removalsPerPut)))
+        }
+        try Self.removeCoveredErasures(&tx)
         try announce("topic.purged", "topic", topic, &tx)
-        return .ok(Purge(topic: topic, stamp: stamp), stamp: stamp)
+        let last = HybridTimestamp(time: through ?? stamp.time, replica: stamp.replica)
+        return .ok(Purge(topic: topic, stamp: last), stamp: stamp)
+    }
+
+    /// Removes the erasures that are older than a purge of all topics. No narrower purge covers one, because an erasure
+    /// applies to its id on every topic.
+    private static func removeCoveredErasures(_ tx: inout Transaction) throws(NodeError) {
+        let purges = tx.documents.fields(of: RetentionRules.purges).compactMap { RetentionRules.Purge($0) }
+        let (time, document) = (RetentionRules.Purge.timeOfAllTopics(purges), RetentionRules.erasures)
+        guard time > 0, let last = tx.documents.fields(of: document).map(\.stamp).filter({ $0.time <= time }).max()
+        else { return }
+        // This removes all fields up to that stamp, and keeps the document with the later ones.
+        try tx.put(document, [.create, .expireDocument(written: last)])
     }
 
     private mutating func erase(_ id: UUID, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        try Self.checkCapacity(for: id.text, in: RetentionRules.erasures, tx)
         let stamp = try delete(
             tx.events.index.positions(withID: id), id.text, in: RetentionRules.erasures, &tx)
         try announce("event.erased", "id", Name(id.text), &tx)
@@ -158,7 +208,7 @@ extension Retention {
                 where !consumers.isSpilled(position, of: consumer, tx) { dropped[consumer, default: 0] += 1 }
             }
         }
-        let stamp = try Self.set(field, to: [], in: document, &tx)
+        let stamp = try tx.putOrCreate(document, [.set(field: field, value: [])])
         unreported.merge(dropped, uniquingKeysWith: +)
         reportDrops(&tx)
         return stamp

@@ -46,7 +46,7 @@ def later_wait(c) -> bytes:
 
 
 def close_mailboxes(c, *agents: str):
-    """The operator does it, because a sender may not close the mailbox of another agent."""
+    """The operator does it, because a sender may not close a mailbox that others use."""
     for agent in agents:
         c.t.send(DELETE(f"/api/bus/mailbox/{agent}"))
 
@@ -78,7 +78,7 @@ def take_one(c):
 
 case = Section("Messages and requests")
 case.count("mailboxes", "mailboxes", take=lambda c, n: mail(f"unknown.{c.item(n)}", sender=c.name),
-           says="DELETE /api/bus/mailbox/{agent_id}", back=lambda c: close_mailboxes(c, f"unknown.{c.item(0)}"))
+           says="DELETE /api/bus/mailbox/{agent_id}", back=lambda c: DELETE(f"/api/bus/mailbox/unknown.{c.item(0)}"))
 # Each message has another sender's name, which must not count.
 case("messages", "messages in a mailbox", share=500, take=lambda c, n: mail("payroll", sender=c.item(n)),
      says="let its agent take some", back=take_one)

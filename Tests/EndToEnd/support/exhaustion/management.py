@@ -2,8 +2,9 @@
 
 import json
 import uuid
+from datetime import UTC, datetime
 
-from support.exhaustion.table import LIMIT, Section
+from support.exhaustion.table import Section
 from support.probes.inputs import DELETE, POST, PUT
 
 
@@ -16,19 +17,8 @@ def setting(path: str, body: dict) -> dict:
     return {"take": lambda c, n: PUT(f"{path}/{c.name}-{n}", body), "back": lambda c: DELETE(f"{path}/{c.name}-0")}
 
 
-def larger_limit(limit: str) -> dict:
-    """The way back for records that are never removed."""
-    def restart(c):
-        node = c.t.node
-        c.t.subscribers.stop()
-        node.child.terminate()
-        assert node.child.wait(30) == 0
-        node.command[node.command.index(f"{limit}={LIMIT}")] = f"{limit}={2 * LIMIT}"
-        node.start()
-        c.t.cluster.wait_ready()
-        c.t.attach()
-
-    return {"says": f"a larger --limit {limit}=COUNT", "back": restart, "node": {"durable": True}}
+def purge_until_now(c):
+    c.must(*(POST("/api/purges", {"topic": topic, "before": datetime.now(UTC).isoformat()}) for topic in (">", "hypha.>")))
 
 
 MODEL_SETTINGS = "budgets; prices; limits on model calls"
@@ -44,9 +34,10 @@ RETENTION = ("manage cluster retention",)
 case = Section("Retention")
 case.count("retention_policies", "policies", grants=RETENTION, says="DELETE /api/retention/{topic}", **setting("/api/retention", {}))
 case.count("purged_patterns", "purged patterns; erased ids", grants=RETENTION,
-           take=lambda c, n: POST("/api/purges", {"topic": c.item(n)}), **larger_limit("purged_patterns"))
+           take=lambda c, n: POST("/api/purges", {"topic": c.item(n)}),
+           says="purge a wider pattern", back=lambda c: POST("/api/purges", {"topic": f"{c.name}.*"}))
 case.count("erased_ids", "purged patterns; erased ids", grants=RETENTION,
-           take=lambda *_: DELETE(f"/api/events/{uuid.uuid4()}"), **larger_limit("erased_ids"))
+           take=lambda *_: DELETE(f"/api/events/{uuid.uuid4()}"), says="purge both > and hypha.>", back=purge_until_now)
 
 
 def onboard(c):
