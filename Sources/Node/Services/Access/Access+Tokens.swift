@@ -26,7 +26,11 @@ extension Access {
         for grant in grants { _ = try Grant(grant, me: subject.text) }
         let now = tx.nowMs
         try tokens.checkCapacity(for: tx.caller.owner, tx)
-        for id in tokens.obsolete(for: tx.caller.owner, inUse: tokensInUse, tx) {
+        let inUse = { [tokensInUse] () -> Set<Name>? in
+            let known = tokensInUse.compactMap { $0() }
+            return known.count == tokensInUse.count ? Set(known.joined()) : nil
+        }
+        for id in tokens.obsolete(for: tx.caller.owner, inUse: inUse, tx) {
             try tx.put(Token.document(id), [.remove])
         }
         typealias Field = Token.Field

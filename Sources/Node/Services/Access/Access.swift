@@ -22,8 +22,8 @@ package struct Access: Service {
     /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
     private var tokenHolders: Set<Name>?
     var tokens = TokenIndex()
-    /// The tokens of the `Author`s of all stored work; nil while they are not known.
-    package var tokensInUse: @Sendable () -> Set<Name>? = { [] }
+    /// For each service that stores `Author`s: their tokens; nil while they are not known.
+    package var tokensInUse: [@Sendable () -> Set<Name>?] = []
     package var rates = RateLimiter()
     package var refusals = RefusalAudit()
     /// The tenants last reported to the server.

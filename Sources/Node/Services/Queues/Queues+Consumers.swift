@@ -146,7 +146,7 @@ extension Queues {
     ) throws(NodeError) -> HybridTimestamp? {
         var (options, filter) = (try group(name).options, try group(name).filter)
         let sponsorship = try group(name).sponsorship
-        let endsSponsorship = sponsorship == .lapsed || sponsorship == .valid && tx.caller.isOperator
+        let endsSponsorship = sponsorship == .lapsed || sponsorship != .unneeded && tx.caller.isOperator
         guard let wanted, wanted != options.whenFull || endsSponsorship else { return nil }
         options.whenFull = try whenFull(wanted, for: name, filter, tx)
         let stamp = try tx.put(Self.document(name), Self.storing(options, of: name, tx))

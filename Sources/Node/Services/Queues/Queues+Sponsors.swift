@@ -5,10 +5,10 @@ import JSON
 import Kit
 
 /// The state of the right by which a group refuses publishers.
-enum Sponsorship: Sendable {
+enum Sponsorship: Equatable, Sendable {
     /// The group drops, or an operator has made it refuse.
     case unneeded
-    case valid
+    case valid(token: Name?)
     /// The group is set to refuse, but drops because its sponsor has lost the right.
     case lapsed
 }
@@ -18,6 +18,17 @@ enum Sponsorship: Sendable {
 /// so that any consumer with the right can become the next sponsor, for example after its token was replaced.
 extension Queues {
     private static let sponsor = Stored<Author>(.group, "sponsor", .record)
+
+    package static func configure(_ services: ServiceDirectory) {
+        let queues = services[Self.self]
+        services[Access.self].service.tokensInUse.append { queues.service.tokensInUse }
+    }
+
+    /// Nil until the groups have been read.
+    private var tokensInUse: Set<Name>? {
+        guard !stale.isEverything else { return nil }
+        return Set(groups.values.compactMap { if case .valid(let token) = $0.sponsorship { token } else { nil } })
+    }
 
     private mutating func maySponsor(_ author: Author, _ filter: Filter, _ tx: borrowing Transaction) -> Bool {
         guard let caller = try? authors.caller(author, tx) else { return false }
@@ -30,7 +41,7 @@ extension Queues {
         guard options.whenFull == .refuse, tx.documents.value(of: Self.sponsor.name, in: Self.document(name)) != nil
         else { return .unneeded }
         guard let author = try? Self.sponsor.value(of: Name(name), tx) else { return .lapsed }
-        return maySponsor(author, filter, tx) ? .valid : .lapsed
+        return maySponsor(author, filter, tx) ? .valid(token: author.token) : .lapsed
     }
 
     /// The changes that store a group's options, with the caller as the sponsor if they need one.

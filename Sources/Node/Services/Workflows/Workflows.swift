@@ -92,7 +92,7 @@ package struct Workflows: Service {
     package static func configure(_ services: ServiceDirectory) {
         let workflows = services[Self.self]
         services[Tasks.self].service.source = StepSource(workflows: workflows)
-        services[Access.self].service.tokensInUse = { workflows.service.tokensInUse }
+        services[Access.self].service.tokensInUse.append { workflows.service.tokensInUse }
     }
 
     /// Nil until all documents have been read.
