@@ -33,8 +33,9 @@ package struct Models: Service {
     static let maximumResponseBytes = 64 << 20
     /// The longest wait for a provider's slot, a permit or a refund.
     static let queueMs: UInt64 = 120_000
-    /// How often waiting calls and silent gateways are checked.
-    private static let tickMs: UInt64 = 100
+    /// How often waiting calls and silent gateways are checked. Each check visits all waiting calls, so the pause grows
+    /// with their number.
+    private static let tickMs: UInt64 = 100, callsPerPauseMs = 8
     /// The most body bytes in a gateway's connection before the node waits for it to drain.
     private static let uploadWindowBytes = 2 << 20
 
@@ -230,7 +231,8 @@ package struct Models: Service {
 
     mutating func scheduleTick(_ tx: borrowing Transaction) {
         guard !calls.isEmpty || !pool.gateways.isEmpty else { return }
-        nextTick = .earliest(nextTick, tx.now.advanced(milliseconds: calls.isEmpty ? Pool.asleepMs : Self.tickMs))
+        let pauseMs = calls.isEmpty ? Pool.asleepMs : Self.tickMs + UInt64(waiting.count / Self.callsPerPauseMs)
+        nextTick = .earliest(nextTick, tx.now.advanced(milliseconds: pauseMs))
     }
 
     private mutating func checkGateways(_ tx: inout Transaction) {
