@@ -35,6 +35,8 @@ struct Retirements: Sendable {
     /// A client's cursor keeps listing an ended log until all members know that it has ended. This is the maximum
     /// number of such logs, which limits the size of cursors while a member is absent.
     static let maximumUnstable = 64
+    /// The maximum number of ended logs that a request for missing entries lists.
+    static let maximumListed = 256
 
     private(set) var all: [Retirement] = []
     /// The indices in `all` of each log's retirements. A log is retired more than once if further entries turned up
@@ -97,6 +99,18 @@ extension ReplicatedLog {
     /// Whether a node with this vector has applied everything that `other` lists.
     package func covers(_ vector: VersionVector, _ other: VersionVector) -> Bool {
         other.entries.allSatisfy { covers(vector, $0) }
+    }
+
+    /// This node's version vector, plus the ended logs whose retirements a peer with the vector `theirs` may lack. The
+    /// peer would otherwise conclude that this node has none of their entries, and send a snapshot.
+    func vector(forPeerAt theirs: VersionVector) -> VersionVector {
+        let (mine, known) = (expanded(vector), expanded(theirs))
+        let unknown = retirements.all.filter { known[$0.by.replica] < $0.by.sequence }
+        var listed = vector
+        for retirement in unknown.suffix(Retirements.maximumListed) {
+            listed.advance(retirement.log, to: min(mine[retirement.log], head(of: retirement.log)))
+        }
+        return listed
     }
 
     /// The inverse of `expanded`: omits the ended logs that the rest of the vector implies.

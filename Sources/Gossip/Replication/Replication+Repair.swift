@@ -109,7 +109,7 @@ extension Replication {
         }
         let start = Frame.begin(.want, into: &out)
         out.append(wantsState ? 1 : 0)
-        log.vector.encode(into: &out)
+        log.vector(forPeerAt: links[i].vector).encode(into: &out)
         waiting.encode(into: &out)
         finish(start, i, into: &effects, &out)
     }

@@ -11,7 +11,7 @@ import pytest
 from support.access import bearer
 from support.cluster import poll
 from support.stub_gateway import StubGateway
-from support.world import DAY, HOUR, call, respond, settle
+from support.world import DAY, HOUR, MINUTE, call, respond, settle
 
 
 def namespaces(node) -> list[str]:
@@ -236,3 +236,22 @@ def test_lasting_sums_stay_exact_and_do_not_grow_with_new_logs(world):
     # A reputation still grows here, until it has its 20 reasons.
     for kind in "account", "ledger":
         assert sizes[-1][kind] < 1.25 * sizes[6][kind], [size[kind] for size in sizes]
+
+
+def test_a_log_that_ends_during_a_partition_causes_no_snapshot(world):
+    a, b = nodes = world.launch("a b", "--log-bytes", "1MiB")
+    event = {"topic": "t", "type": "t", "source": "ada", "data": "x" * 50_000}
+    for _ in range(4):
+        for node in nodes:
+            call(node, "POST", "/api/events", [event] * 4)
+        settle(nodes)
+    assert all(node.metric("hypha_log_dropped_total") for node in nodes)
+    before = [node.metric("hypha_snapshots_sent_total") for node in nodes]
+    world.cut([a], [b])
+    world.elapse(MINUTE)
+    for node in nodes:
+        call(node, "PUT", f"/api/context/{node.name}/k", {"value": 1})
+    world.heal()
+    settle(nodes)
+    assert namespaces(a) == namespaces(b) == ["a", "b"]
+    assert [node.metric("hypha_snapshots_sent_total") for node in nodes] == before

@@ -129,6 +129,17 @@ struct RetirementTests {
         #expect(log.expanded(vector(at(cyd, 4))) == vector(at(bob, 3), at(cyd, 4)))
     }
 
+    @Test("is listed for a peer that lacks its retirement")
+    func listedForPeer() {
+        var log = ReplicatedLog(me: ada, retention: .init())
+        for replica in [bob, cyd, dan] { log.adopt(replica, count: 3) }
+        log.retire(bob, last: 3, by: at(cyd, 1))
+        log.retire(cyd, last: 3, by: at(dan, 1))
+        #expect(log.vector(forPeerAt: vector(at(dan, 1))) == vector(at(dan, 3)))
+        #expect(log.vector(forPeerAt: vector(at(cyd, 2))) == vector(at(cyd, 3), at(dan, 3)))
+        #expect(log.vector(forPeerAt: vector(at(bob, 3))) == vector(at(bob, 3), at(cyd, 3), at(dan, 3)))
+    }
+
     @Test("frees its slot when no entry is remembered, and still counts as read")
     func slots() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 8))
