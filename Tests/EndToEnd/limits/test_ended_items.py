@@ -99,6 +99,28 @@ def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
     assert [one["content"] for one in call(node, "GET", "/api/chats/chat-35/messages", agent="ada")] == ["agent-35"]
 
 
+def test_a_mailbox_that_is_closed_and_used_concurrently_does_not_offer_taken_messages(world):
+    a, b = world.launch("ab", "--limit", "mailboxes=16")
+
+    def send(content):
+        call(b, "POST", "/api/bus/messages", {"sender": "ada", "receiver": "bob", "message_type": "query", "content": content})
+
+    register(b, "bob")
+    send("taken")
+    poll(lambda: call(b, "POST", "/api/bus/mailbox/bob/take"), 10, "the first message")
+    call(b, "DELETE", "/api/agents/bob")
+    settle([a, b])
+    world.cut([a], [b])
+    # The last of these needs the place of the retired agent's mailbox.
+    for number in range(16):
+        call(a, "POST", f"/api/bus/mailbox/other-{number}/take")
+    send("new")
+    world.heal()
+    settle([a, b])
+    for node in a, b:
+        assert [one["content"] for one in call(node, "GET", "/api/bus/peek?agent_id=bob")] == ["new"]
+
+
 def test_the_mail_of_a_retired_agent_waits_for_a_week(world):
     [node] = world.launch("a", "--limit", "mailboxes=16")
 

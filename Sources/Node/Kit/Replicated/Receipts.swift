@@ -54,6 +54,22 @@ package struct Receipts {
     ) -> [DocumentMap.Change] {
         let shared = "\(prefix)\(log)/\(tx.cluster.me)"
         let own = tx.cluster.myLog == tx.cluster.me ? shared : "\(shared)/\(tx.cluster.myLog)"
+        return replacing(shared, with: settled, in: own, tx)
+    }
+
+    /// The changes that write the union of each log's receipts again, so that it survives a concurrent expiry of the
+    /// document. They replace earlier copies.
+    package func changes(copying unions: [ReplicaID: Settled], _ tx: borrowing Transaction) -> [DocumentMap.Change] {
+        unions.sorted { $0.key < $1.key }.flatMap { log, union in
+            let copies = "\(prefix)\(log)/all/"
+            return replacing(copies, with: union, in: "\(copies)\(tx.cluster.myLog)", tx)
+        }
+    }
+
+    /// The changes that replace the fields with the prefix `shared` by the field `own`.
+    private func replacing(
+        _ shared: String, with settled: Settled?, in own: String, _ tx: borrowing Transaction
+    ) -> [DocumentMap.Change] {
         var value: [UInt8] = []
         settled?.encode(into: &value)
         return [settled == nil ? .unset(field: own) : .set(field: own, value: value)]

@@ -18,6 +18,7 @@ extension DocumentKind {
 /// | `owner` | 8 bytes: the coordinator, which assigns messages to clients as long as it is present |
 /// | `o/<log>` | 8 bytes: the hybrid clock time at which that log's node opened the mailbox; the earliest counts |
 /// | `p/<log>/<node>`, plus `/<its log>` after a restart | `Settled`: taken or dropped messages; the union counts |
+/// | `p/<log>/all/<writer's log>` | a copy of that union, written when the mailbox is renewed |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
 /// | `unclaimed` | until the agent uses the mailbox: the subject of its only sender, or nothing if there are several |
 struct Mailbox: Sendable {
@@ -48,7 +49,7 @@ struct Mailbox: Sendable {
     /// The node that the document names as coordinator.
     private(set) var coordinator: ReplicaID?
     /// The messages that were taken or dropped, by log.
-    private var settled: [ReplicaID: Settled] = [:]
+    private(set) var settled: [ReplicaID: Settled] = [:]
     private(set) var dropped = 0
     /// Messages addressed only to this agent, in timestamp order.
     var direct: [Entry] = []

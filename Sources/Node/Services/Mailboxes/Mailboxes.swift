@@ -142,15 +142,15 @@ package struct Mailboxes: Service {
         index.note(agent)
     }
 
-    /// Changes a mark, and creates the mailbox again with its opening time. So the mailbox and its messages survive if
-    /// another node expires it concurrently, although taken messages may then be delivered again. By default, it keeps
-    /// its owner.
+    /// Changes a mark, and creates the mailbox again with its opening time and its receipts. So the same messages
+    /// keep waiting if another node expires the mailbox concurrently. By default, it keeps its owner.
     mutating func renew(_ key: Name, _ mark: DocumentMap.Change, for owner: Owner? = nil, _ tx: inout Transaction) {
-        guard let opened = index.mailbox(of: key, tx)?.opened else { return }
+        guard let mailbox = index.mailbox(of: key, tx), let opened = mailbox.opened else { return }
         let name = DocumentKind.mailbox.name(key)
         let own = Mailbox.openedPrefix + "\(tx.cluster.myLog)"
         var changes: [DocumentMap.Change] = [.create, .set(field: own) { $0.append(littleEndian: opened) }, mark]
         changes += NodeFields(in: name, prefix: Mailbox.openedPrefix).expiring(allBut: own, tx)
+        changes += Receipts(in: name, prefix: Mailbox.settledPrefix).changes(copying: mailbox.settled, tx)
         let owner = owner ?? Owner(tx.documents.owner(of: name))
         do throws(NodeError) { try tx.put(name, changes, for: owner) } catch {
             tx.log(.warning, "\(name.shown): \(error.message)")
