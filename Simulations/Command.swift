@@ -76,6 +76,7 @@ extension Command {
         options: [
             ("--seeds N", "the number of random runs (default: 100)"), ("--from N", "their first seed (default: 1)"),
             ("--scenario NAME", "run only this scenario, with each of those seeds"), jobs,
+            ("--quick", "skip the pinned random runs that have no stored plan"),
             ("--first", "stop at the first violation, and print machine-readable output"),
             ("--report FILE", "write the first failing run as an HTML page"), noShrink,
         ]
@@ -84,6 +85,7 @@ extension Command {
             scenario: try arguments.named("--scenario"), count: try arguments.number("--seeds", 1...10_000_000) ?? 100,
             from: try arguments.number("--from") ?? 1, jobs: try arguments.jobs())
         sweep.shrinks = !arguments.flag("--no-shrink")
+        sweep.isQuick = arguments.flag("--quick")
         sweep.page = try arguments.text("--report")
         let isFirst = arguments.flag("--first")
         try arguments.end()

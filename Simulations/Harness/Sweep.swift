@@ -7,6 +7,9 @@ struct Sweep: Sendable {
     let jobs: Int
     /// Whether failing runs are minimized before they are printed.
     var shrinks = true
+    /// Whether to skip the pinned random runs that have no stored plan. They take most of the time, and their faults
+    /// change with the plan generator.
+    var isQuick = false
     /// The path for the HTML report of the first failure, if any.
     var page: String?
     /// The file of pinned seeds, which are regression tests. Each line has a scenario, a seed, an optional plan, and
@@ -97,6 +100,7 @@ struct Sweep: Sendable {
                 throw UsageError("\(Sweep.seedsFile): \"\(line)\" must have a scenario, a seed and an optional plan")
             }
             let keep = words.count == 3 ? try Plan(text: String(words[2])) : nil
+            if isQuick, keep == nil, scenario.init().plan != nil { continue }
             runs.append(Run(scenario: scenario.name, seed: seed, keep: keep, why: "pinned seeds"))
         }
         for scenario in Scenarios.all where scenario.name != RandomRun.name && !scenario.isLong {
