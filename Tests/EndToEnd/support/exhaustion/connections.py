@@ -3,7 +3,6 @@
 import select
 import time
 
-from support.callers import paused
 from support.clocks import token
 from support.cluster import poll
 from support.exhaustion.table import Section, move
@@ -160,26 +159,6 @@ def find_remote_mailbox(c):
         freeze_peer(c.t)
 
 
-def grant_at_peer(c):
-    for agent in c.name, c.item(0):
-        c.t.send(introduce(agent))
-    poll(lambda: c.t.cluster[1].post(f"/api/accounts/{c.name}/grants?ack=mem:2", {"amount": 1_000}).ok, PATIENCE_S, "the peer has credits")
-    if c.name == "first":
-        freeze_peer(c.t)
-
-
-def await_credits(c, _):
-    """A wait ends with 409 after 1.5 s. Until it slows down, the first caller therefore exceeds its share at once in each attempt."""
-    close_all(c)
-    data = c.signed(POST(f"/api/accounts/{c.name}/transfers", {"to": c.item(0), "amount": 1}, by=c.name))
-    wires = [connect(c).send(data[:-1]) for _ in range(5_001 if c.name == "first" and c.place == "shared" else 1)]
-    with paused(c.t.node):
-        for wire in wires:
-            wire.send(data[-1:])
-    response = poll(lambda: answered(wires), PATIENCE_S, "a request ends")[0].response()
-    return Response(200) if response.status == 409 and b"not reachable" in response.body else response
-
-
 def join_processed_chat(c):
     creation = chat(by=c.name, processor={"topic": "probe", "timeout_ms": 60_000})
     c.must(introduce(c.name), creation if c.name == "operator" else join(c.name))
@@ -206,8 +185,8 @@ Section("Tasks")("work_waits", "requests that wait for work or the end of an exe
                  **waits(5_000, 'requests_waiting{route="tasks"}', lambda c: POST("/api/tasks/claim", {"wait_ms": 600_000}, by=c.name), 250))
 Section("Chats and turns")("chat_processing", PROCESSOR, prepare=join_processed_chat,
                            **waits(32, "chat_processing", lambda c: chat_message(LARGE, by=c.name)))
-Section("Accounts and votes")("credit_waits", "requests that wait for credits of other nodes", prepare=grant_at_peer, **WITH_PEER,
-                              share=0, status=503, take=await_credits, says="first has filled its share of 5000", back=move)
+Section("Accounts and votes").exempt("They end after 1.5 s, so only a fast machine fills a share. `reply_waits` tests the same pool.",
+                                     "requests that wait for credits of other nodes")
 Section("Log and replication").exempt("No caller can start or prolong a merge. PostponedInputsTests shows that the largest gives way.",
                                       "inputs of clients that wait for a merge")
 
