@@ -100,7 +100,7 @@ def test_the_mailboxes_and_chats_of_retired_agents_are_forgotten(world):
 
 
 def test_a_mailbox_that_is_closed_and_used_concurrently_does_not_offer_taken_messages(world):
-    a, b = world.launch("ab", "--limit", "mailboxes=16")
+    a, b = world.launch("a b", "--limit", "mailboxes=16")
 
     def send(content):
         call(b, "POST", "/api/bus/messages", {"sender": "ada", "receiver": "bob", "message_type": "query", "content": content})
