@@ -99,7 +99,7 @@ struct RetentionPurgeCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        let body = JSONValue.members(["topic": .string(topic), "before": before.map { .string($0) }])
+        let body = JSONValue.members(["topic": .string(topic), "cutoff_at": before.map { .string($0) }])
         let purge = try await settings.client().request(.post, "/api/purges", body: body)
         printOutput(settings.options.json ? line(purge) : "purged \(printable(topic))\n")
     }

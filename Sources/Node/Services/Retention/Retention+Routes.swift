@@ -13,11 +13,12 @@ extension Retention {
             "retention_policies", 256, ceiling: 256, remedy: "remove one with DELETE /api/retention/{topic}"),
         RetentionRules.purges: CountLimit(
             "purged_patterns", 4_096,
-            remedy: "purge a wider pattern, which replaces those that it covers; with `before`, it spares newer events"),
+            remedy:
+                "purge a wider pattern, which replaces those that it covers; with `cutoff_at`, it spares newer events"),
         RetentionRules.erasures: CountLimit(
             "erased_ids", 100_000,
             remedy:
-                "purge both > and hypha.> with a time in `before`, which deletes all older events and frees the older erasures"
+                "purge both > and hypha.> with a time in `cutoff_at`, which deletes all older events and frees the older erasures"
         ),
     ]
 
@@ -98,12 +99,13 @@ extension Retention {
     }
 
     private struct NewPurge: JSONRecord {
-        var target = Target(), beforeMs: UInt64?
+        var target = Target(), cutoffMs: UInt64?
 
         static let fields: [JSONField<Self>] = [
             .inline(\.target),
             .field(
-                "before", \.beforeMs, .optional(.time), "Delete only the events that were accepted before this time."),
+                "cutoff_at", \.cutoffMs, .optional(.time), "Delete only the events that were accepted before this time."
+            ),
         ]
 
         func validate() throws(NodeError) { try target.validate() }
@@ -156,7 +158,7 @@ extension Retention {
     private mutating func purge(_ new: NewPurge, _ tx: inout Transaction) throws(NodeError) -> Response<Purge> {
         let (topic, pattern, document) = (new.target.topic, try new.target.pattern(), RetentionRules.purges)
         let (now, leads) = (tx.cluster.uniqueStamp().time, tx.documents.leads)
-        let through = new.beforeMs.map { min(now, max(1, leads.stampMs(atWallMs: $0) << 16) - 1) }
+        let through = new.cutoffMs.map { min(now, max(1, leads.stampMs(atWallMs: $0) << 16) - 1) }
         let purge = RetentionRules.Purge(pattern, through: through ?? now)
         let field = RetentionRules.Purge.field(topic, through: through)
         // An expiry spares a record that another node writes again meanwhile.

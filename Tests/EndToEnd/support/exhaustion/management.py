@@ -18,7 +18,7 @@ def setting(path: str, body: dict) -> dict:
 
 
 def purge_until_now(c):
-    c.must(*(POST("/api/purges", {"topic": topic, "before": datetime.now(UTC).isoformat()}) for topic in (">", "hypha.>")))
+    c.must(*(POST("/api/purges", {"topic": topic, "cutoff_at": datetime.now(UTC).isoformat()}) for topic in (">", "hypha.>")))
 
 
 MODEL_SETTINGS = "budgets; prices; limits on model calls"
