@@ -121,6 +121,31 @@ def test_a_mailbox_that_is_closed_and_used_concurrently_does_not_offer_taken_mes
         assert [one["content"] for one in call(node, "GET", "/api/bus/peek?agent_id=bob")] == ["new"]
 
 
+@pytest.mark.parametrize("later", [[], ["later"]], ids=["unused", "used"])
+def test_an_agent_that_returns_keeps_its_mail_when_the_other_side_of_a_partition_needs_room(world, later):
+    a, b = world.launch("a b", "--limit", "mailboxes=16")
+
+    def send(node, content):
+        call(node, "POST", "/api/bus/messages", {"sender": "ada", "receiver": "bob", "message_type": "query", "content": content})
+
+    register(b, "bob")
+    call(b, "POST", "/api/bus/mailbox/bob/take")
+    call(b, "DELETE", "/api/agents/bob")
+    settle([a, b])
+    world.cut([a], [b])
+    register(b, "bob")
+    poll(lambda: b.metric("hypha_mailboxes") == 1, 20, "the mailbox is in use again")
+    send(b, "new")
+    for content in later:
+        send(a, content)
+    statuses = [respond(a, "POST", f"/api/bus/mailbox/other-{number}/take").status_code for number in range(16)]
+    world.heal()
+    settle([a, b])
+    for node in a, b:
+        assert {one["content"] for one in call(node, "GET", "/api/bus/peek?agent_id=bob")} == {"new", *later}
+    assert statuses == [200] * 15 + [507 if later else 200]
+
+
 def test_the_mail_of_a_retired_agent_waits_for_a_week(world):
     [node] = world.launch("a", "--limit", "mailboxes=16")
 

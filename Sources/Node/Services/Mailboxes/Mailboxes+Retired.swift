@@ -56,6 +56,11 @@ extension Mailboxes {
         guard RetiredMark.isSet(in: name, tx), let agent = Name(canonical: key.bytes.span.bytes) else {
             return .onChange
         }
+        // A mailbox is not a container, so removing the mark alone would not survive a concurrent expiry.
+        if tx.agents.exists(agent), tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me {
+            index.rebuild(tx)
+            reinstate(key, &tx)
+        }
         return try RetiredMark.reconcile(key, in: &retired.queue, &tx) { !$0.agents.exists(agent) }
     }
 
@@ -75,12 +80,22 @@ extension Mailboxes {
             guard fits(withoutOwn: own.count, others: others) else { return }
             let candidates = (fits(withoutOwn: 0, others: others) ? retired.owners : own).keys.sorted()
             let empty = candidates.first { index.mailbox(of: $0, tx)?.direct.isEmpty != false }
-            guard let key = empty ?? candidates.first,
+            guard let key = empty ?? candidates.first(where: { !Self.mayHideReturn($0, tx) }),
                 let last = tx.documents.fields(of: kind.name(key)).map(\.stamp).max()
             else { return }
             put(key, [.expireDocument(written: last)], &tx)
             retired.read(key, tx)
         }
+    }
+
+    /// Whether the last write is a renewal, before which the agent may have returned at another node. An expiry up to
+    /// that write would delete the other node's renewal too.
+    private static func mayHideReturn(_ key: Name, _ tx: borrowing Transaction) -> Bool {
+        let fields = tx.documents.fields(of: DocumentKind.mailbox.name(key))
+        tx.meter.charge(steps: fields.count)
+        guard let last = fields.map(\.stamp).max(), !tx.cluster.hasAllWrites(through: last), !tx.cluster.isOnlyMember
+        else { return false }
+        return fields.contains { $0.stamp == last && $0.name.hasPrefix(Mailbox.openedPrefix) }
     }
 
     package func levels(_ settings: NodeSettings) -> [Level] { [Self.limit.level(used: retired.activeCount, settings)] }
