@@ -14,7 +14,9 @@ from support.callers import Client, drain, event, nats_api, paused, read_until, 
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.rawsocket import Wire, request
+from support.readers import EventStream
 from support.tenants import Tenant
+from support.world import call, settle
 
 LAST_CHUNK = "\r\n0\r\n\r\n"
 
@@ -196,6 +198,29 @@ def test_a_stream_ends_with_the_key_of_its_json_web_token(issuer):
         read_until(stream, LAST_CHUNK)
         issuer.operator.ok("POST", "/api/events", event("news", mark))
         assert mark not in drain(stream)
+
+
+def test_nodes_that_reject_each_others_consumers_stop_replacing_the_sponsor_of_a_group(world, tmp_path):
+    keys = {name: name.encode() * 32 for name in "ab"}
+    tokens = {name: signed({"alg": "HS256", "kid": name}, key) for name, key in keys.items()}
+
+    def trust(name: str, *trusted: str) -> str:
+        path = tmp_path / f"{name}.jwks"
+        path.write_text(json.dumps({"keys": [{"kty": "oct", "kid": one, "k": encoded(keys[one])} for one in trusted]}))
+        return str(path)
+
+    a, b = nodes = [world.machine(name, "--jwks", trust(name, *keys)).start() for name in keys]
+    settle(nodes)
+    with contextlib.ExitStack() as streams:
+        for node in nodes:
+            stream = EventStream(node, {"topic": "orders"}, group="shop", headers=[f"Authorization: Bearer {tokens[node.name]}"])
+            assert streams.enter_context(stream).next("subscribed")["when_full"] == "refuse"
+            settle(nodes)
+        for node, other in (a, b), (b, a):
+            trust(node.name, node.name)
+            poll(lambda: Client(node, tokens[other.name]).get("/api/events").status_code == 401, 10, "the key is removed")
+            settle(nodes, 10)
+        assert [call(node, "GET", "/api/groups/shop")["when_full"] for node in nodes] == ["refuse", "drop"]
 
 
 def start_lasting_work(client: Client):

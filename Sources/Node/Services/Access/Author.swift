@@ -63,6 +63,11 @@ package struct Author: Hashable, JSONRecord {
     /// Whether the author is an operator whose access cannot be revoked.
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
+    /// Whether some node has stopped trusting one of its signers, so that nodes may disagree about its rights.
+    package func isDisputed(_ tx: borrowing Transaction) -> Bool {
+        (signers ?? []).contains { SignerRecord.isRemovedAnywhere($0, tx) }
+    }
+
     /// The author's verified name, as in `Rights.account`. It is empty for anonymous clients,
     /// and nil for an operator.
     package var account: Name? { roles.contains("operator") ? nil : isAuthenticated ? subject : "" }

@@ -40,7 +40,11 @@ struct SignerRecord: Sendable {
 
     /// Whether some node has stopped trusting a signer that this node does not trust either.
     static func isRemoved(_ signer: String, _ tx: borrowing Transaction) -> Bool {
-        !trusted(tx.settings).contains(signer) && tx.documents.value(of: signer, in: document) != nil
+        !trusted(tx.settings).contains(signer) && isRemovedAnywhere(signer, tx)
+    }
+
+    static func isRemovedAnywhere(_ signer: String, _ tx: borrowing Transaction) -> Bool {
+        tx.documents.value(of: signer, in: document) != nil
     }
 
     mutating func noteUse(of credential: Credential, _ tx: borrowing Transaction) {

@@ -68,7 +68,9 @@ extension Queues {
     mutating func findSponsor(of name: String, _ tx: inout Transaction) {
         guard groups[name]?.sponsorship == .lapsed, let sessions = groups[name]?.consumers.consumers.keys.sorted()
         else { return }
-        do { try replaceSponsor(of: name, from: sessions.map { tx.clients.caller(of: $0) }, &tx) } catch {
+        // Two nodes that reject each other's consumers would otherwise replace the sponsor forever.
+        let callers = sessions.map { tx.clients.caller(of: $0) }.filter { !Author($0, tx).isDisputed(tx) }
+        do { try replaceSponsor(of: name, from: callers, &tx) } catch {
             tx.report(error, while: "group \(name)")
         }
     }
