@@ -42,21 +42,27 @@ extension Engine {
         guard fanOut.stoppedAt == nil, holds(event.position) else { return }
         var channels: [ChannelID] = []
         swap(&channels, &delivery.channelScratch)
-        var steps = 0
-        readEvent(at: event.position) { json in
-            steps = sessions.channels(for: event.view, json, into: &channels)
-            guard sessions.restrictedChannels > 0 else { return }
-            channels.removeAll { channel in
-                guard let grants = sessions.subscription(of: channel).grants else { return false }
-                steps += 2 + grants.all.count / 8
-                return !mayRead(event.view, json, with: grants)
-            }
-        }
+        let steps = findChannels(for: event, into: &channels)
         if mayDeliver(event.position, to: channels.count, steps: steps), !channels.isEmpty {
             broadcast(event.position, on: channels, &reaction)
         }
         channels.removeAll(keepingCapacity: true)
         swap(&channels, &delivery.channelScratch)
+    }
+
+    /// Finds the channels that match an event and may read it, and returns the cost in steps. Within a mutating method,
+    /// the compiler would copy `sessions` for each event.
+    @inline(never) private func findChannels(for event: AppliedEvent, into channels: inout [ChannelID]) -> Int {
+        readEvent(at: event.position) { json in
+            var steps = sessions.channels(for: event.view, json, into: &channels)
+            guard sessions.restrictedChannels > 0 else { return steps }
+            channels.removeAll { channel in
+                guard let grants = sessions.subscription(of: channel).grants else { return false }
+                steps += 2 + grants.all.count / 8
+                return !mayRead(event.view, json, with: grants)
+            }
+            return steps
+        }
     }
 
     /// Counts the work of matching an event and of sending it on channels. Returns false if that exceeds the limit of

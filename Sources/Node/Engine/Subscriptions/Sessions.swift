@@ -108,6 +108,7 @@ package struct Sessions: Sendable {
     }
 
     /// Appends the channels that match an event, sorted. Returns the cost in work units (`Meter` steps).
+    @inline(__always)
     package func channels(for event: EventView, _ json: RawSpan, into found: inout [ChannelID]) -> Int {
         if event.kind == .semp, let standard = channels[0], standard.listeners > 0 { found.append(ChannelID(0)) }
         return index.match(event, json, into: &found)
