@@ -11,6 +11,7 @@ import threading
 import pydantic
 import pytest
 from hypha_cluster import CallFailed, NonRetryableError, Task, agent, approve, call, errors, gather, now, remote, sleep, wait_for, workflow
+from hypha_cluster._attempt import Attempt
 from hypha_cluster.testing import LocalCluster, eventually
 
 from support.cluster import clean_environment
@@ -471,3 +472,17 @@ def test_fifty_calls_survive_five_kills_of_the_worker_and_five_of_its_node(hypha
         if kind == "saw":
             assert seen.setdefault(number, value) == value == [chain[int(number)]]
     assert len(seen) == len(chain) == 50
+
+
+def test_a_worker_keeps_a_result_for_which_there_is_no_room(hypha_node, monkeypatch):
+    report, refusals = Attempt.report, [errors.APIError("no room", 507)]
+
+    async def refuse_once(attempt, verb, fields, **options):
+        if verb == "complete" and refusals:
+            raise refusals.pop()
+        return await report(attempt, verb, fields, **options)
+
+    monkeypatch.setattr(Attempt, "report", refuse_once)
+    measure = hypha_node.stub("measure", len)
+    assert hypha_node.client.execute(remote(agent="measure"), "abc") == 3
+    assert measure.inputs == ["abc"] and not refusals

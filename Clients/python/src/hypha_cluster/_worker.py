@@ -310,7 +310,7 @@ class _AgentWorker:
         attempt = run.attempt
         error = outcome.error if outcome else None
         if outcome is not None and error is None:
-            error = await self._complete(attempt, outcome.result)
+            error = await self._complete(run, outcome.result)
             if error is None:
                 return
         run.is_returning = True
@@ -326,14 +326,26 @@ class _AgentWorker:
                 reason = "the worker has stopped" if self._is_closing else "it was cancelled"
                 await attempt.report("fail", {"reason": reason, "lost": True, "usage": attempt.usage})
 
-    async def _complete(self, attempt: Attempt, result: Any) -> BaseException | None:
+    async def _send_result(self, run: _Run, fields: dict[str, Any]) -> None:
+        """If the cluster has no room for the result of a step, this retries until the attempt ends."""
+        while True:
+            try:
+                await run.attempt.report("complete", fields)
+                return
+            except APIError as error:
+                if error.status != 507 or not run.attempt.assignment.get("execution_id") or run.withdrawn.is_set():
+                    raise
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(run.withdrawn.wait(), 1)
+
+    async def _complete(self, run: _Run, result: Any) -> BaseException | None:
         """Returns an error if the result cannot be stored."""
+        attempt = run.attempt
         await attempt.flush()
         try:
             fields = {"result": result, "parts": attempt.parts, "usage": attempt.usage}
-            await attempt.report(
-                "complete", fields | ({"metadata": attempt.result_metadata} if attempt.result_metadata else {})
-            )
+            metadata = {"metadata": attempt.result_metadata} if attempt.result_metadata else {}
+            await self._send_result(run, fields | metadata)
         except APIError as error:
             if error.status not in (400, 413, 422, 507):
                 raise

@@ -220,9 +220,12 @@ async function runTask(transport, work, handler) {
   const warn = (error) => error.status === 409 || transport.onError(error);
   let [outbox, taskHasEnded] = [Promise.resolve(), false];
 
-  /** Retries a conflict, because the node may not have replicated the claim yet. */
+  /** Retries a conflict, because the node may not have replicated the claim yet, and a step's result that has no room. */
   const report = (verb, fields, options, pauseMs = 50) =>
     transport.post(`${path}/${verb}`, { token: work.token, ...fields }, options).catch((error) => {
+      if (error.status === 507 && verb === "complete" && work.execution_id && !signal.aborted) {
+        return sleep(1_000).then(() => report(verb, fields, options));
+      }
       if (![404, 409].includes(error.status) || pauseMs > 800 || signal.aborted) throw error;
       return sleep(pauseMs).then(() => report(verb, fields, options, pauseMs * 2));
     });

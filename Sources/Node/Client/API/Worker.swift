@@ -157,15 +157,30 @@ public actor Worker {
         }
     }
 
+    /// If the cluster has no room for the result of a step, this keeps the lease and retries until the attempt ends.
+    private func complete(_ task: AssignedTask, with result: JSONValue) async throws {
+        let (parts, metadata) = task.attachments.withLock { $0 }
+        var heartbeats: Task<Bool, Never>?
+        defer { heartbeats?.cancel() }
+        while true {
+            do {
+                return try await task.report(
+                    "complete", ["result": result, "parts": parts.isEmpty ? nil : .array(parts), "metadata": metadata])
+            } catch let error as APIError where error.status == 507 {
+                guard task.json["execution_id"]?.string != nil, running[task.id]?.execution.isCancelled == false
+                else { throw error }
+                if heartbeats == nil { heartbeats = Task { await task.keepLease() } }
+                try await Task.sleep(for: .seconds(1))
+            }
+        }
+    }
+
     private func report(_ outcome: Result<JSONValue, TaskFailure>, for task: AssignedTask) async {
         do {
             switch outcome {
             case .success(let result):
                 do {
-                    let (parts, metadata) = task.attachments.withLock { $0 }
-                    try await task.report(
-                        "complete",
-                        ["result": result, "parts": parts.isEmpty ? nil : .array(parts), "metadata": metadata])
+                    try await complete(task, with: result)
                 } catch let error as APIError where [400, 413, 422, 507].contains(error.status) {
                     // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
                     let failure = TaskFailure(
