@@ -59,23 +59,6 @@ extension DocumentMap {
         return bytes.indices.reduce(0) { excluded.contains($1) ? $0 : $0 + bytes[$1] }
     }
 
-    /// Counts the containers that an owner has created, and in which only the fields of others remain. This scans all
-    /// documents.
-    package func containerCount(ofKind kind: String, leftBy owner: Owner) -> Int {
-        guard let kind = usage.kind(named: kind), let number = usage.numbers[owner.bytes] else { return 0 }
-        return (0..<UInt32(documents.end)).count { slot in
-            let document = documents[slot]
-            guard document.owner == number, document.kind == kind, document.isContainer, document.exists else {
-                return false
-            }
-            var at = document.first
-            while at != noSlot, registers[at].isRemoved || registers[at].owner != number {
-                at = registers[at].following
-            }
-            return at == noSlot
-        }
-    }
-
     /// Calls `visit` for each pair of an owner and a kind that uses anything, in no particular order.
     package func forEachUsage(_ visit: (Owner?, _ kind: String, Usage) -> Void) {
         let kinds = usage.kindNames.map { String(decoding: $0, as: UTF8.self) }

@@ -26,6 +26,8 @@ package struct Declarations: Sendable {
     /// Document kinds that record running work. All their fields are charged to the owner of the work, whoever writes
     /// them. Their service keeps them within a part of the memory, so they do not count towards that owner's share.
     package var workKinds: [DocumentKind] = []
+    /// For the kinds that clients cannot delete: their contents and how long they stay, for the error at a share.
+    package var lifetimes: [DocumentKind: String] = [:]
     /// Document kinds that operators can write at the memory limit, because they manage the cluster with them.
     package var managementKinds: [DocumentKind] = [.roster, .retention, .quarantine]
     /// Whether a service evicts the log's blocks (`RetentionView.evictBlock`). Otherwise the log drops them by itself.
@@ -37,10 +39,10 @@ package struct Declarations: Sendable {
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
         limits: [CountLimit] = [], workKinds: [DocumentKind] = [], managementKinds: [DocumentKind] = [],
-        evictsBlocks: Bool = false
+        lifetimes: [DocumentKind: String] = [:], evictsBlocks: Bool = false
     ) {
         self.evictsBlocks = evictsBlocks
-        (self.limits, self.workKinds) = (limits, workKinds)
+        (self.limits, self.workKinds, self.lifetimes) = (limits, workKinds, lifetimes)
         self.managementKinds += managementKinds
         self.reportedFields = reportedFields
         self.reports += reports
@@ -59,6 +61,7 @@ package struct Declarations: Sendable {
         revocations = other.revocations ?? revocations
         limits += other.limits
         workKinds += other.workKinds
+        lifetimes.merge(other.lifetimes) { $1 }
         managementKinds += other.managementKinds.filter { !managementKinds.contains($0) }
         evictsBlocks = evictsBlocks || other.evictsBlocks
     }

@@ -373,8 +373,20 @@ def test_one_event_does_not_overfill_the_memory_of_executions_that_wait_for_it(s
     steps = [{"id": "a", "wait": {"topic": "t"}}, {"id": "b", "depends_on": ["a"], "wait": {"for_ms": 3_600_000}}]
     ids = [start(eve, steps) for _ in range(40)]
     eve.ok("POST", "/api/events", event("t", "x" * 300_000, source="eve"))
-    poll(lambda: eve.ok("GET", f"/api/executions/{max(ids)}")["status"] == "failed", 60, "the last execution exceeds the memory limit")
-    assert start(ann, [PAUSE])
+
+    def with_event() -> list[str]:
+        executions = [eve.ok("GET", f"/api/executions/{id}") for id in ids]
+        assert {execution["status"] for execution in executions} == {"running"}
+        return [execution["id"] for execution in executions if "x" * 300_000 in str(execution)]
+
+    while ids:
+        poll(with_event, 30, "further executions get the event")
+        served = with_event()
+        assert (len(served) - 1) * 300_000 < 6 << 20
+        assert start(ann, [PAUSE])
+        for id in served:
+            eve.ok("POST", f"/api/executions/{id}/cancel")
+            ids.remove(id)
     assert_serving(cluster)
 
 

@@ -185,14 +185,16 @@ def test_a_share_that_is_full_of_tombstones_names_the_time_to_wait(shared):
     assert "delete some" not in response.text and "; wait" in response.text and "for a day" in response.text
 
 
-def test_a_namespace_leaves_the_share_of_a_creator_without_keys_in_it(secured):
+def test_a_namespace_counts_for_its_creator_until_its_last_key_is_deleted(secured):
     cluster = secured(flags=["--limit", "namespaces=32"])
     ada, bob = cluster.client("ada"), cluster.client("bob")
     for number in range(16):
         ada.ok("PUT", f"/api/context/n{number}/hers", {"value": 0})
     bob.ok("PUT", "/api/context/n0/his", {"value": 0})
-    assert ada.request("PUT", "/api/context/new/k", {"value": 0}).status_code == 507
     ada.ok("DELETE", "/api/context/n0/hers")
+    assert ada.request("PUT", "/api/context/new/k", {"value": 0}).status_code == 507
+    cluster.client("eve").ok("PUT", "/api/context/newcomer/k", {"value": 0})
+    ada.ok("DELETE", "/api/context/n0/his")
     assert [ada.request("PUT", f"/api/context/{name}/k", {"value": 0}).status_code for name in ("new", "more")] == [201, 507]
 
 
@@ -262,3 +264,32 @@ def test_signals_stay_charged_after_a_restart_and_at_a_node_that_gets_a_snapshot
 def test_a_wrong_limit_is_refused(value, advice):
     result = hypha("serve", "--limit", value)
     assert result.returncode == 2 and advice in result.stderr, result.stderr
+
+
+def complete(worker: Client, task: str) -> int:
+    token = worker.ok("POST", f"/api/tasks/{task}/claim", {})["token"]
+    return worker.request("POST", f"/api/tasks/{task}/complete", {"token": token, "result": VALUE}).status_code
+
+
+def test_one_execution_can_finish_beyond_a_full_share(secured):
+    cluster = secured(flags=["--documents-bytes", "1MiB"])
+    ann, bob = cluster.agent("ann"), cluster.agent("bob")
+    steps = [{"id": "a", "agent_id": "ann"}, {"id": "b", "agent_id": "ann"}]
+    for number in range(6):
+        bob.ok("POST", "/api/executions?wait_ms=0", {"id": f"e{number}", "steps": steps})
+    token = ann.ok("POST", "/api/tasks/e4:b/claim", {})["token"]
+    assert [complete(ann, f"e{number}:a") for number in range(6)] == [200] * 5 + [507]
+    ann.ok("POST", "/api/tasks/e4:b/complete", {"token": token, "result": VALUE})
+    poll(lambda: complete(ann, "e5:a") == 200, 10, "an execution that has ended gives up its place")
+    poll(lambda: complete(ann, "e0:b") == 200, 10, "an execution without a claimed step gives up its place")
+    poll(lambda: "at_share" in cluster.operator.get("/health").text, 10, "the node warns")
+
+
+def test_the_error_at_a_share_of_results_says_how_long_they_stay(secured):
+    cluster = secured(flags=["--documents-bytes", "1MiB"])
+    ann, bob = cluster.agent("ann"), cluster.agent("bob")
+    for number in range(6):
+        bob.ok("POST", "/api/tasks", {"id": f"t{number}", "description": "d"})
+        assert complete(ann, f"t{number}") == 200
+    _, error = fill(ann)
+    assert "a week after the task ends" in error and "delete some" not in error

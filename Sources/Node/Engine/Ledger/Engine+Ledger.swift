@@ -14,8 +14,10 @@ struct LedgerState: Sendable {
     private(set) var nearShare: [String: Int] = [:], atShare: [String: Int] = [:]
 
     /// Applies the quota of the limit `name`, and counts an owner that is near its share or at it.
-    mutating func check(_ quota: Quota, _ name: String, for owner: Owner, held: Int, total: Int) -> Quota.Refusal? {
-        let refusal = quota.refusal(to: owner, held: held, total: total)
+    mutating func check(_ quota: Quota, _ name: String, amount: Int = 1, for owner: Owner, held: Int, total: Int)
+        -> Quota.Refusal?
+    {
+        let refusal = quota.refusal(of: amount, to: owner, held: held, total: total)
         if case .shareUsed = refusal { atShare[name, default: 0] += 1 }
         if refusal == nil, quota.isNearShare(owner, held: held, total: total) { nearShare[name, default: 0] += 1 }
         return refusal
@@ -141,13 +143,21 @@ extension Engine {
         }
     }
 
-    /// The way back from a full share. Deleting frees neither tombstones nor signals, so it names their lifetimes.
+    /// The way back from a full share. It names the lifetime of everything that the owner cannot delete.
     private func remedy(for owner: Owner, atShare share: Int) -> String {
         let work = declarations.workKinds.map(\.rawValue)
         let deleted = owner.stored.map { documents.tombstoneBytes(of: $0, exceptKinds: work) } ?? 0
         let growth = signalBytes(of: owner)
-        var text = deleted + growth < share ? "delete some of its data" : "wait"
-        text += ", or ask an operator for a role with a larger limits.documents_bytes"
+        var (kept, lifetimes) = (0, "")
+        for (kind, lifetime) in declarations.lifetimes.sorted(by: { $0.key.rawValue < $1.key.rawValue }) {
+            guard let stored = owner.stored else { break }
+            let tombstones = deleted - documents.tombstoneBytes(of: stored, exceptKinds: work + [kind.rawValue])
+            let bytes = documents.usage(ofKind: kind.rawValue, by: stored).bytes - tombstones
+            kept += bytes
+            if bytes > 0 { lifetimes += "; \(bytes) bytes are \(lifetime)" }
+        }
+        var text = deleted + growth + kept < share ? "delete some of its data" : "wait"
+        text += ", or ask an operator for a role with a larger limits.documents_bytes\(lifetimes)"
         if deleted > 0 {
             text += "; \(deleted) bytes are the names of deleted items, which count for a day after their deletion, "
             text += "and while a member is away"
@@ -173,14 +183,7 @@ extension Engine {
             return
         }
         if documents.exists(document), limit.isLive?(document, documents) ?? true { return }
-        var (held, total) = liveCounts(limit, of: owner)
-        // The creator of a container cannot be asked to delete the items of others.
-        if declarations.containerKinds.contains(kind), let stored = owner.stored,
-            case .shareUsed = quota.refusal(to: owner, held: held, total: total)
-        {
-            meter.charge(steps: documents.count / 8)
-            held -= documents.containerCount(ofKind: kind.rawValue, leftBy: stored)
-        }
+        let (held, total) = liveCounts(limit, of: owner)
         // An owner at its share can still create the one item that has its name, such as its own mailbox.
         try checkCapacity(limit, for: owner, held: document.isSame(as: kind.name(owner.key)) ? 0 : held, total: total)
     }
@@ -252,6 +255,13 @@ extension Transaction {
     ) throws(NodeError) {
         let (held, total) = documents.fieldCounts(of: document, prefix: prefix, by: caller.owner.stored)
         try Quota(limit).check(caller.owner, held: held, total: total, unit: unit(), remedy: remedy, code: code)
+    }
+
+    /// Like `Quota.refusal`, and warns of an owner that is near its share of the `Level` with this name, or at it.
+    package func refusal(of amount: Int = 1, to owner: Owner, held: Int, total: Int, under quota: Quota, level: String)
+        -> Quota.Refusal?
+    {
+        engine.ledger.check(quota, level, amount: amount, for: owner, held: held, total: total)
     }
 
     /// Whether the caller's owner has made the last write to a field.

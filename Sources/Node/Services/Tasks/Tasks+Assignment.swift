@@ -133,6 +133,8 @@ extension Tasks {
             } catch {
                 guard error.status != 503 else { throw error }
                 guard isRunning else { return false }
+                // The response stays in the log, and the next check reads it again.
+                guard error.code != .limitReached else { throw error }
                 return try apply(.reject(error.message), to: &decider, &tx) != nil
             }
         case .failure(let reason) where isRunning:

@@ -27,7 +27,7 @@ package struct Tasks: Service {
         limits: [
             CountLimit(
                 "tasks", TaskIndex.maximum, of: [.task], remedy: "tasks are deleted a week after they end, so wait")
-        ])
+        ], lifetimes: [.task: "tasks and results, which count until a week after the task ends"])
     package static let reconcilers = [
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) },
@@ -541,7 +541,9 @@ package struct Tasks: Service {
             try settleClaims(&decider, dueMs: dueMs, &tx)
             if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
         } catch {
-            if error.status != 503 { tx.log(.warning, "task \(task.shown): \(error.message)") }
+            if error.status != 503, error.code != .limitReached {
+                tx.log(.warning, "task \(task.shown): \(error.message)")
+            }
             superviseMs = tx.nowMs + Self.retryMs
         }
         // This node would not notice that the process returns, so the wait begins again if it coordinates again.

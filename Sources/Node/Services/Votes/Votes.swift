@@ -13,7 +13,8 @@ import Kit
 package struct Votes: Service {
     package static let declarations = Declarations(
         reports: [Report(topic, on: .cluster, .fixed("votes"))],
-        limits: [CountLimit("votes", maximum, of: [.vote], remedy: "votes are deleted a week after they end, so wait")])
+        limits: [CountLimit("votes", maximum, of: [.vote], remedy: "votes are deleted a week after they end, so wait")],
+        lifetimes: [.vote: "votes and ballots, which count until a week after the vote ends"])
     package static let reconcilers: [Reconciler<Self>] = [
         Reconciler(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) })

@@ -64,7 +64,7 @@ struct ExecutionDecider: Sendable {
 
     private mutating func wake(at ms: UInt64) { if ms > 0 { dueMs = min(dueMs ?? ms, ms) } }
 
-    /// Records that a limit has kept a child from starting.
+    /// Records that a limit has kept a child from starting, or a result from being stored.
     mutating func awaitCapacity(forMs pauseMs: UInt64) {
         awaitsCapacity = true
         wake(at: nowMs + pauseMs)

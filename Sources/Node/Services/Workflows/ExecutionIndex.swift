@@ -107,6 +107,11 @@ struct ExecutionIndex: Sendable {
     /// See `Entry.idleSinceMs`.
     private(set) var idleSinceMs: [Name: UInt64] = [:]
 
+    /// The tree of executions that may grow beyond its owner's share, and the time until which it counts as active.
+    var finishing: [Owner: (root: Name, untilMs: UInt64)] = [:]
+    /// By owner and execution: the parts whose results have been refused for lack of memory.
+    var awaitingMemory: [Owner: [Name: Set<String>]] = [:]
+
     private var reserved: [Name: (bytes: Int, owner: Owner)] = [:]
 
     /// The executions that this node has started and not read yet.
@@ -125,6 +130,18 @@ struct ExecutionIndex: Sendable {
             open += [children[id], calls[id]].flatMap { ($0 ?? [:]).keys }.filter { found.insert($0).inserted }
         }
         return Array(found)
+    }
+
+    /// The first execution of the tree to which an execution belongs.
+    func root(of id: Name) -> Name {
+        (0..<Workflows.maximumDepth).reduce(id) { id, _ in all[id]?.parent?.id ?? id }
+    }
+
+    /// Removes a part from `awaitingMemory`, or with nil all parts of the execution.
+    mutating func endWait(of part: String?, in key: Name, of owner: Owner) {
+        if let part { awaitingMemory[owner]?[key]?.remove(part) }
+        if part == nil || awaitingMemory[owner]?[key]?.isEmpty == true { awaitingMemory[owner]?[key] = nil }
+        if awaitingMemory[owner]?.isEmpty == true { awaitingMemory[owner] = nil }
     }
 
     /// The oldest finished executions of the owner who has the most, until their sizes add up to `bytes`.
@@ -171,6 +188,10 @@ struct ExecutionIndex: Sendable {
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before { charge(before, sign: -1) }
         if let entry { charge(entry, sign: 1) }
+        if let owner = before?.owner, entry?.isInUse != true || entry?.owner != owner {
+            endWait(of: nil, in: key, of: owner)
+            if finishing[owner]?.root == key || running[owner] == 0 { finishing[owner] = nil }
+        }
         idleSinceMs[key] = entry?.idleSinceMs
         if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
         if let before { count(before, -1) }

@@ -157,9 +157,11 @@ extension Workflows {
             // Claims and attempts count too, and may exceed the limit for results.
             try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
             let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
-            let effects = decider.check(outcomes(of: parts, execution, mandate, tx))
+            var ready: [Execution.Part] = []
+            for part in parts where !awaitsMemory(part, execution, tx) { ready.append(part) }
+            let effects = decider.check(outcomes(of: ready, execution, mandate, tx))
             if try carryOut(effects, of: decider, &tx) { return true }
-            if !effects.isEmpty { decider.awaitCapacity(forMs: capacityPauseMs) }
+            if !effects.isEmpty || ready.count < parts.count { decider.awaitCapacity(forMs: capacityPauseMs) }
             return false
         } catch {
             guard error.status != 503 else { throw error }

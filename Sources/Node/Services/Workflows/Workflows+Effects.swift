@@ -30,7 +30,7 @@ extension Workflows {
     private static let maximumOtherBytes = 192 << 10
 
     /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds
-    /// the others again. A part whose effect is refused fails, but one without capacity for its child stays as it is.
+    /// the others again. A part whose effect is refused fails, but one without capacity for its child or result waits.
     /// Returns whether anything was written.
     mutating func carryOut(
         _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider,
@@ -88,7 +88,7 @@ extension Workflows {
         case .result(let part, let result):
             let value = try Self.limited(result.stored, "the result")
             try execution.checkCapacity(for: value, added: decided.weight)
-            if value.count > 1_024 { try checkMemory(for: execution.terms.author, isNew: false, tx) }
+            if value.count > 1_024, !admitResult(of: part, execution, tx) { return }
             decided.set(ExecutionField.result.own(part, tx), value)
 
         case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &tx)

@@ -3,6 +3,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 
 /// The limits that the owners of workflows, schedules and executions share.
 ///
@@ -10,6 +11,9 @@ import Kit
 /// running may exceed the share at which new work is refused, so that it can finish.
 extension Workflows {
     private static let remedy = "wait until some end, or cancel some"
+    private static let memoryName = "running_executions_bytes"
+    /// How long a tree may be without a claimed step before another one may exceed the share instead.
+    private static let finishingMs: UInt64 = 2_000
     static let runningLimit = CountLimit("running_executions", 100_000, remedy: remedy)
     static let limits = [
         CountLimit("workflows", 10_000, of: [.workflow], remedy: "delete some with DELETE /api/workflows/{name}") {
@@ -25,45 +29,113 @@ extension Workflows {
     static func memoryLimit(_ settings: NodeSettings) -> Int { settings.documentsBytes / 4 }
 
     /// Refuses a new execution.
-    func checkCapacity(toStart terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) {
+    mutating func checkCapacity(toStart terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) {
         guard terms.parent == nil else {
             // The child of a step is never refused. It waits for `hasCapacity(forChildOf:)`.
-            if terms.call != nil { try checkMemory(for: terms.author, isNew: false, tx) }
+            if terms.call != nil, let caller = ExecutionIndex.ParentLink(terms)?.id,
+                let error = refusal(toGrow: caller, of: terms.author.owner, tx)
+            {
+                throw error
+            }
             return
         }
         let owner = terms.author.owner
         try tx.checkCapacity(Self.runningLimit, for: owner, held: index.running[owner], total: index.runningCount)
-        try checkMemory(for: terms.author, isNew: true, tx)
+        if let error = refusal(to: owner, for: .start, tx) { throw error }
     }
 
     /// Whether a step may start its child now.
     ///
     /// Parents that fill a limit would wait for each other forever. An owner may therefore always run one execution at
     /// each depth: the deepest one can finish, and then its parent can. This exceeds a limit by at most `maximumDepth`.
+    /// The exception ends while the results of children cannot be copied, because those children cannot be evicted.
     func hasCapacity(forChildOf parent: ExecutionTerms, _ tx: borrowing Transaction) -> Bool {
         let owner = parent.author.owner
-        guard index.runningAtDepth[parent.depth + 1]?[owner] ?? 0 > 0 else { return true }
+        guard index.runningAtDepth[parent.depth + 1]?[owner] ?? 0 > 0 else {
+            return index.awaitingMemory[owner] == nil || refusal(to: owner, for: .finish, tx) == nil
+        }
         do throws(NodeError) {
             try checkCapacity(forCalls: 1, of: owner, tx)
-            try checkMemory(for: parent.author, isNew: true, tx)
-            return true
+            return refusal(to: owner, for: .start, tx) == nil
         } catch {
             return false
         }
     }
 
-    /// The pause before a parent looks for capacity again. It keeps these checks below 1,000 a second.
+    /// The pause before a step looks for capacity again. It keeps these checks below 1,000 a second.
     var capacityPauseMs: UInt64 { UInt64(max(1_000, index.runningCount)) }
 
-    /// Refuses the data of a new execution, or more data for an unfinished one.
-    func checkMemory(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
-        let (owner, limit) = (author.owner, Self.memoryLimit(tx.settings))
-        // Running work can fill more than the limit. An owner who has little must still be able to start some.
-        let isSmall = index.runningBytes[owner] < limit / 16
-        let quota = isNew && !isSmall ? Quota(limit) : Quota(2 * limit, share: .granted(limit / 4 * 3))
-        guard let refusal = index.runningBytes.refusal(to: owner, under: quota) else { return }
-        let problem = Quota(limit).describe(refusal, to: owner, unit: "bytes for running executions")
-        throw NodeError(.limitReached, "\(problem); \(Self.remedy)")
+    /// The purposes of memory. Each has room beyond the quota of the one before it.
+    private enum MemoryUse { case start, growth, finish }
+
+    private func refusal(to owner: Owner, for use: MemoryUse, _ tx: borrowing Transaction) -> NodeError? {
+        let (limit, held, total) = (Self.memoryLimit(tx.settings), index.runningBytes[owner], index.runningBytes.total)
+        let quota: Quota
+        switch use {
+        // Running work can fill more than the limit. An owner who has little must still be able to run some.
+        case _ where held < limit / 16: quota = Quota(limit / 4 * 11, share: .granted(limit))
+        case .start: quota = Quota(limit)
+        case .growth: quota = Quota(2 * limit, share: .granted(limit / 4 * 3))
+        case .finish: quota = Quota(limit / 2 * 5, share: .granted(limit / 2 * 3))
+        }
+        guard let reason = tx.refusal(to: owner, held: held, total: total, under: quota, level: Self.memoryName)
+        else { return nil }
+        let problem = Quota(limit).describe(reason, to: owner, unit: "bytes for running executions")
+        return NodeError(.limitReached, "\(problem); \(Self.remedy)")
+    }
+
+    /// The reason why an unfinished execution may not store more data now; nil if it may.
+    ///
+    /// Executions that fill a share would wait for each other forever. One tree at a time may therefore exceed it, until
+    /// it ends or no agent works on it. The next one that has data to store then takes its place.
+    mutating func refusal(toGrow id: Name, of owner: Owner, _ tx: borrowing Transaction) -> NodeError? {
+        guard let error = refusal(to: owner, for: .growth, tx) else { return nil }
+        guard refusal(to: owner, for: .finish, tx) == nil else { return error }
+        let root = index.root(of: id)
+        var chosen = root
+        if let current = index.finishing[owner], current.root != root {
+            guard current.untilMs <= tx.nowMs else { return error }
+            if hasClaimedStep(inTree: current.root, tx) { chosen = current.root }
+        }
+        index.finishing[owner] = (chosen, tx.nowMs + Self.finishingMs)
+        return chosen == root ? nil : error
+    }
+
+    private mutating func hasClaimedStep(inTree root: Name, _ tx: borrowing Transaction) -> Bool {
+        let slice = tx.meter.slice()
+        for id in index.family(of: root).filter({ index.all[$0]?.status == .running }).sorted() {
+            guard !tx.meter.isOver(slice) else { break }
+            guard let member = try? execution(id, for: .node, tx) else { continue }
+            tx.meter.charge(steps: member.openParts.count)
+            if member.openParts.keys.contains(where: { member.task($0)?.claimed != nil }) { return true }
+        }
+        return false
+    }
+
+    /// Whether a part may store its event or the output of its child now. If not, the part is noted as waiting.
+    mutating func admitResult(of part: String, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        let owner = execution.terms.author.owner
+        let error: NodeError?
+        if case .workflow = execution.part(part).map(execution.work) {
+            // The copy allows the child to be evicted, so it does not wait for another tree.
+            error = refusal(to: owner, for: .finish, tx)
+        } else {
+            error = refusal(toGrow: execution.id, of: owner, tx)
+        }
+        guard error == nil else {
+            index.awaitingMemory[owner, default: [:]][execution.id, default: []].insert(part)
+            return false
+        }
+        index.endWait(of: part, in: execution.id, of: owner)
+        return true
+    }
+
+    /// Whether a part's result would be refused again. This saves reading a large event at every check.
+    mutating func awaitsMemory(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        guard !part.isDraining,
+            index.awaitingMemory[execution.terms.author.owner]?[execution.id]?.contains(part.name) == true
+        else { return false }
+        return !admitResult(of: part.name, execution, tx)
     }
 
     /// Refuses calls of a running execution, each of which is an execution too.
@@ -82,7 +154,7 @@ extension Workflows {
         [
             Self.runningLimit.level(used: index.runningCount, settings),
             Level(
-                name: "running_executions_bytes", used: index.runningBytes.total, limit: Self.memoryLimit(settings),
+                name: Self.memoryName, used: index.runningBytes.total, limit: Self.memoryLimit(settings),
                 remedy: "\(Self.remedy), or start the nodes with a larger --documents-bytes"),
         ]
     }

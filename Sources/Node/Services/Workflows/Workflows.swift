@@ -348,7 +348,7 @@ package struct Workflows: Service {
         if value.count > 1_024 {
             let old = tx.documents.value(of: field, in: DocumentKind.execution.name(execution.id))
             try execution.checkCapacity(for: value, added: -(old.map { Meter.steps(toParse: $0.span.bytes) } ?? 0))
-            try checkMemory(for: execution.terms.author, isNew: false, tx)
+            if let error = refusal(toGrow: execution.id, of: execution.terms.author.owner, tx) { throw error }
         }
         index.reserve(value.count, for: execution.id, of: execution.terms.author.owner)
     }

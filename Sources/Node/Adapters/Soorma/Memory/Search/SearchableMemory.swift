@@ -118,7 +118,10 @@ struct SearchableMemory: Sendable {
         knowledge.refresh(tx, bytes: queryBytes)
         procedures.refresh(tx, bytes: queryBytes)
         let held = knowledge.vectorBytes[owner] + procedures.vectorBytes[owner]
-        guard let reason = quota.refusal(of: bytes, to: owner, held: held, total: vectorBytes) else { return }
+        guard
+            let reason = tx.refusal(
+                of: bytes, to: owner, held: held, total: vectorBytes, under: quota, level: level.name)
+        else { return }
         throw .noRoom(
             &counters.refused,
             "\(quota.describe(reason, to: owner, unit: "bytes of vectors")); delete some knowledge, or store it "
