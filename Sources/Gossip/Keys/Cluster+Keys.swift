@@ -156,6 +156,9 @@ extension Cluster {
         flush(now: now, into: &effects, &out)
     }
 
+    /// False for a node that is cut off from its peers, or has yet to join them.
+    private var isOnlyMember: Bool { roster.members.count == 1 && !others.hasAbsent }
+
     /// Switches encryption to the newest key that all linked peers have.
     mutating func chooseKey(into effects: inout [Effect], hasChanged: Bool = false) {
         guard let secrets else { return }
@@ -165,7 +168,7 @@ extension Cluster {
         let now = live.firstIndex { $0.id == secrets.sealing } ?? live.count
         // Never return to an older key, so that a member that missed the rotation cannot undo it.
         let isNewer = common.map { key in live[..<now].contains(key) } ?? false
-        if let common, isNewer, !peers.isEmpty {
+        if let common, isNewer, !peers.isEmpty || isOnlyMember {
             self.secrets?.sealing = common.id
             effects.append(.log(.info, "all linked peers have the key \(common.id), which is used from now on"))
         } else if !hasChanged {

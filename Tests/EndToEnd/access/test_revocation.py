@@ -442,3 +442,9 @@ def test_changes_to_a_token_are_audited_with_their_author(secured):
     boss.ok("DELETE", f"/api/access/tokens/{id}")
     changes = {(found["type"], found["source"]) for found in boss.events("hypha.audit") if id in json.dumps(found["data"])}
     assert changes == {(f"token.{change}", "boss") for change in ("created", "renewed", "revoked")}
+
+
+def test_a_single_node_switches_to_a_new_key(secured):
+    operator = secured().operator
+    new = operator.ok("POST", "/api/cluster/keys")["id"]
+    assert [key["id"] for key in operator.ok("GET", "/api/cluster/keys") if key["in_use"]] == [new]
