@@ -21,19 +21,22 @@ package struct FolderRunner {
         folder = AgentFolder(context.directory)
     }
 
-    /// Runs until a signal arrives, and then shuts down.
+    /// Runs until a signal arrives or its credential ends, and then shuts down.
     package mutating func run() throws(Problem) {
         let signals = StopSignals()
         signal(SIGPIPE, SIG_IGN)
         let renewal = Task { [tokens = context.tokens] in try await tokens?.keepRenewing() }
+        let maintenance = Task { [context] in try await context.maintainCredential() }
         defer {
             shutDown(signals)
+            maintenance.cancel()
             renewal.cancel()
             _ = try? blockingWait { [tokens = context.tokens] in
                 try await withTimeout(ms: 2_000, throwing: CancellationError()) { await tokens?.expire() }
             }
         }
         repeat {
+            if let problem = context.credentialProblem.withLock({ $0 }) { throw problem }
             let changes = try folder.changes()
             for change in changes { context.forgetRetirements(in: "\(folder.path)/\(change.file)") }
             // The gateway comes first, so that agents start with its address.

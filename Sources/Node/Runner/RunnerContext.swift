@@ -37,6 +37,9 @@ final class RunnerContext: Sendable {
     let python: String
     /// Nil if the runner has no token.
     let tokens: AgentTokens?
+    private let credential: RunnerCredential?
+    /// Set once the runner's own credential has ended.
+    let credentialProblem = Mutex<Problem?>(nil)
     private let commonPermissions: AgentPermissions
     /// The environment of an MCP server, which may be a stranger's code.
     let minimalEnvironment: [String: String]
@@ -68,6 +71,7 @@ final class RunnerContext: Sendable {
         minimalEnvironment = variables.filter { Self.inheritedVariables.contains($0.key) || $0.key.hasPrefix("LC_") }
         commonPermissions = AgentPermissions(roles: Set(options.roles), grants: Set(options.grants)).union(.minimal)
         tokens = token == nil ? nil : AgentTokens(cluster, log: Self.log)
+        credential = token.map { RunnerCredential($0, nodes: options.nodes) }
         gateway = Mutex(options.gateway.isEmpty ? nil : options.gateway)
         python = Self.interpreter(options.python)
     }
@@ -91,6 +95,12 @@ final class RunnerContext: Sendable {
 
     @Sendable static func log(_ source: String, _ text: String) {
         writeAll(Array("\(source)  \(printable(text))\n".utf8), to: STDERR_FILENO)
+    }
+
+    func maintainCredential() async throws {
+        guard var credential else { return }
+        let problem = try await credential.maintain()
+        credentialProblem.withLock { $0 = problem }
     }
 
     /// The token of an agent; nil if the runner has none.

@@ -167,3 +167,37 @@ def test_the_sdk_of_a_vendor_gets_no_token_of_the_cluster(shared, run, flags):
     assert len(credentials) == (4 if flags else 6)
     for credential in credentials:
         assert_only_calls_models(shared[0], credential)
+
+
+def test_a_runner_renews_its_token_and_exits_when_that_is_revoked(shared, tmp_path):
+    deployer = shared.client("deployer", role="operator", expires_at=in_seconds(10))
+    folder = Folder(tmp_path / "agents", shared, "--drain", "1s", files={"one": "#!/bin/sh\necho 1"}, HYPHA_TOKEN=deployer.token)
+
+    def renewals() -> int:
+        return sum(found["type"] == "token.renewed" and found["data"]["id"] == deployer.token_id for found in shared.operator.events("hypha.audit"))
+
+    try:
+        poll(lambda: renewals() >= 2, 15, "it renews its token twice", every=0.3)
+        shared.revoke(deployer)
+        assert folder.process.wait(40) > 0
+        assert "refuses the runner's credential (the token was revoked)" in folder.log.read_text()
+    finally:
+        folder.process.kill()
+
+
+def test_a_code_workflow_may_not_call_the_agents_that_it_has_not_imported(shared, run):
+    def agents(*names: str) -> str:
+        return "from hypha_cluster import agent, call\n" + "".join(f"@agent\ndef {name}(x): ...\n" for name in names)
+
+    steps = agents("named", "listed", "helped", "extra") + "ALL = [listed]\ndef helper(xs): return [call(helped, x) for x in xs]"
+    run({"steps.py": steps, "more.py": agents("dotted"), "flow.py": """
+        import more
+        from hypha_cluster import workflow
+        from steps import ALL, helper, named
+
+        @workflow
+        async def picky(x): ...
+        """})
+    [token] = poll(lambda: [it for it in shared.operator.ok("GET", "/api/access/tokens") if it["subject"] == "picky"], 30, "it has a token")
+    callable_agents = {grant.split()[2] for grant in token["grants"] if grant.startswith("write agent ")}
+    assert callable_agents == {"{me}", "named", "listed", "helped", "dotted"}

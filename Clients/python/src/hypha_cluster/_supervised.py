@@ -12,7 +12,7 @@ import sysconfig
 import threading
 import time
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from . import compat
@@ -86,10 +86,34 @@ def _keep_reporting(runner: _Runner) -> None:
         time.sleep(1)
 
 
+def _visible_values(module: ModuleType) -> list[Any]:
+    """A file's definitions and globals, and the definitions in its collections, imported modules and helper functions."""
+    pending: list[Any] = [module, *vars(module).values()]
+    seen: dict[int, Any] = {}
+    while pending:
+        if id(value := pending.pop()) in seen:
+            continue
+        seen[id(value)] = value
+        if type(value) is ModuleType:
+            pending += [it for it in Definition._instances if f"{it._module}.".startswith(f"{value.__name__}.")]
+            pending += [it for it in list(vars(value).values()) if issubclass(type(it), Definition)]
+        elif type(value) is FunctionType:
+            codes = [value.__code__]
+            while codes:
+                code = codes.pop()
+                codes += [it for it in code.co_consts if type(it) is type(code)]
+                pending += [value.__globals__.get(name) for name in code.co_names]
+        elif type(value) in (dict, list, tuple, set):
+            pending += [
+                it for it in list(value.values() if type(value) is dict else value) if issubclass(type(it), Definition)
+            ]
+    return list(seen.values())
+
+
 def _workflow_grants(module: ModuleType) -> list[str]:
     """A workflow may store itself, and call the agents and workflows that its file defines, imports or names."""
     grants = {"define task {me}", "manage task {me}"}
-    for target in [*Definition._instances, *vars(module).values()]:
+    for target in _visible_values(module):
         # isinstance would trigger lazy objects. A name must not be taken for a pattern.
         if not issubclass(type(target), Target) or not all(re.fullmatch(r"[^ *>]+", it) for it in target.name.split(".")):
             continue
