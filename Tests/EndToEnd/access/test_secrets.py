@@ -85,3 +85,10 @@ def test_the_errors_of_python_have_no_passwords(cluster):
               ValueError([(b"x-api-key", passwords[2].encode())])]
     call(cluster[0], "POST", "/api/logs", {"message": " ".join(map(str, errors))})
     assert_clean(cluster, call(cluster[0], "GET", "/api/logs"), passwords)
+
+
+@pytest.mark.parametrize("failure", [{"status": "failed"}, {"status": "completed", "result": {"success": False}}])
+def test_all_fields_of_a_failed_soorma_result_are_cleaned(cluster, failure):
+    data = failure | {"traceback": ["hyt_0123456789"]}
+    call(cluster[0], "POST", "/v1/events/publish", {"event": {"topic": "action-results", "type": "t", "source": "payer", "data": data}})
+    assert failure | {"traceback": ["[removed]"]} in [event["data"] for event in call(cluster[0], "GET", "/api/events/topic/action-results")]

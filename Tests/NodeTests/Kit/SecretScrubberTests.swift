@@ -19,6 +19,8 @@ struct SecretScrubberTests {
             "api_key=SecretStr('«x»')", "secret=bytearray(b'«x»')", "env['PASSWORD'] = '«x»'", "{ secretKey: `«a'b»` }",
             #"password='«a\'b»' n=1"#, "[ 'authorization', 'Bearer «x»' ]", "['--no-password', '--token', '«x»']",
             "{'type': 'token', 'secret': '«x»'}", "{'Cookie': '«a=1; b=2»'}", "`token`, `role`",
+            "https://h/?key=«0123abcd»&a=1", "DB_PASS=«x» STRIPE_KEY=«y»", "{'DB_PASS': '«x»'}",
+            "postgres://«u:hun/ter@22»@h/db", "http://[::1]/a@b", "STRIPE_KEY is not set", "key=a sort_key=b",
             "", "password:", "task-0123456789 used 3 tokens", "the token has expired; run `hypha token create`",
             "http://localhost:5000/a@b", "KeyError: 'token'", #"{"code": "invalid_api_key", "type": "error"}"#,
         ])

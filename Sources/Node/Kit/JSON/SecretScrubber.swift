@@ -70,6 +70,8 @@ private struct SecretScanner {
             + "private-key privatekey access_key access-key accesskey secret_key secret-key secretkey hypha_key "
             + "admin-key cookie", by: \.last)
     private static let token = Array("token".utf8), basic = Array("basic".utf8), scheme = Array("://".utf8)
+    private static let variableEnds: [[UInt8]] = ["_KEY", "_PASS", "_PWD"].map { Array($0.utf8) }
+    private static let keyParameters: [[UInt8]] = ["?key=", "&key="].map { Array($0.utf8) }
     private static let keyStart = Array("PRIVATE KEY-----".utf8), keyEnd = Array("-----END".utf8)
     private static let mark = Array(SecretScrubber.mark.utf8)
 
@@ -82,6 +84,8 @@ private struct SecretScanner {
     private static let punctuation = ByteSet(" \t\r\n:=>,[]()\\")
     /// The most bytes between a label and the opening quote of its value.
     private static let maximumGap = 48
+    /// The most bytes of a URL's password that follow a slash in it.
+    private static let maximumPasswordRest = 128
     private static let valueEnds = ByteSet("\"'\\,;&)]}", and: 0...0x20)
     private static let authorityEnds = ByteSet("/\"'", and: 0...0x20)
 
@@ -141,8 +145,19 @@ private struct SecretScanner {
     private func userInfo(after word: Range<Int>) -> Range<Int>? {
         guard has(Self.scheme, at: word.upperBound) else { return nil }
         let start = word.upperBound + Self.scheme.count
-        let authority = start..<end(from: start) { !Self.authorityEnds[$0] }
-        return bytes[authority].lastIndex(of: UInt8(ascii: "@")).map { start..<$0 }
+        var stop = end(from: start) { !Self.authorityEnds[$0] }
+        if hasPassword(start..<stop) {
+            let limit = min(bytes.count, stop + Self.maximumPasswordRest)
+            while stop < limit, bytes[stop] == UInt8(ascii: "/") || !Self.authorityEnds[bytes[stop]] { stop += 1 }
+        }
+        return bytes[start..<stop].lastIndex(of: UInt8(ascii: "@")).map { start..<$0 }
+    }
+
+    /// Whether a URL's authority has a colon that belongs neither to a port nor to an IPv6 address.
+    private func hasPassword(_ authority: Range<Int>) -> Bool {
+        guard let colon = bytes[authority].firstIndex(of: UInt8(ascii: ":")) else { return false }
+        let portEnd = end(from: colon + 1) { (0x30...0x39).contains($0) }
+        return bytes[authority.lowerBound] != UInt8(ascii: "[") && portEnd < authority.upperBound
     }
 
     /// The body of a private key in the PEM format, whose end may be cut off.
@@ -158,9 +173,19 @@ private struct SecretScanner {
 
     /// A count such as `tokens` is no label.
     func label(_ word: Range<Int>) -> Label? {
+        if word.count == 3, word.lowerBound > 0 {
+            return Self.keyParameters.contains { has($0, at: word.lowerBound - 1) } ? .other : nil
+        }
         guard word.count >= Self.token.count else { return nil }
+        if isSecretVariable(word) { return .other }
         if ends(word, with: Self.token) { return .token }
         return Self.labels[bytes[word.upperBound - 1] | 0x20].contains { ends(word, with: $0) } ? .other : nil
+    }
+
+    /// An environment variable such as `DB_PASS`, unless a sentence only mentions it.
+    private func isSecretVariable(_ word: Range<Int>) -> Bool {
+        Self.variableEnds.contains { word.count > $0.count && has($0, at: word.upperBound - $0.count) }
+            && (word.upperBound == bytes.count || "=\"'".utf8.contains(bytes[word.upperBound]))
     }
 
     /// The `x` in `password: x`, `"token": "x"` and `Authorization: Bearer x`.

@@ -56,10 +56,14 @@ struct Envelope: JSONRecord {
             // Store the default that `append` would show, because `Attribution` finds a response's request by it.
             fields.append(("correlation_id", .string(id?.text ?? newID().text)))
         }
-        if let at = fields.firstIndex(where: { $0.key == "data" }), case let data = fields[at].value,
-            data["status"] == "failed" || data["success"] == .bool(false)
-        {
-            fields[at].value = data.overwritten(by: .members(["error": data["error"].map(SecretScrubber.clean)]))
+        if let at = fields.firstIndex(where: { $0.key == "data" }), reportsFailure(fields[at].value) {
+            // On other topics, the remaining fields are the application's data, such as the payer of a failed payment.
+            let data = fields[at].value
+            if JSONValue.object(fields)["topic"]?.string == SoormaTopic.actionResults.rawValue {
+                fields[at].value = SecretScrubber.clean(data)
+            } else {
+                fields[at].value = data.overwritten(by: .members(["error": data["error"].map(SecretScrubber.clean)]))
+            }
         }
         if let id, UUID(id.text) == nil || scope.tenant != nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
             // Derive the UUID, so that ids of any format are deduplicated. Tenants and users share the topics, so each
@@ -69,6 +73,12 @@ struct Envelope: JSONRecord {
             fields.append(("given_id", .name(id)))
         }
         return (JSONValue.object(fields).encoded(), id)
+    }
+
+    /// The SDK wraps a handler's return value in `result`, and calls that completed.
+    private static func reportsFailure(_ data: JSONValue) -> Bool {
+        func hasFailed(_ value: JSONValue) -> Bool { value["status"] == "failed" || value["success"] == .bool(false) }
+        return hasFailed(data) || hasFailed(data["result"] ?? .null)
     }
 
     /// Sets the user and the tenant of an end user's event, because agents choose the memory that they use by these fields.
