@@ -298,3 +298,21 @@ def test_every_change_of_a_definition_or_setting_is_audited(secured):
         if re.search(r"/(workflows|schedules|budgets|model-limits|prices|retention)\b(?!.*/(execute|estimate))", template):
             tested = {method.lower() for method, path, *_ in changes if re.fullmatch(re.sub(r"\{.*?\}", "[^/]+", template), path)}
             assert methods.keys() - {"get"} <= tested, f"add {template} to this test"
+
+
+@pytest.mark.parametrize("kind", ["executions", "schedules"])
+def test_an_owner_ends_its_own_pause_but_not_an_operators(operator, mallory, kind):
+    name = define(mallory, guarded("payer"))
+    mallory.ok("PUT", f"/api/schedules/{name}", YEARLY | {"workflow": name})
+    path = f"/api/{kind}/{start(mallory, name) if kind == 'executions' else name}"
+    for caller in (mallory, operator, mallory):
+        caller.ok("POST", f"{path}/pause")
+    mallory.denied("POST", f"{path}/resume")
+    operator.ok("POST", f"{path}/resume")
+    mallory.ok("POST", f"{path}/pause")
+    mallory.ok("POST", f"{path}/resume")
+
+
+def test_only_a_manager_hides_the_logs(shared, mallory):
+    mallory.denied("DELETE", "/compat/aethermind/api/logs")
+    shared.client("olga", "manage task >", role="agent").ok("DELETE", "/compat/aethermind/api/logs")

@@ -238,9 +238,11 @@ struct Execution: Sendable {
     /// The first request to cancel it. The state `failed` means that its deadline has passed instead.
     var cancellation: ExecutionWish? { wishes.values.filter(\.state.isFinal).min { $0.stamp < $1.stamp } }
 
+    var latestWish: ExecutionWish? { wishes.values.max { $0.stamp < $1.stamp } }
+
     var status: Status {
         if let end { return end.status }
-        return !isCancelled && wishes.values.max { $0.stamp < $1.stamp }?.state == .paused ? .paused : .running
+        return !isCancelled && latestWish?.state == .paused ? .paused : .running
     }
 
     /// Its parent has stopped waiting for it, or started it on a basis that no longer holds. It is cancelled for as long

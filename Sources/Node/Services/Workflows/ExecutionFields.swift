@@ -257,10 +257,14 @@ extension PartResult {
 struct ExecutionWish: JSONRecord {
     var state = Execution.Status.running
     var by: Name = ""
+    /// Nil for a cancellation.
+    var pause: Pause?
     /// The stamp and the wall time of its field.
     var stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
-    static let fields: [JSONField<Self>] = [.required("state", \.state, .choice), .field("by", \.by, .anyName)]
+    static let fields: [JSONField<Self>] = [
+        .required("state", \.state, .choice), .field("by", \.by, .anyName), .ifSet("pause", \.pause, .choice),
+    ]
 }
 
 /// How a node has ended an execution. The output is not stored, because it follows from the results.

@@ -42,7 +42,8 @@ struct Schedule: JSONRecord {
     var author: Author { owner.author }
     /// Why it starts no more executions; nil while it does.
     var stopped: String?
-    var isPaused = false
+    var pause = Pause.off
+    var isPaused: Bool { pause != .off }
 
     private static let cronType = JSONType<String>.shortText.converting(
         read: { (text: $0, times: try CronTimes($0)) }, write: { $0.text })

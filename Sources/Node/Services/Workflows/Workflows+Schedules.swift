@@ -9,7 +9,7 @@ import Kit
 extension Workflows {
     private static let plan = Stored(.schedule, "plan", Schedule.jsonType)
     private static let stopped = Stored(.schedule, "stopped", .text)
-    private static let paused = Stored(.schedule, "paused", .bool)
+    private static let paused = Stored<Pause>(.schedule, "paused", .choice)
     /// Each owner has a copy of these fields (`Ownership`).
     private static let ownedFields = [plan.name, stopped.name, paused.name]
     private static let ran = Table<UInt64>(.schedule, "ran", .count)
@@ -139,11 +139,13 @@ extension Workflows {
             let old = try schedule(request.name, tx)
             try tx.check(.read, .task, old.workflow)
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
+            let pause = try old.pause.changed(
+                toPaused: isPaused, "schedule \(request.name.shown)", for: old.workflow, tx)
             let stamp =
-                old.isPaused == isPaused
+                old.pause == pause
                 ? nil
                 : try change(
-                    request.name, from: old, isPaused ? .paused : .resumed, [old.owner[paused].set(isPaused)], &tx)
+                    request.name, from: old, isPaused ? .paused : .resumed, [old.owner[paused].set(pause)], &tx)
             return .ok(NamedSchedule(name: request.name, schedule: try schedule(request.name, tx)), stamp: stamp)
         }
     }
@@ -202,7 +204,7 @@ extension Workflows {
         if isNew, tx.documents.exists(document) { fields.append(.create) }
         // This write supersedes the pauses of earlier schedules of this name. A new owner takes over a pause.
         let paused = owner[Self.paused]
-        if old?.owner[Self.paused].name != paused.name { fields.append(paused.set(old?.isPaused ?? false)) }
+        if old?.owner[Self.paused].name != paused.name { fields.append(paused.set(old?.pause ?? .off)) }
         let stamp = try Self.change(name, from: old, isNew ? .created : .changed, fields, &tx)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
@@ -227,7 +229,7 @@ extension Workflows {
         (schedule.version, schedule.setMs) = (version, setMs)
         schedule.owner = owner
         schedule.stopped = try stopped.value(in: fields)
-        (schedule.isPaused, schedule.zone) = (try paused.value(in: fields) ?? false, zone(schedule.zoneName, tx))
+        (schedule.pause, schedule.zone) = (try paused.value(in: fields) ?? .off, zone(schedule.zoneName, tx))
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
         let latestMs = tx.nowMs + 60_000
         schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)

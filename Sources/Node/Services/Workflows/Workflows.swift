@@ -444,7 +444,11 @@ package struct Workflows: Service {
             }
             return .ok(view(of: known, tx))
         }
-        let wish = ExecutionWish(state: state, by: tx.caller.name ?? Name(tx.settings.name))
+        var wish = ExecutionWish(state: state, by: tx.caller.name ?? Name(tx.settings.name))
+        if !state.isFinal {
+            wish.pause = try (known.latestWish?.pause ?? .off)
+                .changed(toPaused: state == .paused, "execution \(id.shown)", for: known.terms.workflow, tx)
+        }
         let stamp = try ExecutionField.wish.put(wish.encoded(), of: id, &tx)
         return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
     }
