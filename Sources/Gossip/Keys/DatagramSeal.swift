@@ -61,6 +61,8 @@ package struct DatagramSeal: Sendable {
     /// The maximum number of known senders. Above it, the least recently active one is evicted and must pass a
     /// challenge again.
     static let maximumSenders = 4_096
+    /// A sender is also evicted after a silence of this length, because each restart of a peer leaves one behind.
+    static let forgetsSendersAfterMs: UInt64 = 86_400_000
     /// The rate limit for datagrams from unknown senders, that is, with an unknown salt. Each one requires a key
     /// derivation, which takes microseconds.
     static let unknownSaltsPerSecond = 200
@@ -165,6 +167,10 @@ package struct DatagramSeal: Sendable {
     }
 
     private mutating func add(_ salt: DatagramSalt, after counter: UInt64, now: Instant) {
+        let expired = senders.filter {
+            $0.value.lastReceivedAt.advanced(milliseconds: Self.forgetsSendersAfterMs) < now
+        }
+        for salt in expired.keys { senders[salt] = nil }
         if senders.count >= Self.maximumSenders,
             let silent = senders.min(by: { ($0.value.lastReceivedAt, $0.key) < ($1.value.lastReceivedAt, $1.key) })
         {
