@@ -118,7 +118,7 @@ package struct Workflows: Service {
         guard let copy, let value = try Self.versions[Name(copy.name.dropping(bytes: 2))].value(of: name, tx) else {
             throw .notFound("version \(version.shown) of workflow \(name.shown) is not stored at this node")
         }
-        return (version, try parsed.parse(value, as: "\(name)/\(version)", tx.meter))
+        return (version, try parsed.parse(value, as: "\(name)/\(version)", of: name, tx.meter))
     }
 
     private static func currentVersion(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
@@ -580,6 +580,7 @@ package struct Workflows: Service {
                 taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
         case .document(.workflow, let name):
+            if !tx.documents.exists(DocumentKind.workflow.name(name)) { parsed.remove(name) }
             for key in missingDefinitions.filter({ $0.value == name }).keys.sorted() {
                 missingDefinitions[key] = nil
                 documents.recheck(key)
