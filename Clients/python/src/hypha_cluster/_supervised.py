@@ -30,7 +30,8 @@ class _Runner(Observer):
     """The channel to `hypha run`. It takes over standard input and output, so that the agents cannot disturb it."""
 
     def __init__(self) -> None:
-        self.input, self._output = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
+        # The runner stops a process that closes its output, which would hide the exit code after a slow shutdown.
+        self.input, self._output = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w", closefd=False)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(2, 1)
         self._lock = threading.Lock()
