@@ -150,9 +150,11 @@ def test_the_sdk_of_a_vendor_gets_no_token_of_the_cluster(shared, run, flags):
         import os, httpx
         from hypha_cluster import agent
 
+        client = httpx.Client()
+
         def post(url, key):
             body = {"model": "m", "messages": [{"role": "user", "content": "hi"}]}
-            return httpx.post(url + "/chat/completions", json=body, headers={"Authorization": f"Bearer {key}"}).raise_for_status()
+            return client.post(url + "/chat/completions", json=body, headers={"Authorization": f"Bearer {key}"}).raise_for_status()
 
         @agent
         def helper(vendor, task):
