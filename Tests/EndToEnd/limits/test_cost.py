@@ -19,6 +19,8 @@ from support.cluster import LOOPBACK, clean_environment, free_ports, hypha_binar
 
 # Instructions of the whole node per event, with Swift 6.3 on x86-64.
 EXPECTED = {"posts": 12_450, "lists of 100": 8_150, "bus events": 12_850, "events with 10 subscribers": 17_550}
+# A node checks its limits once a second, so that cost depends on the duration of a run and not on its events.
+WITHOUT_WARNINGS = ["--toggle-collect=*checkWarnings*F", "--collect-atstart=yes"]
 
 
 def event(number: int) -> dict:
@@ -39,7 +41,7 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
     """Instructions and allocations of a node from start to exit. It receives the bodies sixteen at a time."""
     port = free_ports(1)
     node = subprocess.Popen(
-        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", hypha_binary(),
+        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", *WITHOUT_WARNINGS, hypha_binary(),
          "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
     # Under valgrind, the start alone takes several seconds of a core.
