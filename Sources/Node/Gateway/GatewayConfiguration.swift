@@ -221,7 +221,7 @@ struct Provider: JSONRecord {
         }
         // JSON may have a backslash before each slash.
         let text = ([key] + secrets.map(\.1)).filter { !$0.isEmpty }.flatMap { [$0, $0.replacing("/", with: "\\/")] }
-            .reduce(bytes) { $0.replacing($1.utf8, with: "[key]".utf8) }
+            .reduce(bytes) { $0.replacing($1.utf8, with: SecretScrubber.mark.utf8) }
         guard let json = try? JSONValue(text) else {
             return Array(SecretScrubber.clean(String(decoding: text, as: UTF8.self)).utf8)
         }

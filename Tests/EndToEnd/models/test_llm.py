@@ -127,7 +127,7 @@ def test_a_providers_error_does_not_reveal_the_gateways_credentials(three, gatew
     provider = providers(default=(400, rb'{"error": {"message": "?key=in\/query&v=1 in-header in-variable"}}', {}))
     gateways(three, providers={"p": {"url": provider.url + "?key=in/query&v=1", "headers": {"X-Auth": "in-header"}, "key_env": "PLAIN_KEY"}},
              environment={"PLAIN_KEY": "in-variable"})
-    assert post(three[0]).json()["error"]["message"] == "?key=[key]&v=1 [key] [key]"
+    assert post(three[0]).json()["error"]["message"] == "?key=[removed]&v=1 [removed] [removed]"
 
 
 @pytest.mark.parametrize("status", [400, 404])
