@@ -190,7 +190,7 @@ class Round:
         self.call("POST", "/api/bus/mailbox/clerk/take")
         for path, field, each_round in SUMS:
             expected = each_round * (self.n + 1)
-            poll(lambda: self.call("GET", path)[field] == expected, 30, f"{field} of {path} is {expected}")  # noqa: B023
+            poll(lambda: self.call("GET", path)[field] == expected, 30, f"{field} of {path} is {expected}")
 
 
 def start(world: World):
