@@ -159,7 +159,7 @@ extension Mailbox.Entry {
 
 extension [Mailbox.Entry] {
     /// The messages to drop so that `limit` remain. Owners with more than half of the limit lose their oldest ones
-    /// first, so that one sender cannot displace all others. After that, the oldest of all go.
+    /// first, so that one sender cannot displace all others. Then the oldest of the rest are dropped.
     func surplus(over limit: Int) -> [Mailbox.Entry] {
         guard count > limit, contains(where: { $0.owner != self[0].owner }) else { return Array(dropLast(limit)) }
         var remaining: [UInt64: Int] = [:]
