@@ -56,6 +56,10 @@ package struct LinkSettings: Sendable {
     package var handshakesPerSecond = 20
     /// The time allowed for a closing link to send its last frames.
     package var hangUpMs: UInt64 = 5_000
+    /// The maximum number of inbound bulk connections, each of which occupies a thread. Further ones are closed.
+    package var inboundBulk = 64
+    /// How long a bulk connection may make no progress. The dialling end gives up sooner, since it can try another peer.
+    package var bulkStallMs: (dialling: Int32, accepting: Int32) = (5_000, 30_000)
 
     package init() {}
 }

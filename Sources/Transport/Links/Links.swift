@@ -23,19 +23,30 @@ package final class Links: EventHandler, LoopObserver {
     private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
     private let plaintextBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private var counts = LinkCounters()
+    private var bulk = BulkConnections()
+
+    /// Receives each inbound link that its peer has turned into a bulk connection, after `linkClosed` was called for it.
+    package var onBulkConnection: ((BulkConnection) -> Void)?
 
     /// The keys that authenticate links, or nil to use plaintext and accept any peer.
     package var security: LinkSecurity?
 
     /// Simulates a network partition: outbound links to these addresses neither send nor receive. Their data is
-    /// delayed, not lost.
+    /// delayed, not lost. Bulk connections are aborted.
     package var cutOff: Set<SocketAddress> = [] {
         didSet {
+            bulk.abort { $0.dialled.map(cutOff.contains) ?? false }
             for case let link? in links {
                 watch(link)
                 markDirty(link)
             }
         }
+    }
+
+    private enum Purpose {
+        case frames
+        /// The completion handler of `dialBulk`.
+        case bulk((BulkConnection?) -> Void)
     }
 
     private final class Link {
@@ -48,6 +59,9 @@ package final class Links: EventHandler, LoopObserver {
         /// node's own cluster.
         let realm: String
         var phase: Phase
+        var purpose = Purpose.frames
+        /// Whether the socket continues as a `BulkConnection` when the link is destroyed.
+        var becomesBulk = false
         var input = ByteBuffer()
         /// Pending frames, not yet encrypted.
         var output = ByteBuffer()
@@ -82,7 +96,7 @@ package final class Links: EventHandler, LoopObserver {
             self.phase = phase
         }
 
-        deinit { _ = Glibc.close(descriptor) }
+        deinit { if !becomesBulk { _ = Glibc.close(descriptor) } }
     }
 
     /// The caller must keep `handler` alive.
@@ -233,17 +247,23 @@ package final class Links: EventHandler, LoopObserver {
 
     /// Connects to `address`, trying in order each pre-shared key of the cluster that `realm` names (by default, the
     /// node's own). The result is reported later by `linkOpened` or `dialFailed`.
-    package func dial(_ address: SocketAddress, realm: String = "") { dial(address, realm, keysTried: 0) }
+    package func dial(_ address: SocketAddress, realm: String = "") { dial(address, realm, .frames, keysTried: 0) }
 
-    private func dial(_ address: SocketAddress, _ realm: String, keysTried: Int) {
+    /// Connects like `dial`, and passes the connection to `completion`, or nil after a failure. The handler is not called.
+    func dialBulk(_ address: SocketAddress, realm: String, completion: @escaping (BulkConnection?) -> Void) {
+        guard !cutOff.contains(address) else { return completion(nil) }
+        dial(address, realm, .bulk(completion), keysTried: 0)
+    }
+
+    private func dial(_ address: SocketAddress, _ realm: String, _ purpose: Purpose, keysTried: Int) {
         let raw = socket(address.family, Int32(SOCK_STREAM.rawValue) | nonBlocking, 0)
-        guard raw >= 0 else { return failedDials.append((address, realm)) }
+        guard raw >= 0 else { return failedDials.append((address, realm, purpose)) }
         let descriptor = FileDescriptor(adopting: raw)
         let code = address.withSockaddr(family: address.family) { connect(raw, $0, $1) }
         guard code == 0 || errno == EINPROGRESS,
             let link = add(descriptor, remote: address, dialled: address, realm: realm, phase: .dialling)
-        else { return failedDials.append((address, realm)) }
-        link.keysTried = keysTried
+        else { return failedDials.append((address, realm, purpose)) }
+        (link.purpose, link.keysTried) = (purpose, keysTried)
         startTimer(link, milliseconds: settings.dialMs)
     }
 
@@ -254,7 +274,15 @@ package final class Links: EventHandler, LoopObserver {
 
     private func keys(_ link: Link) -> [LinkKey] { security?.keys.filter { $0.realm == link.realm } ?? [] }
 
-    private var failedDials: [(address: SocketAddress, realm: String)] = []
+    private var failedDials: [(address: SocketAddress, realm: String, purpose: Purpose)] = []
+
+    private func dialFailed(_ address: SocketAddress, _ realm: String, _ purpose: Purpose, isRefused: Bool) {
+        counts.dialsFailed += 1
+        switch purpose {
+        case .frames: handler.dialFailed(address, realm: realm, isRefused: isRefused)
+        case .bulk(let completion): completion(nil)
+        }
+    }
 
     /// Returns the local address of a link, which is one at which the peer can reach this host. Nil if the link is
     /// gone.
@@ -297,13 +325,15 @@ package final class Links: EventHandler, LoopObserver {
     package func use(_ keys: [LinkKey], isOptional: Bool) {
         guard let security else { return }
         (security.keys, security.isOptional) = (keys, isOptional)
-        for case let link? in links where !isAllowed(link) { hangUp(link.id, flush: true) }
+        for case let link? in links where !isAllowed(link.stream?.key) { hangUp(link.id, flush: true) }
+        bulk.abort { !isAllowed($0.key) }
     }
 
     /// Closes the listener and all links immediately, without notifying the handler.
     package func shutDown() {
         listener?.close()
         listener = nil
+        bulk.abort { _ in true }
         for slot in links.indices {
             guard let link = links[slot] else { continue }
             loop.deregister(link.descriptor)
@@ -362,10 +392,7 @@ package final class Links: EventHandler, LoopObserver {
             for slot in gone { if let link = links[slot], link.isDead { destroy(link) } }
             let failed = failedDials
             failedDials = []
-            for (address, realm) in failed {
-                counts.dialsFailed += 1
-                handler.dialFailed(address, realm: realm, isRefused: false)
-            }
+            for (address, realm, purpose) in failed { dialFailed(address, realm, purpose, isRefused: false) }
         }
     }
 
@@ -391,17 +418,18 @@ package final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Returns whether the link's key is still valid or, for a plaintext link, whether keys are optional.
-    private func isAllowed(_ link: Link) -> Bool {
+    /// Returns whether a link's key is still valid or, for a plaintext link, whether keys are optional.
+    private func isAllowed(_ key: LinkKey?) -> Bool {
         guard let security else { return true }
-        return link.stream?.key.map(security.keys.contains) ?? security.isOptional
+        return key.map(security.keys.contains) ?? security.isOptional
     }
 
     private func open(_ link: Link) {
         // The keys may have changed since the handshake began.
-        guard isAllowed(link) else { return markDead(link) }
+        guard isAllowed(link.stream?.key) else { return markDead(link) }
         if link.phase == .handshake, link.dialled == nil { handshakes -= 1 }
         link.phase = .open
+        if case .bulk = link.purpose { return turnIntoBulk(link) }
         stopTimer(link)
         watch(link)
         handler.linkOpened(link.id, dialled: link.dialled, key: link.stream?.key)
@@ -487,6 +515,10 @@ package final class Links: EventHandler, LoopObserver {
         var at = 0
         while bytes.count - at >= 4, !link.isDead {
             let length = Int(UInt32(littleEndian: bytes.loadUnaligned(fromByteOffset: at, as: UInt32.self)))
+            if length == BulkConnection.marker, link.framesIn == 0, link.dialled == nil, link.phase == .open {
+                turnIntoBulk(link)
+                break
+            }
             if length > (link.framesIn == 0 ? settings.helloBytes : settings.frameBytes) {
                 counts.oversized += 1
                 markDead(link)
@@ -571,6 +603,23 @@ package final class Links: EventHandler, LoopObserver {
         dead.append(slot(link.id))
     }
 
+    /// Ends the link. Its socket is passed on by `destroy`, when this thread no longer uses the TLS session.
+    private func turnIntoBulk(_ link: Link) {
+        link.becomesBulk = link.dialled != nil || bulk.inboundCount < settings.inboundBulk
+        if !link.becomesBulk { counts.refused += 1 }
+        markDead(link)
+    }
+
+    private func bulkConnection(from link: Link) -> BulkConnection? {
+        guard link.becomesBulk else { return nil }
+        let connection = BulkConnection(
+            FileDescriptor(adopting: link.descriptor), link.stream, dialled: link.dialled,
+            unsent: Array(link.output.readable),
+            stallMs: link.dialled == nil ? settings.bulkStallMs.accepting : settings.bulkStallMs.dialling)
+        bulk.add(connection)
+        return connection
+    }
+
     private func destroy(_ link: Link) {
         let at = slot(link.id)
         guard links[at] === link else { return }
@@ -581,19 +630,22 @@ package final class Links: EventHandler, LoopObserver {
         if link.phase != .dialling { counts.open -= 1 }
         if link.dialled == nil { inbound -= 1 }
         switch (link.phase, link.dialled) {
-        case (.dialling, let address?):
-            counts.dialsFailed += 1
-            handler.dialFailed(address, realm: link.realm, isRefused: false)
+        case (.dialling, let address?): dialFailed(address, link.realm, link.purpose, isRefused: false)
         case (.handshake, let address?):
             // Dial again with the next key. The two nodes may share only an older key, if one of them was offline
             // during a key rotation.
             let tried = link.keysTried + 1
             let isOptional = (security?.isOptional ?? false) && link.realm.isEmpty
-            if tried < keys(link).count + (isOptional ? 1 : 0) { return dial(address, link.realm, keysTried: tried) }
-            counts.dialsFailed += 1
-            handler.dialFailed(address, realm: link.realm, isRefused: true)
+            if tried < keys(link).count + (isOptional ? 1 : 0) {
+                return dial(address, link.realm, link.purpose, keysTried: tried)
+            }
+            dialFailed(address, link.realm, link.purpose, isRefused: true)
         case (.handshake, nil): handshakes -= 1
-        default: handler.linkClosed(link.id)
+        default:
+            let connection = bulkConnection(from: link)
+            if case .bulk(let completion) = link.purpose { return completion(connection) }
+            handler.linkClosed(link.id)
+            if let connection { onBulkConnection?(connection) }
         }
     }
 }

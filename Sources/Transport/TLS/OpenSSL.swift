@@ -1,7 +1,7 @@
 import Glibc
 
-/// Bindings to OpenSSL 3, which is loaded with `dlopen` on first use. A node that uses no encryption does not need it
-/// installed.
+/// Bindings to OpenSSL 3, which is loaded with `dlopen` on first use. A node that uses neither encryption nor blobs
+/// does not load it.
 ///
 /// The functions have the names used in OpenSSL's manual. C macros have no symbols, so call sites use their numeric
 /// values and name the macro in a comment.
@@ -47,6 +47,9 @@ package final class OpenSSL: Sendable {
         ) ->
             MutableBytes
     let EVP_sha256: @convention(c) @Sendable () -> Object
+    let EVP_DigestInit_ex: @convention(c) @Sendable (Object, Object, Object) -> Int32
+    let EVP_DigestUpdate: @convention(c) @Sendable (Object, UnsafeRawPointer?, Int) -> Int32
+    let EVP_DigestFinal_ex: @convention(c) @Sendable (Object, MutableBytes, UnsafeMutablePointer<UInt32>?) -> Int32
 
     let TLS_method: @convention(c) @Sendable () -> Object
     let SSL_CTX_new: @convention(c) @Sendable (Object) -> Object
@@ -180,7 +183,7 @@ package final class OpenSSL: Sendable {
             if let found = dlopen(name, RTLD_NOW | RTLD_LOCAL) { return found }
             throw LoadError(
                 description:
-                    "\(name) is missing, and encryption requires it; install OpenSSL 3: apt-get install "
+                    "\(name) is missing, and encryption and blobs require it; install OpenSSL 3: apt-get install "
                     + "libssl3, or dnf install openssl-libs")
         }
         let libraries = [try open("libcrypto.so.3"), try open("libssl.so.3")]
@@ -205,6 +208,9 @@ package final class OpenSSL: Sendable {
         EVP_DecryptFinal_ex = try find("EVP_DecryptFinal_ex")
         HMAC = try find("HMAC")
         EVP_sha256 = try find("EVP_sha256")
+        EVP_DigestInit_ex = try find("EVP_DigestInit_ex")
+        EVP_DigestUpdate = try find("EVP_DigestUpdate")
+        EVP_DigestFinal_ex = try find("EVP_DigestFinal_ex")
         TLS_method = try find("TLS_method")
         SSL_CTX_new = try find("SSL_CTX_new")
         SSL_CTX_free = try find("SSL_CTX_free")

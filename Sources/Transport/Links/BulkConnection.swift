@@ -1,0 +1,131 @@
+import Glibc
+
+/// A blocking connection between peers, for transfers that are too large for the event loop's thread.
+///
+/// It begins as a link, so it has the port, the keys and the handshake limits of links. The dialling end sends `marker`
+/// in place of its first frame. The accepting end, which may have sent frames already, responds with `marker` too. All
+/// later bytes belong to the caller. `Links` aborts the connection when its key is dropped.
+///
+/// Use it from only one thread at a time. Only `abort` is thread-safe.
+package final class BulkConnection: @unchecked Sendable {
+    /// The connection was closed or has stalled, and cannot be used again.
+    package struct Broken: Error {}
+
+    /// "bulk" in ASCII. As the length of a frame, it would exceed every limit.
+    static let marker: UInt32 = 0x6b6c_7562
+    private static let bufferBytes = 64 << 10
+
+    /// The key that authenticated both ends; nil for plaintext.
+    package let key: LinkKey?
+    /// Nil at the accepting end.
+    let dialled: SocketAddress?
+    private let socket: FileDescriptor
+    private let stream: LinkStream?
+    private let stallMs: Int32
+    /// The link's pending output. It must be sent, because the other end may have received a part of a frame.
+    private let unsent: [UInt8]
+    private lazy var ciphertext = [UInt8](repeating: 0, count: Self.bufferBytes)
+
+    init(
+        _ socket: consuming FileDescriptor, _ stream: LinkStream?, dialled: SocketAddress?, unsent: [UInt8],
+        stallMs: Int32
+    ) {
+        Socket.set(socket.raw, Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, stallMs)
+        self.socket = socket
+        (self.stream, key, self.dialled, self.unsent, self.stallMs) = (stream, stream?.key, dialled, unsent, stallMs)
+    }
+
+    /// Exchanges the markers. Both ends must call this first.
+    package func begin() throws(Broken) {
+        try send(unsent + withUnsafeBytes(of: Self.marker.littleEndian) { Array($0) })
+        guard dialled != nil else { return }
+        var skipped = 0
+        while true {
+            let length = try receive(count: 4).withUnsafeBytes {
+                UInt32(littleEndian: $0.loadUnaligned(as: UInt32.self))
+            }
+            if length == Self.marker { return }
+            skipped += 4 + Int(length)
+            guard skipped <= 2 * Self.bufferBytes else { throw Broken() }
+            _ = try receive(count: Int(length))
+        }
+    }
+
+    /// Ends the connection, and interrupts the thread that uses it.
+    func abort() { shutdown(socket.raw, Int32(SHUT_RDWR)) }
+
+    package func send(_ bytes: [UInt8]) throws(Broken) {
+        guard bytes.withUnsafeBytes({ (try? send($0)) != nil }) else { throw Broken() }
+    }
+
+    package func send(_ bytes: UnsafeRawBufferPointer) throws(Broken) {
+        var rest = bytes
+        while !rest.isEmpty {
+            let taken = if let stream { stream.tls.write(rest) } else { Socket.send(socket.raw, rest) }
+            guard let taken, taken > 0 || wait(for: POLLOUT) else { throw Broken() }
+            rest = UnsafeRawBufferPointer(rebasing: rest[taken...])
+        }
+    }
+
+    /// Receives exactly `count` bytes.
+    package func receive(count: Int) throws(Broken) -> [UInt8] {
+        let bytes = [UInt8](unsafeUninitializedCapacity: count) { buffer, filled in
+            let raw = UnsafeMutableRawBufferPointer(buffer)
+            while filled < count, let more = read(into: .init(rebasing: raw[filled..<count])) { filled += more }
+        }
+        guard bytes.count == count else { throw Broken() }
+        return bytes
+    }
+
+    /// Waits for some plaintext, and returns its size. Nil if the connection is broken.
+    private func read(into buffer: UnsafeMutableRawBufferPointer) -> Int? {
+        guard let tls = stream?.tls else { return readSocket(into: buffer) }
+        while true {
+            switch tls.read(into: buffer) {
+            case .bytes(let count): return count
+            case .end, .failed: return nil
+            case .nothing:
+                let hasMore = ciphertext.withUnsafeMutableBytes { raw in
+                    guard let count = readSocket(into: raw) else { return false }
+                    return tls.wire.receive(UnsafeRawBufferPointer(rebasing: raw[..<count]))
+                }
+                guard hasMore else { return nil }
+            }
+        }
+    }
+
+    private func readSocket(into buffer: UnsafeMutableRawBufferPointer) -> Int? {
+        while true {
+            switch Socket.receive(socket.raw, into: buffer) {
+            case .bytes(let count): return count
+            case .end, .failed: return nil
+            case .nothing: guard wait(for: POLLIN) else { return nil }
+            }
+        }
+    }
+
+    /// Returns false if the connection has stalled.
+    private func wait(for event: Int32) -> Bool {
+        var watched = pollfd(fd: socket.raw, events: Int16(event), revents: 0)
+        let count = poll(&watched, 1, stallMs)
+        return count > 0 || count < 0 && errno == EINTR
+    }
+}
+
+/// The bulk connections that other threads still use.
+struct BulkConnections {
+    private struct Entry { weak var connection: BulkConnection? }
+
+    private var entries: [Entry] = []
+
+    var inboundCount: Int { entries.compactMap(\.connection).count { $0.dialled == nil } }
+
+    mutating func add(_ connection: BulkConnection) {
+        entries.removeAll { $0.connection == nil }
+        entries.append(Entry(connection: connection))
+    }
+
+    func abort(where isAffected: (BulkConnection) -> Bool) {
+        for connection in entries.compactMap(\.connection) where isAffected(connection) { connection.abort() }
+    }
+}

@@ -1,0 +1,91 @@
+import Synchronization
+
+/// Lends outbound `BulkConnection`s to background threads, and keeps them for reuse. `Links` belongs to the event loop,
+/// so a thread that needs a new connection wakes the loop and waits until it has dialled.
+package final class BulkPool: Sendable {
+    /// A cluster at a peer. See `LinkKey.realm`.
+    package struct Target: Hashable, Sendable {
+        let address: SocketAddress
+        let realm: String
+
+        package init(_ address: SocketAddress, realm: String) { (self.address, self.realm) = (address, realm) }
+    }
+
+    private static let maximumIdle = 32
+    /// An idle connection occupies a thread at the peer, so it is closed after this long.
+    private static let idleMicroseconds: UInt64 = 3_000_000
+    /// After a failed dial, the target counts as unreachable for this long. Otherwise retries could use up the peer's
+    /// rate limit for handshakes, which links need too.
+    private static let pauseMicroseconds: UInt64 = 250_000
+
+    private final class Dial: Sendable {
+        let result = Mutex<BulkConnection?>(nil)
+        let done = Semaphore()
+    }
+
+    private struct State {
+        var idle: [(target: Target, connection: BulkConnection, until: UInt64)] = []
+        var dials: [(target: Target, dial: Dial)] = []
+        var pausedUntil: [Target: UInt64] = [:]
+    }
+
+    private let state = Mutex(State())
+    private let waker: EventLoop.Waker
+
+    package init(_ waker: EventLoop.Waker) { self.waker = waker }
+
+    /// Sends a request, and returns its connection with the first `count` bytes of the response. The request must be
+    /// idempotent: it is repeated on a new connection if an idle one turns out to be broken.
+    package func request(
+        _ request: [UInt8], to target: Target, receiving count: Int
+    ) throws(BulkConnection.Broken) -> (BulkConnection, [UInt8]) {
+        let idle = state.withLock { state in
+            state.idle.lastIndex { $0.target == target }.map { state.idle.remove(at: $0).connection }
+        }
+        if let idle, (try? idle.send(request)) != nil, let response = try? idle.receive(count: count) {
+            return (idle, response)
+        }
+        let connection = try connect(to: target)
+        try connection.send(request)
+        return (connection, try connection.receive(count: count))
+    }
+
+    /// Takes back a connection whose response has been read completely.
+    package func release(_ connection: BulkConnection, to target: Target) {
+        state.withLock { state in
+            state.idle.append((target, connection, MonotonicClock.now() + Self.idleMicroseconds))
+            if state.idle.count > Self.maximumIdle { state.idle.removeFirst() }
+        }
+    }
+
+    private func connect(to target: Target) throws(BulkConnection.Broken) -> BulkConnection {
+        guard state.withLock({ $0.pausedUntil[target] ?? 0 }) <= MonotonicClock.now() else { throw .init() }
+        let dial = Dial()
+        state.withLock { $0.dials.append((target, dial)) }
+        waker.wake()
+        dial.done.wait()
+        if let connection = dial.result.withLock({ $0.take() }), (try? connection.begin()) != nil { return connection }
+        state.withLock { $0.pausedUntil[target] = MonotonicClock.now() + Self.pauseMicroseconds }
+        throw .init()
+    }
+
+    // MARK: On the event loop's thread
+
+    /// Dials for the waiting threads. Call it whenever the loop is woken.
+    package func startDials(_ links: Links) {
+        for (target, dial) in state.withLock({ exchange(&$0.dials, with: []) }) {
+            links.dialBulk(target.address, realm: target.realm) { connection in
+                dial.result.withLock { $0 = connection }
+                dial.done.signal()
+            }
+        }
+    }
+
+    /// Closes the connections that have been idle for too long. Call it periodically.
+    package func expire(now: UInt64) {
+        state.withLock { state in
+            state.idle.removeAll { $0.until <= now }
+            state.pausedUntil = state.pausedUntil.filter { $0.value > now }
+        }
+    }
+}
