@@ -58,15 +58,17 @@ extension DocumentMap {
     private mutating func collectDocument(_ slot: UInt32, _ time: UInt64) -> Bool {
         let document = documents[slot]
         documents[slot].isQueued = false
-        guard document.text != noSlot, document.removed != .never else { return false }
-        guard document.removed.time <= time else {
+        guard document.text != noSlot, document.hasTombstone else { return false }
+        let latest = max(document.removed.time, document.floor)
+        guard latest <= time else {
             documents[slot].isQueued = true
-            tombstones.insert(TombstoneQueue.Entry(time: document.removed.time, slot: slot, isDocument: true))
+            tombstones.insert(TombstoneQueue.Entry(time: latest, slot: slot, isDocument: true))
             return false
         }
         // Clear only the document's tombstone. The fields written before the removal are already deleted. Fields
         // written after it must stay, because a write that re-creates the document may still arrive.
         documents[slot].removed = .never
+        documents[slot].floor = 0
         tombstoneCount -= 1
         freeIfUnknown(slot)
         return true
@@ -76,7 +78,7 @@ extension DocumentMap {
     /// existence.
     mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
-        guard document.first == noSlot, document.created == .never || document.isContainer, document.removed == .never
+        guard document.first == noSlot, document.created == .never || document.isContainer, !document.hasTombstone
         else { return }
         charge(document, sign: -1)
         texts.remove(document.text)

@@ -37,7 +37,7 @@ extension DocumentMap {
             case .document(let name, _, _): document = text(name)
             case .field(let name, let stamp, let value):
                 if value != nil, isSelected(document, text(name), stamp) { continue }
-            case .owner: break
+            case .owner, .floor: break
             }
             out.append(copying: chunk.extracting(start..<cursor.offset))
         }

@@ -65,6 +65,9 @@ extension DocumentMap {
                     _ = remove(slot, at: removed, by: owner)
                 }
                 if documents[slot].created == created { join.sharedDocuments.insert(slot) }
+            case .floor(let time):
+                if slot == noSlot { slot = self.slot(ofDocument: bytes.extracting(name), hash) }
+                _ = raiseFloor(slot, to: time)
             case .field(let range, let stamp, let value):
                 let field = bytes.extracting(range)
                 if stamp > .never, !join.mine.covers(stamp) {

@@ -7,6 +7,7 @@
 /// | 1 | a field of that document: its name, stamp, and value as varint length and bytes |
 /// | 2 | a removed field of that document: its name and stamp |
 /// | 3 | the owner of the following items: its name, which is empty for none, as at the start of a chunk |
+/// | 4 | the hybrid clock time before which that document's fields have expired, 8 bytes |
 ///
 /// A stamp is 8 bytes of hybrid clock time followed by 8 bytes of replica id. All zeros means "never".
 extension DocumentMap {
@@ -61,6 +62,10 @@ extension DocumentMap {
         append(nameOf: document.text, into: &out)
         out.append(document.created)
         out.append(document.removed)
+        if document.floor > 0 {
+            out.append(4)
+            out.append(littleEndian: document.floor)
+        }
         if at == noSlot, out.count - start > limit, head > start {
             out.removeSubrange(head...)
             return false
@@ -126,9 +131,14 @@ extension DocumentMap {
         case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp)
         case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?)
         case owner(Range<Int>)
+        case floor(UInt64)
 
         init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
             let kind = try cursor.u8(bytes)
+            if kind == 4 {
+                self = .floor(try DocumentMap.floor(&cursor, bytes))
+                return
+            }
             guard kind <= 3 else { throw .badValue(field: "item of a chunk") }
             let name = try DocumentMap.name(&cursor, bytes)
             switch kind {
@@ -157,6 +167,7 @@ extension DocumentMap {
             let creator = usage.open(other.usage.accounts[Int(document.owner)].name)
             if create(slot, at: document.created, by: creator) { changed = true }
             if remove(slot, at: document.removed, by: creator) { changed = true }
+            if raiseFloor(slot, to: document.floor) { changed = true }
             var at = document.first
             while at != noSlot {
                 let register = other.registers[at]
@@ -188,7 +199,7 @@ extension DocumentMap {
         let mine = documents[slot]
         let theirs = texts.name(mine.text) { other.find($0, mine.hash) }
         guard theirs != noSlot, other.documents[theirs].created == mine.created,
-            other.documents[theirs].removed == mine.removed
+            other.documents[theirs].removed == mine.removed, other.documents[theirs].floor == mine.floor
         else { return false }
         var at = mine.first
         while at != noSlot {

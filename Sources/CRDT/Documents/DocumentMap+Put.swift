@@ -10,6 +10,7 @@
 /// | 3 | remove a field: its name |
 /// | 4 | expire a write: its field's name, and 8 bytes each of its stamp's time and replica |
 /// | 5 | expire the document: 8 bytes each of a stamp's time and replica |
+/// | 6 | expire all earlier fields: 8 bytes of a hybrid clock time |
 /// | owner | varint length and UTF-8, if the put has one |
 extension DocumentMap {
     /// One change to a document. A list of changes that is applied under one stamp is called a *put*.
@@ -28,6 +29,9 @@ extension DocumentMap {
         /// Removes the document as if the removal had come right after the write stamped `written`. A later `create`
         /// survives with its fields, even one that the remover has not seen.
         case expireDocument(written: HybridTimestamp)
+        /// Removes all fields that were written before a hybrid clock time, or before this put if that is earlier. The
+        /// document and its creation stay, and one tombstone serves for all the fields.
+        case expireFields(before: UInt64)
     }
 
     /// Encodes a put: a list of changes to one document that is applied atomically. Pass the result to ``apply(_:at:)``
@@ -61,6 +65,9 @@ extension DocumentMap {
                 out.append(5)
                 out.append(littleEndian: written.time)
                 out.append(replica: written.replica)
+            case .expireFields(let time):
+                out.append(6)
+                out.append(littleEndian: time)
             }
         }
         if let owner { out.append(text: owner.name) }
@@ -87,6 +94,7 @@ extension DocumentMap {
             case .unset(let field): changes.append(.unset(field: text(field)))
             case .expire(let field, let written): changes.append(.expire(field: text(field), written: written))
             case .expireDocument(let written): changes.append(.expireDocument(written: written))
+            case .expireFields(let time): changes.append(.expireFields(before: time))
             }
         }
         return (document, changes)
@@ -129,6 +137,7 @@ extension DocumentMap {
         case .expire(let field, let written):
             _ = write(slot, hash, put.extracting(field), nil, at: Self.expiry(of: written, by: stamp), by: owner)
         case .expireDocument(let written): _ = remove(slot, at: Self.expiry(of: written, by: stamp), by: owner)
+        case .expireFields(let time): _ = raiseFloor(slot, to: min(time, stamp.time))
         }
     }
 
@@ -145,6 +154,7 @@ extension DocumentMap {
         case unset(field: Range<Int>)
         case expire(field: Range<Int>, written: HybridTimestamp)
         case expireDocument(written: HybridTimestamp)
+        case expireFields(before: UInt64)
 
         @inline(__always) init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
             switch try cursor.u8(bytes) {
@@ -158,6 +168,7 @@ extension DocumentMap {
                 let field = try DocumentMap.name(&cursor, bytes)
                 self = .expire(field: field, written: try DocumentMap.expiredStamp(&cursor, bytes))
             case 5: self = .expireDocument(written: try DocumentMap.expiredStamp(&cursor, bytes))
+            case 6: self = .expireFields(before: try DocumentMap.floor(&cursor, bytes))
             default: throw .badValue(field: "change")
             }
         }
@@ -170,6 +181,13 @@ extension DocumentMap {
         let written = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
         guard written > .never else { throw .badValue(field: "stamp") }
         return written
+    }
+
+    /// Reads the time before which a document's fields have expired.
+    static func floor(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> UInt64 {
+        let time = try cursor.u64(bytes)
+        guard time > 0 else { throw .badValue(field: "time") }
+        return time
     }
 
     /// Reads a name and returns its range. Throws if it is too long or not valid UTF-8.

@@ -141,18 +141,20 @@ extension DocumentMap {
 
     /// Tells a reader whether a document has changed since it has last read it.
     package struct Revision: Equatable, Sendable {
-        let created: HybridTimestamp, removed: HybridTimestamp, sum: UInt64
+        let created: HybridTimestamp, removed: HybridTimestamp, floor: UInt64, sum: UInt64
 
-        /// Whether the document was neither created nor removed between two revisions.
+        /// Whether the document was not created or removed, and its fields did not expire, between two revisions.
         package func continues(_ earlier: Revision?) -> Bool {
-            created == earlier?.created && removed == earlier?.removed
+            created == earlier?.created && removed == earlier?.removed && floor == earlier?.floor
         }
     }
 
     /// Nil if the document does not exist.
     package func revision(of document: String) -> Revision? {
         existing(document).map {
-            Revision(created: documents[$0].created, removed: documents[$0].removed, sum: documents[$0].sum)
+            Revision(
+                created: documents[$0].created, removed: documents[$0].removed, floor: documents[$0].floor,
+                sum: documents[$0].sum)
         }
     }
 
@@ -171,6 +173,11 @@ extension DocumentMap {
 
     /// Returns the stamp of the document's latest creation, or nil if it does not exist.
     public func created(_ document: String) -> HybridTimestamp? { existing(document).map { documents[$0].created } }
+
+    /// Returns the stamp of the removal that preceded a document's latest creation, until its tombstone is collected.
+    package func lastRemoval(of document: String) -> HybridTimestamp? {
+        existing(document).flatMap { documents[$0].removed == .never ? nil : documents[$0].removed }
+    }
 
     /// Returns the names of the `limit` most recently created documents that start with `prefix`, newest first. If
     /// `before` is given, only documents created before that stamp are considered. This scans all documents.

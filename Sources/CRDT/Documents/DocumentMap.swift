@@ -34,6 +34,8 @@ public struct DocumentMap: Mergeable, Sendable {
         /// The stamp of the last creation, or `.never` if a removal followed it.
         var created = HybridTimestamp.never
         var removed = HybridTimestamp.never
+        /// The hybrid clock time before which all writes to its fields are deleted (`Change.expireFields`); 0 for none.
+        var floor: UInt64 = 0
         /// The address of the name in the arena, or `noSlot` if this slot is free.
         var text: ByteArena.Place
         var next = noSlot
@@ -50,6 +52,7 @@ public struct DocumentMap: Mergeable, Sendable {
         /// Zero for none.
         var owner: UInt32 = 0
 
+        var hasTombstone: Bool { removed != .never || floor > 0 }
         var exists: Bool { isContainer ? fieldCount > 0 : removed < created }
         /// The amount that this document adds to the hash of the whole map, which is a sum over all existing documents.
         ///
@@ -160,14 +163,28 @@ public struct DocumentMap: Mergeable, Sendable {
     mutating func remove(_ slot: UInt32, at stamp: HybridTimestamp, by owner: UInt32) -> Bool {
         let document = documents[slot]
         guard document.removed < stamp else { return false }
-        if document.removed == .never { tombstoneCount += 1 }
         documents[slot].removed = stamp
         if document.created <= stamp {
             documents[slot].created = .never
             documents[slot].owner = owner
         }
-        // Delete the fields written before the removal. They need no tombstones, because the document's tombstone
-        // rejects any write that old.
+        deleteFields(of: slot, previously: document, through: stamp)
+        return true
+    }
+
+    /// Removes the fields that were written before a hybrid clock time. Returns whether anything changed.
+    mutating func raiseFloor(_ slot: UInt32, to time: UInt64) -> Bool {
+        let document = documents[slot]
+        guard document.floor < time else { return false }
+        documents[slot].floor = time
+        deleteFields(of: slot, previously: document, through: HybridTimestamp(time: time - 1, replica: ReplicaID(.max)))
+        return true
+    }
+
+    /// Deletes the fields that a document's new tombstone covers. They need no tombstones of their own, because that
+    /// one rejects any write so old.
+    private mutating func deleteFields(of slot: UInt32, previously document: Document, through stamp: HybridTimestamp) {
+        if !document.hasTombstone { tombstoneCount += 1 }
         var field = document.first
         while field != noSlot {
             let register = registers[field]
@@ -179,7 +196,6 @@ public struct DocumentMap: Mergeable, Sendable {
             documents[slot].isQueued = true
             tombstones.insert(TombstoneQueue.Entry(time: stamp.time, slot: slot, isDocument: true))
         }
-        return true
     }
 
     /// Writes a field, or a tombstone if `value` is nil. Returns whether anything changed.
@@ -191,6 +207,7 @@ public struct DocumentMap: Mergeable, Sendable {
         by owner: UInt32
     ) -> Bool {
         let hash = XXH64.hash(field, seed: documentHash)
+        guard documents[slot].floor <= stamp.time else { return false }
         guard documents[slot].removed < stamp else { return false }
         var at = find(field, hash, in: slot)
         var (delta, hadValue) = (UInt64(0), false)

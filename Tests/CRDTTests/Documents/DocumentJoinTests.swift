@@ -13,7 +13,7 @@ private struct Entry {
     var field: String? {
         switch change {
         case .set(let field, _), .unset(let field), .expire(let field, _): field
-        case .create, .remove, .expireDocument: nil
+        case .create, .remove, .expireDocument, .expireFields: nil
         }
     }
 
@@ -141,7 +141,7 @@ private struct RandomHistory {
             switch entry.change {
             case .create: present = maps[0].created(entry.document)
             case .set(let field, _): present = revealed[0].fields(of: entry.document).first { $0.name == field }?.stamp
-            case .remove, .unset, .expire, .expireDocument: continue
+            case .remove, .unset, .expire, .expireDocument, .expireFields: continue
             }
             let later = entries.filter { $0.replaces(entry) }
             if present != entry.stamp, later.isEmpty { return .lost }

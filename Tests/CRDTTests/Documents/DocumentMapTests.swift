@@ -42,7 +42,25 @@ struct DocumentMapTests {
             Put("d", [.expireDocument(written: stamp(10))], stamp(50)), Put("e", [.create, set("a", "1")], stamp(12)),
             Put("e", [.expireDocument(written: stamp(12))], stamp(51)),
         ],
+        expiringFields, expiringFields + [Put("d", [.remove], stamp(30, by: 2))],
     ]
+
+    private static let expiringFields = [
+        Put("d", [.create, set("a", "expires"), set("b", "expires"), .unset(field: "c")], stamp(10)),
+        Put("d", [set("b", "written later")], stamp(20, by: 2)),
+        Put("d", [set("summary", "stays"), .expireFields(before: stamp(20).time)], stamp(50)),
+    ]
+
+    @Test("keep their creation when all fields expire, with one tombstone that is sent in chunks and collected")
+    func expiredFields() throws {
+        let original = try documents(Self.expiringFields)
+        var copy = try documents([Self.expiringFields[0]])
+        for chunk in original.chunks(atMost: 1) { try copy.merge(chunk: chunk.span.bytes) }
+        #expect(copy == original && copy.tombstoneCount == 1)
+        copy.collect(through: stamp(50).time, atMost: 10)
+        #expect(copy.tombstoneCount == 0 && copy.created("d") == stamp(10))
+        #expect(copy.fields(of: "d").map(\.name) == ["b", "summary"])
+    }
 
     @Test("are the same for every order of their writes, each delivered twice", arguments: histories.indices)
     func everyDelivery(history: Int) throws {

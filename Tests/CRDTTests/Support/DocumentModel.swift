@@ -72,6 +72,7 @@ struct DocumentModel {
     private func visibleState(_ name: String) -> VisibleDocument? {
         var created: HybridTimestamp?
         var removed = HybridTimestamp(time: 0, replica: ReplicaID(0))
+        var floor: UInt64 = 0
         var fields: [String: (value: [UInt8]?, stamp: HybridTimestamp)] = [:]
         for put in puts where put.document == name {
             for change in put.changes {
@@ -79,6 +80,7 @@ struct DocumentModel {
                 case .create: created = max(created ?? put.stamp, put.stamp)
                 case .remove: removed = max(removed, put.stamp)
                 case .expireDocument(let written): removed = max(removed, written)
+                case .expireFields(let time): floor = max(floor, min(time, put.stamp.time))
                 case .set(let field, let value):
                     if fields[field].map({ $0.stamp < put.stamp }) ?? true { fields[field] = (value, put.stamp) }
                 case .unset(let field):
@@ -90,7 +92,7 @@ struct DocumentModel {
         }
         guard let created, removed < created else { return nil }
         let visible = fields.compactMap { name, field in
-            field.stamp > removed
+            field.stamp > removed && field.stamp.time >= floor
                 ? field.value.map { DocumentMap.Field(name: name, value: $0, stamp: field.stamp) } : nil
         }
         return VisibleDocument(

@@ -49,7 +49,7 @@ extension Engine {
         switch change {
         case .set(let name, let bytes): (field, value) = (name, bytes)
         case .unset(let name): (field, value) = (name, nil)
-        case .create, .expire, .expireDocument: return
+        case .create, .expire, .expireDocument, .expireFields: return
         case .remove:
             // The removal conflicts with concurrent local writes to the document.
             let late = documents.fields(of: document).filter { isConcurrent($0.stamp, context: context) }

@@ -138,10 +138,10 @@ extension Engine {
 }
 
 extension DocumentMap.Change {
-    /// The name of the field that the change affects; nil for the creation or removal of a document.
+    /// The name of the field that the change affects; nil for a change of the whole document.
     fileprivate var field: String? {
         switch self {
-        case .create, .remove, .expireDocument: nil
+        case .create, .remove, .expireDocument, .expireFields: nil
         case .set(let field, _), .unset(let field), .expire(let field, _): field
         }
     }
@@ -155,7 +155,7 @@ extension [DocumentMap.Change] {
         var kept: [DocumentMap.Change] = []
         for change in reversed() {
             switch change {
-            case .create, .remove, .expireDocument: kept.append(change)
+            case .create, .remove, .expireDocument, .expireFields: kept.append(change)
             case .set(let field, _), .unset(let field), .expire(let field, _):
                 if seen.insert(Array<UInt8>(field.utf8)).inserted { kept.append(change) }
             }
