@@ -107,6 +107,7 @@ extension DocumentMap {
 
     /// Charges a field to its owner, or releases it if `sign` is -1.
     mutating func charge(_ register: Register, sign: Int) {
+        noteReferences(of: register, sign: sign)
         let valueBytes = register.isRemoved ? 0 : texts.value(register.text) { $0.byteCount }
         let bytes = Self.overheadBytes + texts.name(register.text) { $0.byteCount } + valueBytes
         usage.charge(

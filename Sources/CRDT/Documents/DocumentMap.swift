@@ -112,6 +112,9 @@ public struct DocumentMap: Mergeable, Sendable {
     /// Converts the hybrid timestamps of fields to wall-clock time when they are read. This is local state, which
     /// merging and comparison ignore.
     package var leads = Leads()
+    /// The references to blobs that fields have gained and lost since the caller last emptied this list; nil to record
+    /// none. Merging and comparison ignore it.
+    package var referenceChanges: [ReferenceChange]?
 
     /// The number of documents that exist.
     public private(set) var count = 0
@@ -359,5 +362,5 @@ public struct DocumentMap: Mergeable, Sendable {
 
 extension HybridTimestamp {
     /// A sentinel that sorts before the stamp of every write.
-    static let never = HybridTimestamp(time: 0, replica: ReplicaID(0))
+    package static let never = HybridTimestamp(time: 0, replica: ReplicaID(0))
 }

@@ -85,5 +85,37 @@ extension NodeCore {
         case disk(DiskResult)
         /// The result of an `Effect.archive`.
         indirect case archive(ArchiveResult)
+        /// The result of an `Effect.blob`, or damage that a transfer has found.
+        indirect case blob(BlobResult)
+    }
+}
+
+extension NodeCore.Input {
+    enum Connection: Hashable {
+        case request(RequestID)
+        case session(SessionID)
+    }
+
+    /// Whether the input's bytes come from a client, and may refer to blobs.
+    @inline(__always) var hasClientJSON: Bool {
+        switch self {
+        case .request, .burst, .sessionText: true
+        default: false
+        }
+    }
+
+    /// Empty for an input that is never postponed.
+    var connections: [Connection] {
+        switch self {
+        case .request(let id, let request, _, _, _): request.isAboutNode ? [] : [.request(id)]
+        case .burst(_, _, let items, _): items.map { .request($0.id) }
+        case .requestAbandoned(let id), .requestClosing(let id): [.request(id)]
+        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id),
+            .sessionBinary(let id),
+            .sessionClosed(let id):
+            [.session(id)]
+        case .subjects(let input): [.session(input.session)]
+        default: []
+        }
     }
 }

@@ -28,6 +28,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// `Reconciler.backlog` when the request arrived.
     private var earlyLists: [(id: RequestID, round: Int, owner: Owner)] = []
     private var postponed = PostponedInputs()
+    var gate = BlobGate()
     /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
     private var changes: [Change] = []
     private var occurrences: [Occurrence] = []
@@ -119,7 +120,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .disk(let result):
             engine.receive(result, &reaction)
             services.schedule(&engine)
-            engine.finish(services.wake, &reaction)
+            engine.finish(.earliest(services.wake, gate.wake), &reaction)
         case .request(let id, let request, let claim, _, _) where request.isAboutNode:
             // Respond to a status request at once: it does not depend on unsynced writes, and must work while the disk
             // is stuck. Do no other work here, because its effects would overtake those that still wait for the disk.
@@ -140,17 +141,17 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Whether client inputs are postponed: during a snapshot merge, and afterwards until the queue has drained.
     package var postponesClients: Bool { engine.postponesClients || !postponed.isEmpty }
 
-    /// Hands an input to the engine or to a service.
+    /// Hands an input to the engine or to a service. `mayRefer` is false if its bytes have no reference to a blob.
     @inline(__always)
-    private mutating func dispatch(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+    mutating func dispatch(_ input: Input, _ bytes: RawSpan, mayRefer: Bool, _ reaction: inout Reaction) {
         switch input {
         case .request(let id, let request, let claim, let token, let ack):
-            admit(id, request, claim, after: token, ack, bytes, &reaction)
+            admit(id, request, claim, after: token, ack, mayRefer ? .new : .plain, bytes, &reaction)
         case .burst(let request, let claim, let items, let ack):
             if case .local = ack {
-                respond(request, by: claim, items, bytes, &reaction)
+                respond(request, by: claim, items, mayRefer ? .new : .plain, bytes, &reaction)
             } else {
-                respond(request, by: claim, items, ack: ack, bytes, &reaction)
+                respond(request, by: claim, items, ack: ack, mayRefer ? .new : .plain, bytes, &reaction)
             }
         case .requestAbandoned(let id):
             waiting[id] = nil
@@ -161,7 +162,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .sessionOpened(let session, let claim): open(session, claim, &reaction)
         case .sessionAuthenticated(let session, let credential, let ref):
             authenticate(session, credential, ref, &reaction)
-        case .sessionText(let session): perform(session, bytes, &reaction)
+        case .sessionText(let session): perform(session, bytes, mayRefer: mayRefer, &reaction)
         case .sessionBinary(let session): services.take(binary: bytes, from: session, &engine, &reaction)
         case .subjects(let input): services.take(input, bytes, &engine, &reaction)
         case .sessionClosed(let session): engine.closed(session, &reaction)
@@ -195,6 +196,9 @@ package struct NodeCore: ~Copyable, Sendable {
         case .archive(let result):
             engine.receive(result, &reaction)
             services.due = nil
+        case .blob(let result):
+            engine.receive(result, &reaction)
+            gate.noteProgress(now: reaction.now)
         // Only a durable node has a disk.
         case .turnEnded, .disk: break
         case .processorTime, .backgroundWork: break
@@ -203,16 +207,20 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Queues the input of a client. Returns false for an input that must be handled at once.
     @inline(never) private mutating func postpone(_ input: Input, _ bytes: RawSpan, now: Instant) -> Bool {
-        let sender: Owner? =
-            switch input {
-            case .request(_, _, let claim, _, _), .burst(_, let claim, _, _), .sessionOpened(_, let claim):
-                owner(of: claim.credential, now: now)
-            case .subjects(.opened(_, _, let credential)): owner(of: credential, now: now)
-            case .subjects(let input): service(Subjects.self).caller(of: input.session)?.owner
-            case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
-            default: nil
-            }
-        return postponed.keep(input, bytes, of: sender)
+        let owner = sender(of: input, now: now)
+        return postponed.keep(input, bytes, of: owner)
+    }
+
+    /// The owner to charge for a client's input; nil if it has no valid credential.
+    mutating func sender(of input: Input, now: Instant) -> Owner? {
+        switch input {
+        case .request(_, _, let claim, _, _), .burst(_, let claim, _, _), .sessionOpened(_, let claim):
+            owner(of: claim.credential, now: now)
+        case .subjects(.opened(_, _, let credential)): owner(of: credential, now: now)
+        case .subjects(let input): service(Subjects.self).caller(of: input.session)?.owner
+        case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
+        default: nil
+        }
     }
 
     /// Handles client inputs that were queued during a snapshot merge. While the merge lasts, it handles only those
@@ -221,7 +229,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let slice = engine.meter.slice()
         while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
             let (input, bytes) = engine.postponesClients ? postponed.evict() : postponed.removeFirst()
-            dispatch(input, bytes.span.bytes, &reaction)
+            accept(input, bytes.span.bytes, &reaction)
             follow(&reaction)
         }
     }
@@ -231,7 +239,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if case .turnEnded = input { return }
         engine.noteStall(now: reaction.now)
         engine.meter.begin(allowing: Meter.stepsPerUnit)
-        if !postponesClients || !postpone(input, bytes, now: reaction.now) { dispatch(input, bytes, &reaction) }
+        if !postponesClients || !postpone(input, bytes, now: reaction.now) { accept(input, bytes, &reaction) }
         services.dispatcher.isPaused = !postponed.isEmpty
         if background.turn != reaction.now { background = (reaction.now, 0) }
         let before = engine.meter.total
@@ -240,6 +248,7 @@ package struct NodeCore: ~Copyable, Sendable {
         follow(&reaction)
         if !engine.postponesClients { respondToWaiters(&reaction) }
         if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
+        if let due = gate.wake, due <= reaction.now { openGate(&reaction) }
         engine.advance(&reaction)
         services.schedule(&engine)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
@@ -258,7 +267,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if !earlyLists.isEmpty || !postponed.isEmpty {
             wake = .earliest(wake, reaction.now.advanced(milliseconds: 1))
         }
-        engine.finish(wake, &reaction)
+        engine.finish(.earliest(wake, gate.wake), &reaction)
     }
 
     private mutating func openEarlyStreams(_ reaction: inout Reaction) {
@@ -336,6 +345,7 @@ package struct NodeCore: ~Copyable, Sendable {
         services.notice(.stopping(why: "this node is leaving the cluster"), &engine, &reaction)
         services.advance(&engine, &reaction)
         engine.leave(&reaction)
+        openGate(&reaction)
         follow(&reaction)
         respondToWaiters(&reaction)
     }
@@ -344,13 +354,13 @@ package struct NodeCore: ~Copyable, Sendable {
 
     private mutating func admit(
         _ id: RequestID, _ request: Request, _ claim: Claim, after token: CompactVector?, _ ack: AckLevel,
-        _ bytes: RawSpan, _ reaction: inout Reaction
+        _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let traits = request.traits
         // A client may send an ack level with any request, but it has no meaning for a read.
         let ack = traits.isWrite ? ack : .local
         guard token != nil else {
-            return respond(id, request, traits, claim, ack, Engine.UnmetToken(), .new, bytes, &reaction)
+            return respond(id, request, traits, claim, ack, Engine.UnmetToken(), stage, bytes, &reaction)
         }
         // Only an authorised request may wait. It is checked again afterwards.
         defer { engine.currentRequest.caller = .nobody }
@@ -367,7 +377,8 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func respond(
-        _ request: Request, by claim: Claim, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
+        _ request: Request, by claim: Claim, _ items: [BurstItem], _ stage: Stage, _ bytes: RawSpan,
+        _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
         engine.beginBurst()
@@ -377,7 +388,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 refuseOverWorkLimit(id, &reaction)
                 continue
             }
-            respond(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
+            respond(id, request, traits, claim, .local, unmet, stage, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)
     }
@@ -385,7 +396,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Handles a burst whose responses wait for other nodes. It has its own loop so that plain posts do not pay for
     /// ordering the responses.
     @inline(never) private mutating func respond(
-        _ request: Request, by claim: Claim, _ items: [BurstItem], ack: AckLevel, _ bytes: RawSpan,
+        _ request: Request, by claim: Claim, _ items: [BurstItem], ack: AckLevel, _ stage: Stage, _ bytes: RawSpan,
         _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
@@ -396,7 +407,7 @@ package struct NodeCore: ~Copyable, Sendable {
             if engine.meter.isOver(slice) {
                 refuseOverWorkLimit(id, &reaction)
             } else {
-                respond(id, request, traits, claim, ack, unmet, .new, bytes.extracting(body), &reaction)
+                respond(id, request, traits, claim, ack, unmet, stage, bytes.extracting(body), &reaction)
             }
             engine.keepInOrder(id, from: start, &reaction)
         }
@@ -427,7 +438,13 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Which waits a request has already been through: the one for its `Hypha-Clock`, and the one for its service's
     /// index. This keeps a resumed request from being charged to its caller's rate limits again, or from waiting twice.
-    private enum Stage { case new, afterClock, afterBacklog }
+    private enum Stage {
+        /// A new request whose body is known to have no reference to a blob.
+        case plain
+        case new, afterClock, afterBacklog
+
+        var hasWaited: Bool { self == .afterClock || self == .afterBacklog }
+    }
 
     private mutating func respond(
         _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
@@ -440,7 +457,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let work = engine.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
-            try services.admit(claim, request, bodyBytes: stage == .new ? bytes.byteCount : nil, &engine, reaction)
+            try services.admit(claim, request, bodyBytes: stage.hasWaited ? nil : bytes.byteCount, &engine, reaction)
             goal = try engine.goal(of: ack)
             if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
@@ -451,6 +468,8 @@ package struct NodeCore: ~Copyable, Sendable {
             engine.currentRequest.isHandlingClient = !traits.frees
             defer { engine.currentRequest.isHandlingClient = false }
             do throws(NodeError) {
+                engine.currentRequest.beginWrite()
+                if stage != .plain, isWrite { try engine.admitReferences(in: bytes, now: reaction.now) }
                 if let handler = request.directHandler {
                     try services.run(direct: handler, request.parameters, bytes, for: .request(id), &engine, &reaction)
                 } else {
@@ -551,8 +570,20 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Runs a read immediately and without side effects, including writes that are not on disk yet. For checkers and
-    /// tests.
-    package mutating func look(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
+    /// tests. `blobs` returns the contents of a blob that the request needs.
+    package mutating func look(
+        _ request: Request, now: Instant, blobs: (BlobDigest) -> [UInt8]? = { _ in nil }
+    ) -> (status: UInt16, body: [UInt8]) {
+        let store = engine.blobs
+        defer { engine.blobs = store }
+        var response = lookOnce(request, now: now)
+        while response.status == 503, engine.blobs.loadAwaited(from: blobs, now: now) {
+            response = lookOnce(request, now: now)
+        }
+        return response
+    }
+
+    private mutating func lookOnce(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
         guard !request.traits.isWrite, !request.traits.needsState || engine.allows(.read) else {
             return (503, [])
         }
@@ -573,7 +604,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Handles a command on `/ws`.
-    private mutating func perform(_ session: SessionID, _ bytes: RawSpan, _ reaction: inout Reaction) {
+    private mutating func perform(_ session: SessionID, _ bytes: RawSpan, mayRefer: Bool, _ reaction: inout Reaction) {
         // A client can send frames before the server has closed a session that the core refused or ended.
         guard let caller = engine.sessions[session]?.caller else { return }
         engine.currentRequest.caller = caller
@@ -593,6 +624,8 @@ package struct NodeCore: ~Copyable, Sendable {
                 ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
             }
             try engine.check(command.signature.needs)
+            engine.currentRequest.beginWrite()
+            if mayRefer { try engine.admitReferences(in: bytes, now: reaction.now) }
             engine.currentRequest.isHandlingClient = !command.signature.traits.frees
             let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
             try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)

@@ -10,10 +10,7 @@ import Kit
 struct PostponedInputs: Sendable {
     typealias Item = (input: NodeCore.Input, bytes: [UInt8])
 
-    private enum Connection: Hashable {
-        case request(RequestID)
-        case session(SessionID)
-    }
+    private typealias Connection = NodeCore.Input.Connection
 
     private static let maximumInputs = 65_536
     private static let maximumBytes = 32 << 20
@@ -32,7 +29,7 @@ struct PostponedInputs: Sendable {
     /// Queues an input if it comes from a client and may need the state, or must not overtake one that does. Returns
     /// whether it was queued. Without an owner, it is charged like the previous input of its connection.
     mutating func keep(_ input: NodeCore.Input, _ bytes: RawSpan, of owner: Owner?) -> Bool {
-        let (connections, number) = (Self.connections(of: input), numbers.upperBound)
+        let (connections, number) = (input.connections, numbers.upperBound)
         guard let first = connections.first else { return false }
         let owner = owner ?? byConnection[first]?.last.flatMap { entries[$0]?.owner } ?? .anonymous
         entries[number] = ((input, bytes.array), owner)
@@ -56,7 +53,7 @@ struct PostponedInputs: Sendable {
         let largest = held.max { ($0.value, $0.key) < ($1.value, $1.key) }
         guard var number = largest.flatMap({ byOwner[$0.key]?.first }) else { return removeFirst() }
         while let input = entries[number]?.item.input,
-            let oldest = Self.connections(of: input).compactMap({ byConnection[$0]?.first }).min(), oldest < number
+            let oldest = input.connections.compactMap({ byConnection[$0]?.first }).min(), oldest < number
         {
             number = oldest
         }
@@ -68,7 +65,7 @@ struct PostponedInputs: Sendable {
             preconditionFailure("input \(number) is not among the \(entries.count) postponed ones")
         }
         byOwner[owner] = trimmed(byOwner[owner])
-        for connection in Self.connections(of: item.input) {
+        for connection in item.input.connections {
             byConnection[connection] = trimmed(byConnection[connection])
         }
         counts.add(-1, to: owner)
@@ -80,20 +77,5 @@ struct PostponedInputs: Sendable {
     private func trimmed(_ queue: ArraySlice<Int>?) -> ArraySlice<Int>? {
         let rest = queue?.drop { entries[$0] == nil }
         return rest?.isEmpty == false ? rest : nil
-    }
-
-    /// Empty for an input that is never postponed.
-    private static func connections(of input: NodeCore.Input) -> [Connection] {
-        switch input {
-        case .request(let id, let request, _, _, _): request.isAboutNode ? [] : [.request(id)]
-        case .burst(_, _, let items, _): items.map { .request($0.id) }
-        case .requestAbandoned(let id), .requestClosing(let id): [.request(id)]
-        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id),
-            .sessionBinary(let id),
-            .sessionClosed(let id):
-            [.session(id)]
-        case .subjects(let input): [.session(input.session)]
-        default: []
-        }
     }
 }

@@ -78,6 +78,8 @@ package enum Occurrence: Sendable {
     case archiveConfirmed(EntrySet)
     /// This node's archive has removed purged or erased events from spilled backlogs.
     case backlogsDropped([BacklogDrop])
+    /// An operation on blobs has made progress.
+    indirect case blobs(BlobNotice)
     /// A cluster key was added or removed.
     case keysChanged
     /// Clients of other nodes started or stopped consuming queue groups (`Presence.takeChanges`).

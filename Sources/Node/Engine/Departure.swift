@@ -14,7 +14,7 @@ enum Departure: Sendable {
     case leaving
 
     /// The longest postponement, in milliseconds.
-    private static let longestPostponementMs: UInt64 = 2_000
+    static let longestPostponementMs: UInt64 = 2_000
 
     /// When the node has to begin leaving; nil unless that was requested and has not begun.
     var due: Instant? {

@@ -74,6 +74,8 @@ package enum Effect: Sendable {
     indirect case disk(DiskJob)
     /// Run a job on the archive, and pass its result to the core. Durable nodes only.
     indirect case archive(ArchiveJob)
+    /// Run a job on the blob files, and pass its result to the core.
+    indirect case blob(BlobJob)
     /// The node is starting to leave. Accept no more clients, and disconnect the others after their responses.
     case leaving
     /// The node has left the cluster; the server may end the process.

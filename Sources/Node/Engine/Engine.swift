@@ -101,6 +101,7 @@ package struct Engine: ~Copyable, Sendable {
     var journal: Journal?
     var store = StoreState()
     var history = History()
+    package var blobs: BlobStore
     var wakes = WakeTimes()
     /// A value that contains an existential is passed by address. Without this field, the compiler splits the engine
     /// into its hundreds of fields in each function that borrows it, and compiling takes a minute longer.
@@ -115,6 +116,8 @@ package struct Engine: ~Copyable, Sendable {
         self.settings = settings
         self.declarations = declarations
         documents = DocumentMap(containers: declarations.containerKinds.map(\.prefix))
+        documents.referenceChanges = []
+        blobs = BlobStore(hasFiles: settings.isDurable, seed: XXH64.avalanche(wallMilliseconds ^ settings.epoch << 48))
         startedAt = now
         awakeSince = now
         origin = JSONText.canonical(settings.name)
@@ -174,6 +177,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Makes the services reload their state after a snapshot has changed documents or events.
     package mutating func noteEverything() {
         skills.follow(.everything)
+        countDocumentReferences()
         readRemovals()
         readRetentionRules()
         history.archive?.copying.restart()
@@ -190,6 +194,7 @@ package struct Engine: ~Copyable, Sendable {
         receive(.tick, RawSpan(), &reaction)
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         removeOrphans(&reaction)
+        countDocumentReferences()
         ledger.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
         if journal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
@@ -204,6 +209,7 @@ package struct Engine: ~Copyable, Sendable {
         flushCluster(bytes, &reaction)
         if handover.seenMembers != cluster.memberChanges { followCoordinators(now: reaction.now) }
         applyNewEntries(&reaction)
+        if blobs.copies.awaitsEntries { blobs.schedule() }
         if recovering != nil { advanceRecovery(&reaction) }
         if transfers.merge != nil, transfers.mergeTurn != reaction.now {
             transfers.mergeTurn = reaction.now
@@ -213,6 +219,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Responds to writes that have reached their ack level, and tracks membership. Called once for every input.
     package mutating func advance(_ reaction: inout Reaction) {
+        if let due = blobs.wake, due <= reaction.now { advanceBlobs(&reaction) }
         if !acks.isEmpty { advanceAcks(&reaction) }
         // Announce membership changes immediately, so that a new node can vote without waiting for the next tick.
         if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
@@ -252,6 +259,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(wakes.compaction)
         if !postponesClients { consider(waits.wake(reaction.now)) }
         consider(acks.wake)
+        consider(blobs.wake)
         consider(storeWake)
         if settings.isDurable { consider(history.archive?.wake) }
         if transfers.merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
@@ -282,6 +290,7 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func requestLeave(_ reaction: inout Reaction) {
         // The departure is due now. A repeated request therefore cancels any postponement.
         if !isLeaving { departure = .requested(at: reaction.now) }
+        handOverBlobs(now: reaction.now)
         notifications.occurrences.append(.leaving)
     }
 
@@ -459,6 +468,7 @@ package struct Engine: ~Copyable, Sendable {
         } catch {
             counters.malformedPuts += 1
         }
+        countDocumentReferences()
         if exchange(&hasNewRemovals, with: false) { readRemovals() }
         if history.hasNewRules { readRetentionRules() }
     }

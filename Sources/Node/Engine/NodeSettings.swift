@@ -76,6 +76,9 @@ package struct NodeSettings: Sendable {
     package var countLimits: [String: Int] = [:]
     /// The size limit of a durable node's archive; zero for no archive.
     package var archiveBytes = 0
+    package var blobs = BlobSettings()
+    /// How long finished tasks and executions are kept, in milliseconds.
+    package var keepFinishedMs: UInt64 = 30 * 86_400_000
     /// The addresses used to find the cluster. The node keeps announcing itself to each seed that is not a live peer.
     package var seeds: [Address]
     /// The intervals and timeouts of the gossip layer.

@@ -59,14 +59,17 @@ extension Dispatcher {
         guard engine.allows(.coordinate), !(entry.coordinator.needsLease && engine.awaitsLease(at: reaction.now)) else {
             return
         }
-        entry.answer = (decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction), engine.lastOwnEntry)
+        guard let decision = decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction) else { return }
+        entry.answer = (decision, engine.lastOwnEntry)
         decidedAt = reaction.now
     }
 
-    /// Runs the handler on this node, which is the coordinator. An error also becomes a decision.
+    /// Runs the handler on this node, which is the coordinator. An error also becomes a decision. Returns nil if the
+    /// handler waits for a blob, so that the request is attempted again.
     private func decide(
         _ job: Job, _ body: [UInt8], as coordinator: Coordinator, _ engine: inout Engine, _ reaction: inout Reaction
-    ) -> Decision {
+    ) -> Decision? {
+        let before = engine.lastOwnEntry
         do throws(NodeError) {
             try engine.checkWritable()
             // Background work confirms a strict decision.
@@ -77,6 +80,7 @@ extension Dispatcher {
             }
             return try Decision(invoke(job, body.span.bytes, &engine, &reaction))
         } catch {
+            if error == .blobIsSlow, engine.lastOwnEntry == before { return nil }
             engine.noteIfUnreadable(error)
             return Decision(error, job.dialect)
         }
@@ -110,6 +114,10 @@ extension Dispatcher {
                     dispatcher.forwarded[number]?.coordinator =
                         found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
                 } catch {
+                    guard error != .blobIsSlow else {
+                        dispatcher.forwarded[number]?.noteAttempt(at: reaction.now)
+                        return nil
+                    }
                     dispatcher.withdraw(number, &engine, &reaction)
                     throw error
                 }
@@ -125,7 +133,7 @@ extension Dispatcher {
             if entry.coordinator.fallsBack, entry.answer == nil, engine.allows(.coordinate) {
                 resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) in
                     let decision = dispatcher.decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction)
-                    guard decision.head.status < 300 else { return nil }
+                    guard let decision, decision.head.status < 300 else { return nil }
                     dispatcher.withdraw(number, &engine, &reaction)
                     return decision
                 }
@@ -169,6 +177,7 @@ extension Dispatcher {
                     try job.invocation.confirm((try? JSONValue(decision.body)) ?? .null, &tx)
                 }
             } catch {
+                guard error != .blobIsSlow else { return nil }
                 dispatcher.withdraw(number, &engine, &reaction)
                 throw error
             }
@@ -303,7 +312,7 @@ extension Dispatcher {
             else { return nil }
             return decide(job, body, as: coordinator, &engine, &reaction)
         } catch {
-            return Decision(error, .standard)
+            return error == .blobIsSlow ? nil : Decision(error, .standard)
         }
     }
 }

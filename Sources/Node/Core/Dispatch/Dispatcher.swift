@@ -70,12 +70,16 @@ struct Dispatcher: Sendable {
     }
 
     /// Like `runOrForward`, but a stale node catches up before it tells a writer that its subject is unknown. The subject
-    /// may have been created while the node was away, and a worker drops its result after a 404.
+    /// may have been created while the node was away, and a worker drops its result after a 404. A request that
+    /// needs a blob waits for it.
     private mutating func run(
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
         let before = engine.lastOwnEntry
         do throws(NodeError) { return try runOrForward(&job, body, &engine, &reaction) } catch {
+            if error == .blobIsSlow, let digest = engine.awaitedBlob, engine.lastOwnEntry == before {
+                return .awaiting(digest, now: reaction.now)
+            }
             guard error.code == .notFound, engine.mode == .stale else { throw error }
             let isWrite = job.traits.needsWritable || job.invocation.isCoordinated
             guard isWrite, !job.hasWritten, engine.lastOwnEntry == before else { throw error }
@@ -189,6 +193,7 @@ struct Dispatcher: Sendable {
                 decision = Decision(error, job.dialect)
             }
         }
+        if let id = job.call.request { engine.noteBlobs(of: id) }
         guard let decision else { return }
         engine.meter.charge(steps: Meter.steps(toParse: decision.body.span.bytes))
         finish(job, decision, head: engine.lastOwnEntry == before ? head : engine.lastOwnEntry, &engine, &reaction)

@@ -4,7 +4,7 @@ import Gossip
 
 /// Writes that are in the local log and whose responses wait until enough nodes have them.
 ///
-/// All have the same timeout, so they expire in arrival order. Their number and total size are limited; at a limit, a
+/// Those without blobs have the same timeout, so they expire in arrival order. Their number and total size are limited; at a limit, a
 /// write is refused before it is written. The last admitted response may exceed the byte limit, because its size is
 /// only known after the write.
 package struct AckWaits: Sendable {
@@ -51,6 +51,8 @@ package struct AckWaits: Sendable {
         let place: Int?
         /// The position of the write in the local log; nil if the waiter needs several logs, or its entry is gone.
         let position: Int?
+        /// For a write that refers to blobs: the request for their copies.
+        var blobs: BlobTicket?
 
         var heldBytes: Int {
             body.count + tokens.count + entries.entries.count * MemoryLayout<VersionVector.Entry>.stride
@@ -123,8 +125,12 @@ package struct AckWaits: Sendable {
 
     package mutating func add(_ waiter: Waiter) {
         pool.add(1, bytes: waiter.heldBytes, to: waiter.owner)
+        // A write with blobs has a lane of its own, because it takes its own time.
+        guard waiter.blobs == nil else { return lanes.append(Lane(log: nil, goal: waiter.goal, waiters: [waiter])) }
         let isPlain = waiter.entries.entries.count == 1
-        let lane = lanes.firstIndex { $0.isNext(waiter) || (!isPlain && $0.log == nil && $0.goal == waiter.goal) }
+        let lane = lanes.firstIndex {
+            $0.isNext(waiter) || (!isPlain && $0.log == nil && $0.goal == waiter.goal && $0.first?.blobs == nil)
+        }
         if let lane {
             lanes[lane].waiters.append(waiter)
         } else {

@@ -15,6 +15,8 @@ import Gossip
 ///
 /// A node that has skipped the write by merging a snapshot does not count (`RequiredEvents`). The log does not evict a
 /// write that is waiting, so that this node's own snapshots include it.
+///
+/// If the write refers to blobs, a node counts only once it has those too (`CopyRequests`).
 extension Engine {
     /// The reason for responding before a write has reached its level.
     enum AckRelease {
@@ -26,6 +28,9 @@ extension Engine {
 
     /// How far waiting writes may make the log exceed its size limit.
     private static let maximumLogExcessBytes = 16 << 20
+
+    /// A write waits longer by the time that its blobs take at this rate, 5 MB/s.
+    private static let blobBytesPerMs = 5_000
 
     // MARK: - Bursts
 
@@ -183,6 +188,10 @@ extension Engine {
         of entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal
     ) -> Int {
         var tally = ackBurst?.tally ?? Tally(cluster, settings.hosts)
+        guard currentRequest.blobs.isEmpty else {
+            let holders: Set = currentRequest.blobs.allSatisfy(blobs.holds) ? [replica] : []
+            return tally.nodes(entries, events, goal, among: holders, in: cluster).count
+        }
         let nodes = tally.count(entries, events, goal, in: cluster).count
         ackBurst?.tally = tally
         return nodes
@@ -200,13 +209,28 @@ extension Engine {
         if entries.entries.count == 1, let entry = entries.entries.first {
             position = cluster.log.heldPosition(of: entry.replica, entry.sequence)
         }
+        var (deadline, ticket) = (reaction.now.advanced(milliseconds: settings.ackTimeoutMs), BlobTicket?.none)
+        if !currentRequest.blobs.isEmpty { (deadline, ticket) = requestBlobCopies(for: goal, now: reaction.now) }
         acks.add(
             AckWaits.Waiter(
                 client: client, owner: owner, body: body, tokens: tokens, entries: entries, events: events, goal: goal,
-                since: reaction.now, deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place,
-                position: position))
+                since: reaction.now, deadline: deadline, place: place,
+                position: position, blobs: ticket))
         guard ackBurst != nil else { return requestConfirmation(for: entries, goal, &reaction) }
         for entry in entries.entries { ackBurst?.wanted.advance(entry.replica, to: entry.sequence) }
+    }
+
+    private mutating func requestBlobCopies(for goal: AckWaits.Goal, now: Instant) -> (Instant, BlobTicket?) {
+        let digests = Set(currentRequest.blobs).sorted()
+        let isReachable = cluster.membership.aliveCount >= goal.needed
+        let transferMs = isReachable ? digests.reduce(0) { $0 + blobs.table[$1].size } / Self.blobBytesPerMs : 0
+        let deadline = now.advanced(milliseconds: settings.ackTimeoutMs + UInt64(transferMs))
+        let linked = cluster.mesh.linkedPeers.count {
+            !goal.countsDisks || cluster.membership.member($0)?.isDurable == true
+        }
+        // The request outlasts the write, whose 504 lists the copies.
+        let end = deadline.advanced(milliseconds: 1_000)
+        return (deadline, requestCopies(of: digests, fromAll: linked < goal.needed, until: end, now: now))
     }
 
     private mutating func requestConfirmation(
@@ -227,10 +251,20 @@ extension Engine {
         // Count the copies again after a peer's report, and also after a membership change: the copy on a new member
         // may start to count once that member becomes a voter.
         let memberChanges = cluster.memberChanges + (settings.hosts?.version ?? 0)
-        if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges)) {
+        if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges) + blobs.copies.version) {
             let cluster = cluster
             var tally = Tally(cluster, settings.hosts)
-            for (waiter, nodes) in acks.takeReached({ tally.count($0.entries, $0.events, $0.goal, in: cluster) }) {
+            let reached = acks.takeReached { waiter in
+                guard let ticket = waiter.blobs else {
+                    return tally.count(waiter.entries, waiter.events, waiter.goal, in: cluster)
+                }
+                let holders = blobs.holders(ticket, me: settings.replica) ?? []
+                return (
+                    tally.nodes(waiter.entries, waiter.events, waiter.goal, among: holders, in: cluster).count, true
+                )
+            }
+            for (waiter, nodes) in reached {
+                if let ticket = waiter.blobs { blobs.copies.outgoing[ticket] = nil }
                 counters.ackWait.observe(from: waiter.since, to: reaction.now)
                 confirm(waiter, waiter.goal.reached(nodes), &reaction)
             }
@@ -290,9 +324,11 @@ extension Engine {
             }
         }
 
-        /// The nodes that have the entries: this node first if it counts, then the peers by ascending id.
+        /// The nodes that have the entries: this node first if it counts, then the peers by ascending id. `eligible`
+        /// are the nodes that have the write's blobs; nil if it has none.
         func nodes(
-            _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal, in cluster: Cluster
+            _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal,
+            among eligible: Set<ReplicaID>? = nil, in cluster: Cluster
         ) -> [ReplicaID] {
             let me = cluster.membership.me
             var holders: [ReplicaID] = []
@@ -304,6 +340,7 @@ extension Engine {
                     holders.append(reader.peer)
                 }
             }
+            if let eligible { holders = holders.filter(eligible.contains) }
             guard goal.level == .majority else { return holders }
             let counted = growing?.countedCopies(at: holders) ?? holders
             guard let (cores, hosts) = differingRosters else { return counted }
@@ -369,8 +406,10 @@ extension Engine {
     /// Responds to a write that has not reached its level. The status is 504, because the write is not rolled back.
     private mutating func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
         let goal = waiter.goal
-        let have = Tally(cluster, settings.hosts).nodes(waiter.entries, waiter.events, goal, in: cluster)
-        let message = explanation(goal, have, why)
+        let holders = waiter.blobs.map { blobs.holders($0, me: replica) ?? [] }
+        let have = Tally(cluster, settings.hosts).nodes(
+            waiter.entries, waiter.events, goal, among: holders, in: cluster)
+        let message = explanation(waiter, have, why)
         switch waiter.client {
         case .request(let id, var reply):
             reply.status = 504
@@ -408,11 +447,13 @@ extension Engine {
         }
     }
 
-    private func explanation(_ goal: AckWaits.Goal, _ have: [ReplicaID], _ why: AckRelease) -> String {
+    private func explanation(_ waiter: AckWaits.Waiter, _ have: [ReplicaID], _ why: AckRelease) -> String {
+        let (goal, timeoutMs) = (waiter.goal, waiter.deadline.milliseconds(since: waiter.since))
+        let write = waiter.blobs == nil ? "the write" : "the write and its blobs"
         let shown = have.prefix(8).map { $0 == settings.replica ? "\(name(of: $0)), this node" : name(of: $0) }
         let more = have.count > shown.count ? ", and \(have.count - shown.count) more" : ""
         let names = have.isEmpty ? "" : " (\(shown.joined(separator: ", "))\(more))"
-        let what = goal.countsDisks ? "\(Self.nodes(goal.needed)) had the write on disk" : "nodes held the write"
+        let what = goal.countsDisks ? "\(Self.nodes(goal.needed)) had \(write) on disk" : "nodes held \(write)"
         let reached = "only \(have.count) of \(goal.needed) \(what)\(names)"
         // Clock skew is the most likely reason for a reachable node to reject a write.
         let skews = cluster.skews.map { "; \($0)" }.joined()
@@ -420,7 +461,7 @@ extension Engine {
         case .timeout:
             let advice: String = goal.level == .majority && hasLostMajority ? "; \(Majority.lostAdvice)" : ""
             return
-                "written, but not acknowledged by ack=\(goal.level): \(reached) within \(settings.ackTimeoutMs) ms. "
+                "written, but not acknowledged by ack=\(goal.level): \(reached) within \(timeoutMs) ms. "
                 + "The write is kept and will be replicated: do not send it again under another id. To keep "
                 + "waiting, send it again under the same id\(skews)\(advice)"
         case .leaving:

@@ -16,6 +16,7 @@ extension Engine {
         let repeats: [RequiredEvents.Repeat]
         let applied: VersionVector
         let caller: Caller
+        var blobs: [BlobDigest]
     }
 
     /// Records that a service will respond later. `sequence` is the number of the last local entry before the request.
@@ -28,7 +29,13 @@ extension Engine {
         }
         deferrals[id] = Deferral(
             goal: goal, unmet: unmet, written: written, repeats: goal == nil ? [] : acks.repeats,
-            applied: goal == nil ? VersionVector() : cluster.log.vector, caller: currentRequest.caller)
+            applied: goal == nil ? VersionVector() : cluster.log.vector, caller: currentRequest.caller,
+            blobs: goal == nil ? [] : currentRequest.blobs)
+    }
+
+    /// Adds the blobs that the last unit of `work` has referred to to a waiting request.
+    package mutating func noteBlobs(of id: RequestID) {
+        if !currentRequest.blobs.isEmpty { deferrals[id]?.blobs += currentRequest.blobs }
     }
 
     /// The caller of a waiting request, or `Caller.nobody` after its response. A request is refused as soon as its
@@ -53,6 +60,7 @@ extension Engine {
     ) {
         let before = exchange(&currentRequest.caller, with: caller)
         meter.beginUnit()
+        currentRequest.beginWrite()
         beginRequest()
         work(&self, &reaction)
         endRequest(&reaction)
@@ -99,6 +107,7 @@ extension Engine {
             // A coordinator names its last entry even if it has written nothing for this request.
             if cluster.log.head(of: entry.log, in: deferral.applied) < entry.sequence { events.isNew = true }
         }
+        currentRequest.blobs = deferral.blobs
         holdReply(goal, written, events, for: deferral.caller.owner, &reaction)
     }
 

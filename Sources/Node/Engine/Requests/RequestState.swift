@@ -1,3 +1,4 @@
+import CRDT
 import JSON
 
 /// The request that the engine is working on. The core sets it up before a handler runs, and resets it afterwards.
@@ -8,6 +9,11 @@ package struct RequestState: Sendable {
     package var isHandlingClient = false
     /// The error for a part of the request that was denied while the rest succeeded. The audit log records it.
     package var partialDenial: NodeError?
+    /// The blobs that the request refers to, in its body or in its puts. Its acknowledgement level covers them.
+    var blobs: [BlobDigest] = []
+
+    /// Discards the blobs of earlier work.
+    @inline(__always) package mutating func beginWrite() { if !blobs.isEmpty { blobs = [] } }
 
     func checkInvariants() {
         precondition(caller.rights === Caller.nobody.rights, "a caller has outlived its request")

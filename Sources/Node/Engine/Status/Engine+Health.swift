@@ -11,7 +11,7 @@ package enum HealthProblem: String, Sendable {
     case withoutCluster, joining, copying, syncing
     case copyingTenant = "copying a tenant"
     case catchingUp = "catching up"
-    case returning, comparing, copyingMissed
+    case returning, comparing, copyingMissed, copyingBlobs
     case diskFull = "read-only"
     case diskStuck = "disk stuck"
     case farBehind = "far behind"
@@ -21,7 +21,7 @@ package enum HealthProblem: String, Sendable {
     var status: String {
         if self == .withoutCluster { return Self.joining.rawValue }
         if self == .comparing { return Self.returning.rawValue }
-        return self == .copyingMissed ? Self.copying.rawValue : rawValue
+        return self == .copyingMissed || self == .copyingBlobs ? Self.copying.rawValue : rawValue
     }
 
     /// The cause and its remedy, for `/health` and error messages.
@@ -60,6 +60,9 @@ package enum HealthProblem: String, Sendable {
         case .copyingMissed:
             "this node is copying archived events that it lacks from its peers, so stop no other node yet; the metric "
                 + "hypha_archive_missing_entries shows the progress"
+        case .copyingBlobs:
+            "this node is copying blobs that it lacks from its peers, so stop no other node yet; the metric "
+                + "hypha_blobs_missing shows the progress. If there is none, check the free space on this node's disk"
         case .diskFull: "the disk of this node is full; free some space there"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node is far behind its peers in applying entries; check its disk and its network"
@@ -72,7 +75,7 @@ package enum HealthProblem: String, Sendable {
     /// Whether this problem should make other nodes take over as coordinators from this node. Brief conditions, such as
     /// leaving or catching up, do not.
     fileprivate var impairs: Bool {
-        ![.leaving, .catchingUp, .syncing, .returning, .comparing, .copyingMissed].contains(self)
+        ![.leaving, .catchingUp, .syncing, .returning, .comparing, .copyingMissed, .copyingBlobs].contains(self)
     }
 }
 
@@ -100,7 +103,7 @@ struct DiskWatch: Sendable {
 /// The health of this node, and its place on the roster.
 extension Engine {
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
-    package var problem: HealthProblem? { serviceProblem ?? historyProblem }
+    package var problem: HealthProblem? { serviceProblem ?? historyProblem ?? (blobs.isBehind ? .copyingBlobs : nil) }
 
     /// Whether this node may lack archived events of which a peer has the only copy. An operator who sees it healthy
     /// may replace that peer. The node still serves, votes and coordinates.

@@ -29,6 +29,7 @@ extension Engine {
         // The disk of a durable node.
         journal?.writeMetrics(heldBy: store.barrier, into: &out)
         writeHistoryMetrics(into: &out)
+        measureBlobs(into: &out)
     }
 
     private func writeWaits(into out: inout MetricsWriter) {

@@ -119,7 +119,7 @@ extension Reaction {
         case .write(let link, let range): effects.append(.write(link, moved(range)))
         case .stream, .relay, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
             .tenants, .removed,
-            .log, .spans, .disk, .archive, .leaving, .left:
+            .log, .spans, .disk, .archive, .blob, .leaving, .left:
             effects.append(effect)
         }
     }
@@ -131,6 +131,7 @@ extension Effect {
         switch self {
         case .datagram, .dial, .resolveSeeds, .wake, .log, .disk: true
         case .relay(let relayed): !relayed.waitsForDisk
+        case .blob(let job): !job.waitsForDisk
         // These error responses reveal no state, so they need not wait for the disk. A 504 (too few acknowledgements)
         // must wait, because it tells the client that its write was made.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)

@@ -195,7 +195,12 @@ extension Engine {
     /// Whether this node has copied the log entries and the history of the reachable members.
     var hasAllData: Bool {
         joining.linksUntil == nil && transfers.merge == nil && cluster.replication.hasReadHandshakes != false
-            && history.archive?.copying.isComplete != false
+            && history.archive?.copying.isComplete != false && hasCopiedBlobs
+    }
+
+    /// A blob that the linked peers lack is given up only if no other source of this node's history may have it.
+    private var hasCopiedBlobs: Bool {
+        blobs.table.missingCount == 0 || !blobs.isBehind && !awaitsHistory(besides: Set(cluster.mesh.linkedPeers))
     }
 
     /// The share of the missing history that is copied, in steps of 5, since each change is gossiped.

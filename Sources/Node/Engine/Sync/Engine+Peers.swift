@@ -15,6 +15,7 @@ extension Engine {
         requestLease(from: peer, &reaction)
         restartCopying(linkedTo: peer)
         noteArchive(of: peer)
+        noteLinkForBlobs(now: reaction.now)
         notifications.occurrences.append(.linked(peer, nonce: nonce))
     }
 
@@ -39,6 +40,7 @@ extension Engine {
             case Self.handoverFrame: try receiveHandover(bytes, from: peer, now: reaction.now)
             case HistoryCopying.frame: try receiveHistory(bytes, from: peer, &reaction)
             case BackgroundSearches.frame: try receiveSearch(bytes, from: peer, &reaction)
+            case CopyFrame.type: receive(try CopyFrame(bytes), from: peer, &reaction)
             default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
@@ -48,6 +50,7 @@ extension Engine {
                 case HistoryCopying.frame: "history"
                 case Self.handoverFrame: "handover"
                 case BackgroundSearches.frame: "search"
+                case CopyFrame.type: "blob frame"
                 default: "lease"
                 }
             closeLink(to: peer, "malformed \(name) (\(error))", &reaction)

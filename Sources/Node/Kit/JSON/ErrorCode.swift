@@ -17,6 +17,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case expectationFailed = "expectation_failed"
     case misdirected
     case tooMuchWork = "too_much_work"
+    case unknownBlob = "unknown_blob"
     case upgradeRequired = "upgrade_required"
     case rateLimited = "rate_limited"
     case budgetExceeded = "budget_exceeded"
@@ -53,7 +54,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .unsupportedMediaType: 415
         case .expectationFailed: 417
         case .misdirected: 421
-        case .tooMuchWork: 422
+        case .tooMuchWork, .unknownBlob: 422
         case .upgradeRequired: 426
         case .rateLimited, .budgetExceeded: 429
         case .headersTooLarge: 431

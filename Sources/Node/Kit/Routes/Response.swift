@@ -20,6 +20,14 @@ package enum Outcome {
         .wait(Wait(keys: [.archive], ms: 30_000, isLongPoll: false) { throw NodeError.archiveIsSlow })
     }
 
+    /// The outcome of a handler that has to wait for a blob (`BlobView`). It also polls, because a node that is busy with
+    /// other blobs may not have begun to load this one.
+    package static func awaiting(_ digest: BlobDigest, now: Instant) -> Outcome {
+        var wait = Wait(keys: [.blob(digest)], ms: 120_000, isLongPoll: false) { throw NodeError.blobIsSlow }
+        wait.retryAt = now.advanced(milliseconds: 250)
+        return .wait(wait)
+    }
+
     package struct Wait {
         package let keys: [WaitKey]
         /// The time limit, counted from `Call.startedAt`.

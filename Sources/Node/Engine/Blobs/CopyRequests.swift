@@ -1,0 +1,171 @@
+import CRDT
+import Gossip
+
+/// Finds out which peers have a write together with its blobs.
+///
+/// A peer confirms once it has applied the requester's version vector and has intact files. The order matters: the peer
+/// has the reference by then, so it cannot collect a file that it has confirmed. Requests are soft state. The requester
+/// repeats them until their deadline, and a peer forgets those that are no longer repeated.
+struct CopyRequests: Sendable {
+    static let repeatMs: UInt64 = 2_000
+    static let maximumIncoming = 16_384
+
+    struct Outgoing: Sendable {
+        let digests: [BlobDigest]
+        let vector: VersionVector
+        let deadline: Instant
+        /// Whether a large cluster also asks the members without a link.
+        let asksAll: Bool
+        var nextAttempt: Instant
+        /// Confirmations that count once this node has applied their version vectors.
+        var unread: [ReplicaID: VersionVector] = [:]
+        var holders: Set<ReplicaID> = []
+    }
+
+    struct Incoming: Sendable {
+        let peer: ReplicaID
+        let ticket: BlobTicket
+        let digests: [BlobDigest]
+        let vector: VersionVector
+        var deadline: Instant
+    }
+
+    var outgoing: [BlobTicket: Outgoing] = [:]
+    var incoming: [Incoming] = []
+    /// Increases whenever a count of copies may have risen.
+    var version: UInt64 = 0
+    /// The request by which a leaving node learns that a peer has all of its blobs.
+    var departure: BlobTicket?
+    /// Whether a request or a confirmation waits for log entries.
+    var awaitsEntries = false
+
+    var isIdle: Bool { outgoing.isEmpty && incoming.isEmpty }
+}
+
+enum CopyFrame: Equatable {
+    /// Without digests, it stands for all blobs that the receiver refers to.
+    case request(BlobTicket, VersionVector, [BlobDigest])
+    case confirmation(BlobTicket, VersionVector)
+
+    static let type = Frame.FrameType(rawValue: 40)
+
+    func encode(into out: inout [UInt8]) {
+        switch self {
+        case .request(let ticket, let vector, let digests):
+            out.append(0)
+            out.append(varint: ticket.rawValue)
+            vector.encode(into: &out)
+            for digest in digests { out += digest.bytes }
+        case .confirmation(let ticket, let vector):
+            out.append(1)
+            out.append(varint: ticket.rawValue)
+            vector.encode(into: &out)
+        }
+    }
+
+    init(_ bytes: RawSpan) throws(DecodeError) {
+        var cursor = ByteCursor(bytes)
+        let (kind, ticket) = (try cursor.u8(bytes), BlobTicket(try cursor.varint(bytes)))
+        let vector = try VersionVector(&cursor, bytes)
+        var digests: [BlobDigest] = []
+        while cursor.remaining > 0 { digests.append(try BlobDigest(&cursor, bytes)) }
+        guard kind == 0 || kind == 1 && digests.isEmpty else { throw .badValue(field: "kind") }
+        self = kind == 0 ? .request(ticket, vector, digests) : .confirmation(ticket, vector)
+    }
+}
+
+extension Engine {
+    /// Asks the peers to confirm these blobs, and all entries that this node has applied.
+    mutating func requestCopies(
+        of digests: [BlobDigest], fromAll asksAll: Bool = false, until deadline: Instant, now: Instant
+    ) -> BlobTicket {
+        let ticket = blobs.newTicket()
+        blobs.copies.outgoing[ticket] = CopyRequests.Outgoing(
+            digests: digests, vector: cluster.log.vector, deadline: deadline, asksAll: asksAll, nextAttempt: now)
+        blobs.schedule()
+        return ticket
+    }
+
+    mutating func receive(_ frame: CopyFrame, from peer: ReplicaID, _ reaction: inout Reaction) {
+        blobs.schedule()
+        switch frame {
+        case .confirmation(let ticket, let vector): blobs.copies.outgoing[ticket]?.unread[peer] = vector
+        case .request(let ticket, let vector, let digests):
+            let deadline = reaction.now.advanced(milliseconds: 2 * CopyRequests.repeatMs)
+            if let at = blobs.copies.incoming.firstIndex(where: { $0.ticket == ticket && $0.peer == peer }) {
+                blobs.copies.incoming[at].deadline = deadline
+            } else if blobs.copies.incoming.count < CopyRequests.maximumIncoming {
+                blobs.copies.incoming.append(
+                    .init(peer: peer, ticket: ticket, digests: digests, vector: vector, deadline: deadline))
+            }
+            guard blobs.listing == .done else { return }
+            for digest in digests where !blobs.holds(digest) { blobs.fetches.hurry(digest, holder: peer) }
+        }
+    }
+
+    mutating func advanceCopyRequests(_ reaction: inout Reaction) {
+        blobs.copies.awaitsEntries = false
+        for request in exchange(&blobs.copies.incoming, with: []) where reaction.now < request.deadline {
+            guard hasApplied(request.vector), blobs.holdsAll(request.digests) else {
+                blobs.copies.incoming.append(request)
+                continue
+            }
+            let frame = CopyFrame.confirmation(request.ticket, cluster.log.vector)
+            send(CopyFrame.type, to: request.peer, &reaction, frame.encode)
+        }
+        let now = reaction.now
+        let due = blobs.copies.outgoing.filter { !$0.value.unread.isEmpty || $0.value.nextAttempt <= now }
+        for (ticket, request) in due.sorted(by: { $0.key < $1.key }) {
+            blobs.copies.outgoing[ticket] = now < request.deadline ? advance(request, ticket, &reaction) : nil
+        }
+    }
+
+    private mutating func advance(
+        _ request: CopyRequests.Outgoing, _ ticket: BlobTicket, _ reaction: inout Reaction
+    ) -> CopyRequests.Outgoing {
+        var request = request
+        for (peer, vector) in request.unread where hasApplied(vector) {
+            request.unread[peer] = nil
+            request.holders.insert(peer)
+            blobs.copies.version += 1
+            blobs.notices.append(.copied(ticket))
+            if ticket == blobs.copies.departure { departure.postpone(to: reaction.now, for: BlobStore.self) }
+        }
+        guard request.nextAttempt <= reaction.now else { return request }
+        request.nextAttempt = reaction.now.advanced(milliseconds: CopyRequests.repeatMs)
+        let frame = CopyFrame.request(ticket, request.vector, request.digests)
+        for peer in request.asksAll ? blobSources.map(\.node) : cluster.mesh.linkedPeers
+        where !request.holders.contains(peer) && request.unread[peer] == nil {
+            send(CopyFrame.type, to: peer, until: request.nextAttempt, &reaction, frame.encode)
+        }
+        return request
+    }
+
+    private mutating func hasApplied(_ vector: VersionVector) -> Bool {
+        if cluster.log.hasRead(vector) { return true }
+        blobs.copies.awaitsEntries = true
+        return false
+    }
+
+    /// Delays this node's departure until a peer has its blobs.
+    mutating func handOverBlobs(now: Instant) {
+        guard blobs.table.live.count > 0, !cluster.mesh.linkedPeers.isEmpty, blobs.copies.departure == nil else {
+            return
+        }
+        let deadline = now.advanced(milliseconds: Departure.longestPostponementMs)
+        blobs.copies.departure = requestCopies(of: [], until: deadline, now: now)
+        departure.postpone(to: deadline, for: BlobStore.self)
+    }
+}
+
+extension BlobStore {
+    /// Whether this node has these blobs or, without any, all that it refers to and can get.
+    fileprivate func holdsAll(_ digests: [BlobDigest]) -> Bool {
+        digests.isEmpty ? table.missingCount <= lost.count : digests.allSatisfy(holds)
+    }
+
+    /// The nodes that have confirmed a request, including `me` if it has the blobs; nil once the request has ended.
+    func holders(_ ticket: BlobTicket, me: ReplicaID) -> Set<ReplicaID>? {
+        copies.outgoing[ticket].map { holdsAll($0.digests) ? $0.holders.union([me]) : $0.holders }
+    }
+}

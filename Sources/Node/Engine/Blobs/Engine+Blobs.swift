@@ -1,0 +1,154 @@
+import CRDT
+import Gossip
+import JSON
+
+/// Connects the `BlobStore` to the documents, the cluster and the requests.
+extension Engine {
+    /// Whether every reference that this node stores is counted. Until then, no file is deleted.
+    var knowsAllBlobReferences: Bool { allows(.read) && !isIn(.stale) }
+
+    /// The peers from which blobs are fetched. A large cluster has links to only a few of them.
+    var blobSources: [BlobFetches.Source] {
+        let (linked, isFull) = (cluster.mesh.linkedPeers, cluster.mesh.isFull)
+        return cluster.membership.members
+            .filter { $0.replica != replica && (linked.contains($0.replica) || !isFull && $0.isPresent) }
+            .map { BlobFetches.Source(node: $0.replica, address: $0.gossip) }
+    }
+
+    private func blobContext(now: Instant) -> BlobStore.Context {
+        let (log, sources) = (cluster.log, blobSources)
+        var stampMs = cluster.stampMs(now)
+        // In a large cluster, stability advances only up to the last write.
+        if cluster.replication.isRelaying, log.end > 0, log.holds(log.end - 1) {
+            stampMs = max(log.stamp(at: log.end - 1).milliseconds, 1) - 1
+        }
+        let reached = Set(sources.map(\.node) + [replica])
+        return BlobStore.Context(
+            conditions: BlobCollector.Conditions(
+                now: now, lingerMs: settings.blobs.lingerMs, settledMs: cluster.settledMs,
+                awaitsAbsent: cluster.awaitsAbsent),
+            totalBytes: settings.blobs.totalBytes, stampMs: stampMs,
+            mayDelete: knowsAllBlobReferences && allows(.delete), sources: sources,
+            reachesAll: admission.hasState && awayMembers.isEmpty
+                && cluster.roster.members.allSatisfy { reached.contains($0.replica) },
+            writer: { $0 == .never ? nil : log.node(of: $0.replica) })
+    }
+
+    /// Counts the references that documents have gained and lost. Additions come first, so that a reference that moves
+    /// between fields is never absent.
+    mutating func countDocumentReferences() {
+        guard dryRun == nil, let changes = documents.referenceChanges, !changes.isEmpty else { return }
+        documents.referenceChanges = []
+        for case .added(let digest, let stamp) in changes { blobs.addReference(to: digest, at: stamp) }
+        for case .removed(let digest) in changes { blobs.removeReference(to: digest) }
+    }
+
+    /// Takes the result of an `Effect.blob`.
+    package mutating func receive(_ result: BlobResult, _ reaction: inout Reaction) {
+        if case .damaged(let digest) = result, blobs.holds(digest) {
+            reaction.log(.warning, "the file of the blob \(digest) is damaged or gone; looking for a copy at the peers")
+        }
+        blobs.receive(result, blobContext(now: reaction.now))
+        blobs.copies.version += 1
+        advanceBlobs(&reaction)
+    }
+
+    @inline(never) mutating func advanceBlobs(_ reaction: inout Reaction) {
+        countDocumentReferences()
+        currentRequest.blobs = []
+        if !blobs.copies.isIdle { advanceCopyRequests(&reaction) }
+        let hadLost = !blobs.lost.isEmpty
+        blobs.advance(blobContext(now: reaction.now))
+        if !hadLost, let digest = blobs.lost.min() {
+            reaction.log(
+                .warning,
+                "no member has the blob \(digest), which a stored value refers to; upload it again or delete that "
+                    + "value. The metric hypha_blobs_lost counts such blobs")
+        }
+        for job in exchange(&blobs.jobs, with: []) { reaction.effects.append(.blob(job)) }
+        for notice in exchange(&blobs.notices, with: []) {
+            if case .ready(let digest) = notice { notifications.wakeups.append(.blob(digest)) }
+            note(.blobs(notice))
+        }
+    }
+
+    mutating func noteLinkForBlobs(now: Instant) {
+        blobs.noteLink(stampMs: cluster.stampMs(now))
+        for ticket in blobs.copies.outgoing.keys { blobs.copies.outgoing[ticket]?.nextAttempt = now }
+        if !blobs.copies.isIdle { blobs.schedule() }
+    }
+
+    // MARK: - Requests
+
+    /// The blob for which `NodeError.blobIsSlow` was last thrown.
+    package var awaitedBlob: BlobDigest? { blobs.demands.awaited }
+
+    /// Fetches the blobs that a write refers to. Returns those that it has to wait for: none once all have arrived, or
+    /// one cannot be found.
+    package mutating func fetchBlobs(_ digests: [BlobDigest], since start: Instant) -> [BlobDigest] {
+        var pending: [BlobDigest] = []
+        for digest in digests {
+            // A few at a time, so that a body full of invented digests costs the peers little.
+            guard pending.count < BlobFetches.concurrency else {
+                pending.append(digest)
+                continue
+            }
+            do throws(NodeError) { _ = try blobs.require(digest, since: start) } catch {
+                guard error == .blobIsSlow else { return [] }
+                pending.append(digest)
+            }
+        }
+        return pending
+    }
+
+    /// Accepts the references in the body of a client's write, whose acknowledgement level then covers their blobs.
+    /// `fetchBlobs` has already looked for the missing ones.
+    ///
+    /// - Throws: 400 for a malformed reference, 422 for an unknown blob, and 503 if this node cannot get one.
+    @inline(never) package mutating func admitReferences(in body: RawSpan, now: Instant) throws(NodeError) {
+        guard BlobDigest.mayOccur(in: body) else { return }
+        let candidates = BlobDigest.candidates(in: body)
+        guard !candidates.isEmpty else { return }
+        guard !candidates.contains(nil) else {
+            throw .invalid(
+                field: "$blob", "expected sha256: and 64 lowercase hexadecimal digits, as POST /api/blobs returns")
+        }
+        let digests = Set(candidates.compactMap { $0 }).sorted()
+        meter.charge(steps: 20 * digests.count)
+        // Report a failed search before one that is still running.
+        for digest in digests.filter({ blobs.demands.misses[$0] != nil }) + digests {
+            do throws(NodeError) { _ = try blobs.require(digest, since: Instant(microseconds: 0)) } catch {
+                throw error.code == .notFound ? NodeError(.unknownBlob, error.message, field: "$blob") : error
+            }
+        }
+        if let value = try? JSONValue(request: body) { try checkSizes(in: value) }
+        for digest in digests { blobs.pin(digest, now: now) }
+        currentRequest.blobs += digests
+    }
+
+    /// Refuses a reference with a wrong size, because readers decide by it whether to load the blob.
+    private func checkSizes(in value: JSONValue) throws(NodeError) {
+        if case .array(let items) = value { for item in items { try checkSizes(in: item) } }
+        guard case .object(let fields) = value else { return }
+        if case .string(let text)? = value["$blob"], let digest = BlobDigest(text), let size = value["size"],
+            size.encoded() != Array("\(blobs.table[digest].size)".utf8)
+        {
+            throw .invalid(
+                field: "size", "the blob \(digest) has \(blobs.table[digest].size) bytes; correct the reference")
+        }
+        for field in fields { try checkSizes(in: field.value) }
+    }
+
+    func measureBlobs(into out: inout MetricsWriter) {
+        let (table, counters) = (blobs.table, blobs.counters)
+        out.gauge("blobs", "Blobs that this node has a file of.", table.live.count + table.garbage.count)
+        out.gauge("blobs_bytes", "Their size, with at least 4 KiB for each.", table.live.bytes + table.garbage.bytes)
+        out.gauge("blobs_unreferenced_bytes", "The size of those that await deletion.", table.garbage.bytes)
+        out.gauge("blobs_missing", "Referenced blobs that this node has no intact file of.", table.missingCount)
+        out.gauge("blobs_lost", "Referenced blobs that no member has.", blobs.lost.count)
+        out.counter("blobs_fetched_total", "Blobs copied from peers.", counters.fetched)
+        out.counter("blobs_fetched_bytes_total", "Bytes of blobs copied from peers.", counters.fetchedBytes)
+        out.counter("blobs_damaged_total", "Blob files that were found damaged or gone.", counters.damaged)
+        out.counter("blobs_collected_total", "Blob files deleted for lack of references.", counters.collected)
+    }
+}
