@@ -105,6 +105,8 @@ public struct JSONScanner {
 
     /// Scans the next value whole.
     @inlinable @inline(__always) public mutating func value(_ bytes: RawSpan) throws(JSONError) -> Value {
+        // Many encoders write one space after a colon. Skipping it here keeps their strings on the fast path.
+        if at < end, byte(bytes) == UInt8(ascii: " ") { (at, skipped) = (at &+ 1, skipped &+ 1) }
         if let string = plainString(at: at, bytes) {
             at = string.range.upperBound
             return string

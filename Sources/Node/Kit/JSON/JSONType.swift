@@ -307,6 +307,10 @@ extension JSONType {
             schema: { .map(element.schema($0), keys: keyBytes) }, expected: expected,
             reader: { (json, strictness) throws(NodeError) in
                 guard case .object(let all) = json, all.count <= most else { throw .expected(expected, found: json) }
+                // Services store the entries separately, and the pieces of a reference would not keep its blob alive.
+                guard !json.isBlobReference else {
+                    throw .invalid("this object cannot itself be a reference to a blob; put the reference in a field")
+                }
                 var seen: Set<Name> = []
                 return try all.map { (key, value) throws(NodeError) in
                     guard seen.insert(Name(key)).inserted else { throw .duplicate(field: key) }

@@ -124,9 +124,10 @@ public enum JSONValue: Equatable, Sendable {
     }
 
     /// Applies a JSON merge patch (RFC 7396, section 2): null removes a field, objects are merged, and any other value
-    /// replaces the old one. Fields keep their order, and new ones are appended.
+    /// replaces the old one. Fields keep their order, and new ones are appended. A reference to a blob is not merged,
+    /// because it must not inherit the fields of the value that it replaces.
     package func merging(_ patch: JSONValue) -> JSONValue {
-        guard case .object(let changes) = patch else { return patch }
+        guard case .object(let changes) = patch, !patch.isBlobReference else { return patch }
         var members: [(key: String, value: JSONValue?)] = []
         if case .object(let mine) = self { members = mine.map { ($0.key, $0.value) } }
         // Compare bytes: canonically equivalent Unicode strings are different keys.
@@ -207,7 +208,7 @@ extension JSONValue {
     /// A short description of the value, for error messages.
     package var phrase: String {
         switch self {
-        case .object: "an object"
+        case .object: isBlobReference ? "a reference to a blob" : "an object"
         case .array(let elements): elements.count == 1 ? "an array of 1 value" : "an array of \(elements.count) values"
         case .string(let text): text.utf8.count <= 64 ? "\"\(text)\"" : "a string of \(text.utf8.count) bytes"
         case .number(let text): "the number \(text.prefix(32))"

@@ -23,7 +23,11 @@ package struct PayloadSchema: Sendable {
     /// The `Meter` step limit for one value. Nested alternatives can take exponential time.
     private static let maximumSteps = Meter.stepsPerUnit / 2
 
-    private final class Steps { var left = PayloadSchema.maximumSteps }
+    private final class Steps {
+        var left = PayloadSchema.maximumSteps
+        /// A place that the schema constrains, and whose value is in a blob. It fails the whole check, even inside `not`.
+        var movedPlace: String?
+    }
 
     private let root: JSONValue
     /// The subschemas that `$ref` points to, by reference.
@@ -90,7 +94,7 @@ package struct PayloadSchema: Sendable {
         guard steps.left > 0 else {
             throw NodeError(.tooMuchWork, "\(work) takes too long; send less data, or simplify the schema")
         }
-        return found
+        return steps.movedPlace.map { "\(named($0)) is stored in a blob, and must be inline to be checked" } ?? found
     }
 
     private func problem(_ value: JSONValue, _ schema: JSONValue, _ place: String, _ depth: Int, _ steps: Steps)
@@ -103,6 +107,8 @@ package struct PayloadSchema: Sendable {
         // A `$ref` cycle can recurse forever, so treat reaching the depth limit as running out of steps.
         if depth >= Self.maximumDepth { steps.left = 0 }
         guard steps.left > 0 else { return Self.unfinished }
+        if case .object(let fields) = value { steps.left -= fields.count / 8 }
+        if value.isMovedValue, rules.contains(where: { Self.checked.contains($0.key) }) { steps.movedPlace = place }
         for (key, rule) in rules {
             if let found = problem(value, key, rule, schema, place, depth, steps) { return found }
         }

@@ -102,7 +102,7 @@ package struct AgentChanges {
             } else {
                 let stored = try JSONType.json.read(
                     stored: value ?? JSONValue.null.encoded(), at: "\(field.name(key)) of an agent")
-                let new = stored.merging(change).encoded()
+                let new = try stored.patched(with: change).encoded()
                 if value == nil { count += 1 }
                 if value != new { list.append(.set(field: field.name(key), value: new)) }
             }

@@ -157,7 +157,7 @@ package struct Graph: Service {
                 try tx.meter.require(for: "merging this patch")
                 var whole = JSONValue.null
                 if let old { whole = try value(of: old, tx) }
-                changes.append(set(key, to: whole.merging(new)))
+                changes.append(set(key, to: try whole.patched(with: new)))
             default: changes.append(set(key, to: new))
             }
             count += 1
