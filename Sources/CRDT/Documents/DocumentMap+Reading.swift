@@ -71,6 +71,36 @@ extension DocumentMap {
         }
     }
 
+    /// Returns the first `limit` names of fields that start with `prefix` and follow `start`, by their UTF-8 bytes.
+    ///
+    /// It visits each field once, and sorts and copies only about `limit` names.
+    package func fieldNames(
+        of document: String, prefix: String, after start: String?, isAscending: Bool, limit: Int
+    ) -> [String] {
+        guard let slot = existing(document), limit > 0 else { return [] }
+        let (prefix, start) = (Array(prefix.utf8), start.map { Array($0.utf8) })
+        func isOrdered(_ a: RawSpan, _ b: RawSpan) -> Bool { isAscending ? a.precedes(b) : b.precedes(a) }
+        func precedes(_ a: ByteArena.Place, _ b: ByteArena.Place) -> Bool {
+            texts.name(a) { left in texts.name(b) { right in isOrdered(left, right) } }
+        }
+        var (found, cutoff) = ([ByteArena.Place](), ByteArena.Place?.none)
+        // Names often grow with time, so the wanted ones are likely to be at this end of the list.
+        var at = isAscending ? documents[slot].first : documents[slot].last
+        while at != noSlot {
+            let register = registers[at]
+            at = isAscending ? register.following : register.previous
+            guard !register.isRemoved, has(register.text, prefix: prefix) else { continue }
+            if let cutoff, precedes(cutoff, register.text) { continue }
+            if let start, !texts.name(register.text, { isOrdered(start.span.bytes, $0) }) { continue }
+            found.append(register.text)
+            guard found.count / 2 >= limit else { continue }
+            found.sort(by: precedes)
+            found.removeSubrange(limit...)
+            cutoff = found.last
+        }
+        return found.sorted(by: precedes).prefix(limit).map { String(decoding: bytes(of: $0), as: UTF8.self) }
+    }
+
     /// Returns the number of fields, or 0 if the document does not exist.
     package func fieldCount(of document: String) -> Int {
         existing(document).map { Int(documents[$0].fieldCount) } ?? 0

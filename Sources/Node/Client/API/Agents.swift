@@ -59,6 +59,23 @@ extension Client {
         }
     }
 
+    /// Lists the entries of a namespace whose keys start with `prefix`, in the order of the keys' UTF-8 bytes.
+    ///
+    /// - Parameter pageSize: The number of entries in one response. Pass 1 to read only the first or the last entry.
+    public func contextEntries(in namespace: String, prefix: String? = nil, reversed: Bool = false, pageSize: Int = 100)
+        -> List
+    {
+        let path: Path = "/api/context/\(namespace)"
+        return list(path.query(["prefix": prefix, "order": reversed ? "desc" : nil, "limit": "\(pageSize)"]))
+    }
+
+    /// Deletes a namespace of the shared context, or its keys that start with `prefix`. Returns the number of keys.
+    @discardableResult
+    public func deleteContext(in namespace: String, prefix: String? = nil) async throws -> Int {
+        let path: Path = "/api/context/\(namespace)"
+        return try await request(.delete, path.query(["prefix": prefix]))["deleted"]?.wholeNumber ?? 0
+    }
+
     /// Sets a value in the shared context. Of concurrent writes, the later one wins.
     public func setContextValue(_ value: JSONValue, for key: String, in namespace: String) async throws {
         try await request(.put, "/api/context/\(namespace)/\(key)", body: ["value": value])

@@ -8,15 +8,22 @@ struct ContextCommand: AsyncCommand {
     var key = ""
     var value: JSONValue?
     var deletes = false
+    var deletesAll = false
+    var prefix: String?
+    var isReversed = false
     var limit = 100
 
     static let page = HelpPage(
         name: "context", summary: "Show the shared context, or change it.",
-        modes: ["[NAMESPACE] [--limit]", "NAMESPACE KEY [--set]", "NAMESPACE KEY --delete"],
+        modes: [
+            "[--limit]", "NAMESPACE [--prefix] [--reverse] [--limit]", "NAMESPACE KEY [--set]",
+            "NAMESPACE KEY --delete", "NAMESPACE --delete-all [--prefix]",
+        ],
         examples: [
             ("context", "list the namespaces"), ("context plans", "list a namespace's keys and values"),
             ("context plans goal", "print one value as JSON"),
             ("context plans goal --set '{\"ship\":\"friday\"}'", "set a value"),
+            ("context plans --delete-all --prefix draft/", "delete the keys that start with draft/"),
         ])
     static var operands: [Operand<Self>] {
         [
@@ -30,6 +37,9 @@ struct ContextCommand: AsyncCommand {
                 "set", "JSON", \.value, "Set the key to this value", variable: false,
                 Read.json(example: #"3, '"text"' or '{"ship":"friday"}'"#)),
             .toggle("delete", \.deletes, "Delete the key", variable: false),
+            .toggle("delete-all", \.deletesAll, "Delete all keys, or those with --prefix", variable: false),
+            .value("prefix", "TEXT", \.prefix, "Only the keys that start with this text", variable: false, Read.text),
+            .toggle("reverse", \.isReversed, "List the last key first", variable: false),
             .value("agent", "NAME", \.options.agent, "The agent to write as", Read.text),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
@@ -46,9 +56,15 @@ struct ContextCommand: AsyncCommand {
             return try await options.list(
                 "/api/context", "namespace", limit: limit, ["NAMESPACE": "namespace", "KEYS": "keys"])
         }
+        if deletesAll {
+            let count = try await options.client.deleteContext(in: namespace, prefix: prefix)
+            return printOutput(
+                options.json ? line(["deleted": .number(count)]) : "deleted \(count) key\(count == 1 ? "" : "s")\n")
+        }
         if key.isEmpty {
             return try await options.list(
-                path, "key", limit: limit, ["KEY": "key", "BY": "agent_id", "UPDATED": "updated_at", "VALUE": "value"])
+                path.query(["prefix": prefix, "order": isReversed ? "desc" : nil]), "key", limit: limit,
+                ["KEY": "key", "BY": "agent_id", "UPDATED": "updated_at", "VALUE": "value"])
         }
         let client = options.client
         let one: Client.Path = "\(path)/\(key)"

@@ -75,7 +75,9 @@ package final class Router: Sendable {
         let parts = target.utf8.split(separator: UInt8(ascii: "?"), maxSplits: 1, omittingEmptySubsequences: false)
         var segments = try parts[0].split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).dropFirst()
             .map { (segment) throws(Request.Unroutable) in try Self.decode(segment, isInQuery: false) }
-        if segments.last == "" { segments.removeLast() }
+        if segments.last == "", method != Method.delete.rawValue || !isDeletableCollection(segments.dropLast()) {
+            segments.removeLast()
+        }
         var repeated: [String] = []
         for pair in parts.dropFirst().flatMap({ $0.split(separator: UInt8(ascii: "&")) }) {
             let sides = pair.split(separator: UInt8(ascii: "="), maxSplits: 1, omittingEmptySubsequences: false)
@@ -124,6 +126,15 @@ package final class Router: Sendable {
             throw Request.Unroutable(error: error, dialect: operation.tag.dialect)
         }
         return endpoint
+    }
+
+    /// Whether both a path and the items in it can be deleted. A final slash is not ignored then, because a request to
+    /// delete an item with an empty name would delete them all.
+    private func isDeletableCollection(_ path: [String]) -> Bool {
+        let routes = [path, path + ["{item}"]].compactMap { path in
+            tree.find(path)?.endpoints.first { $0.operation.method == .delete }?.key
+        }
+        return Set(routes).count == 2
     }
 
     private static func decode(_ text: Substring.UTF8View, isInQuery: Bool) throws(Request.Unroutable) -> String {

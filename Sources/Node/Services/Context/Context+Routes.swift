@@ -39,6 +39,13 @@ extension Contexts {
             statuses: [503: "With `q`: the namespace is not fully indexed yet; repeat the request."]
         ) { try $0.list($1, $2) },
         Route(
+            .delete, "/api/context/{namespace}", "Delete a namespace, or its keys with a prefix",
+            about: """
+                Deletes the values that this node has, and publishes a change for each. A key that is written \
+                concurrently keeps its new value. An unknown namespace is empty.
+                """, tag: tag, needs: [write], statuses: [200: "The number of deleted keys."]
+        ) { (_, query: DeleteQuery, tx) in try KeyDeletion(query, tx).run(&tx) },
+        Route(
             .get, "/api/context/{namespace}/history", "List a namespace's changes",
             about: "Newest first, as far back as the logs are retained.", tag: tag, needs: [read]
         ) { try $0.history($1, $2) },

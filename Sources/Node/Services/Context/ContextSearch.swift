@@ -89,12 +89,13 @@ struct ContextSearch: Sendable {
         namespace.version = documents.version(of: document)
     }
 
-    /// Collects all strings, numbers and field names of a value.
+    /// Collects all strings, numbers and field names of a value. Of a blob, only the file name is known.
     private static func collect(_ value: JSONValue, into parts: inout [String]) {
         switch value {
         case .null, .bool: break
         case .number(let text), .string(let text): parts.append(text)
         case .array(let elements): for element in elements { collect(element, into: &parts) }
+        case .object where value.isBlobReference: if let name = value["name"]?.string { parts.append(name) }
         case .object(let members):
             for (name, value) in members {
                 parts.append(name)

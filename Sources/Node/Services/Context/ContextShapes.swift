@@ -118,14 +118,30 @@ extension Contexts {
         static let fields: [JSONField<Self>] = [.inline(\.write), .inline(\.condition)]
     }
 
+    enum Order: String, CaseIterable, Sendable { case ascending = "asc", descending = "desc" }
+
+    private static let keyPrefix = JSONType<Name>.name(bytes: 0...Name.maximumBytes)
+
+    struct DeleteQuery: JSONRecord {
+        var namespace: Name = "", prefix: Name = ""
+
+        static let fields: [JSONField<Self>] = [
+            .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
+            .field("prefix", \.prefix, keyPrefix, "Only keys that start with this text."),
+        ]
+    }
+
     struct ListQuery: JSONRecord {
-        var namespace: Name = "", words: String?, hasValues = true, page = Page<Name>()
+        var namespace: Name = "", prefix: Name = "", order = Order.ascending
+        var words: String?, hasValues = true, page = Page<Name>()
 
         static let fields: [JSONField<Self>] = [
             .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
             .field(
                 "q", \.words, .optional(.text(bytes: 1...Int.max)),
                 "Only keys whose name or value contains one of these words, best match first."),
+            .field("prefix", \.prefix, keyPrefix, "Only keys that start with this text."),
+            .field("order", \.order, .choice, "`desc` begins with the last key, or with `q` the worst match."),
             .field("values", \.hasValues, .bool, "`false` leaves the values out."), .inline(\.page),
         ]
     }
@@ -164,6 +180,12 @@ extension Contexts {
         ]
     }
 
+    struct DeletedKeys: JSONView {
+        let count: Int
+
+        static let fields: [JSONField<Self>] = [.computed("deleted", \.count, .count, "The number of deleted keys.")]
+    }
+
     struct EntryView: JSONView {
         let key: Name, entry: Entry
         var hasValue = true
@@ -182,11 +204,16 @@ extension Contexts {
     struct HistoryEntry: JSONRecord {
         struct Change: JSONRecord {
             var action = Action.set, key: Name = "", old = JSONValue.null, new = JSONValue.null, agent: Name?
+            var omitted: [String] = []
 
             static let fields: [JSONField<Self>] = [
                 .required("action", \.action, .choice), .required("key", \.key, .anyName),
                 .field("old_value", \.old, .json), .field("new_value", \.new, .json),
                 .field("agent_id", \.agent, .optional(.anyName)),
+                .field(
+                    "omitted", \.omitted, .list(of: .text),
+                    "The fields that are null because their value is large or refers to a blob."
+                ).omitting(json: "[]"),
             ]
         }
 

@@ -14,6 +14,16 @@ extension Contexts {
         try tx.set(Stored(.contextExpiry, key.name.text, .count), in: key.namespace, to: untilMs)
     }
 
+    /// An upper bound on the keys that have expired and are not removed yet.
+    static func expiredCount(in namespace: Name, _ tx: borrowing Transaction) -> Int {
+        let (name, nowMs) = (Array(DocumentKind.contextExpiry.name(namespace).utf8), Double(tx.nowMs))
+        var count = 0
+        tx.documents.readFields(of: name.span.bytes, inOrder: false) { _, time, _ in
+            if time.isEmpty || JSONText.double(time, 0..<time.byteCount) ?? 0 <= nowMs { count += 1 }
+        }
+        return count
+    }
+
     /// Removes the expired keys of a namespace if this node is its coordinator.
     func expire(_ namespace: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let name = DocumentKind.contextExpiry.name(namespace)

@@ -17,8 +17,9 @@ package struct Contexts: Service {
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
         limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
 
-    /// Small enough for a change event to hold both the old and the new value.
     static let maximumValueBytes = 512 << 10
+    /// A change event omits a larger value, which would otherwise be stored three times.
+    static let maximumPublishedBytes = 16 << 10
     /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
     static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
@@ -69,13 +70,15 @@ package struct Contexts: Service {
         }
     }
 
-    /// The keys of a namespace in order, including expired ones that have not been removed yet.
-    private static func keys(in namespace: Name, _ tx: borrowing Transaction) -> [Name] {
-        var keys: [Name] = []
-        tx.documents.readFields(of: Array(DocumentKind.context.name(namespace).utf8).span.bytes) { field, _, _ in
-            field.withUnsafeBytes { keys.append(Name(bytes: $0.dropFirst(entries.prefix.utf8.count))) }
-        }
-        return keys
+    /// The candidates for a page of keys. Expired keys that have not been removed yet do not count towards its size.
+    private static func keys(for query: ListQuery, _ tx: borrowing Transaction) -> [Name] {
+        let document = DocumentKind.context.name(query.namespace)
+        let fields = tx.documents.fieldNames(
+            of: document, prefix: entries.prefix + query.prefix.text,
+            after: query.page.cursor.map { entries.prefix + $0.text }, isAscending: query.order == .ascending,
+            limit: query.page.lookahead + expiredCount(in: query.namespace, tx))
+        tx.meter.charge(steps: tx.documents.fieldCount(of: document) / 2 + 4 * fields.count)
+        return fields.map { Name($0.dropping(bytes: entries.prefix.utf8.count)) }
     }
 
     mutating func list(_ query: ListQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[EntryView]> {
@@ -84,6 +87,8 @@ package struct Contexts: Service {
         var keys: [Name] = []
         if let words = query.words {
             keys = try search.find(words, in: document, prefix: prefix, tx.documents, tx.meter)
+                .filter { $0.text.utf8.starts(with: query.prefix.text.utf8) }
+            if query.order == .descending { keys.reverse() }
             if let last = page.cursor {
                 guard let rank = keys.firstIndex(of: last) else {
                     throw .gone("the results have changed since the previous page; repeat the search without a cursor")
@@ -91,7 +96,7 @@ package struct Contexts: Service {
                 keys.removeFirst(rank + 1)
             }
         } else {
-            keys = Array(Self.keys(in: query.namespace, tx).drop { $0 <= page.cursor ?? "" })
+            keys = Self.keys(for: query, tx)
         }
         return try page.response(of: keys, tx.meter, position: \.self) { name in
             try Key(query.namespace, name).entry(tx).map { EntryView(key: name, entry: $0, hasValue: query.hasValues) }
@@ -165,7 +170,11 @@ package struct Contexts: Service {
             guard action == .set else { throw key.unknown }
             try checkCapacity(for: key, tx)
         }
-        let new = action == .update ? old?.value.merging(write.value) ?? write.value : write.value
+        if action == .update, write.value.isMovedValue {
+            throw .invalid(
+                field: "value", "a patch cannot be stored in a blob; send it inline, or set the key with PUT")
+        }
+        let new = try action == .update ? old?.value.patched(with: write.value) ?? write.value : write.value
         guard new.isNested(atMost: Self.maximumDepth) else {
             throw .invalid(field: "value", "nested more than \(Self.maximumDepth) levels deep")
         }
@@ -183,7 +192,7 @@ package struct Contexts: Service {
             throw NodeError(
                 .tooLarge,
                 "a value may have at most \(Self.maximumValueBytes) bytes, and this one would have \(stored.count); "
-                    + "spread it over several keys"
+                    + "spread it over several keys, or upload it as a blob and store the reference"
             )
         }
         let stamp = try tx.putOrCreate(
@@ -200,15 +209,22 @@ package struct Contexts: Service {
     static func publish(
         _ action: Action, _ key: Key, from old: JSONValue?, to new: JSONValue, by agent: Name?, _ tx: inout Transaction
     ) throws(NodeError) {
-        // Build a `JSONValue` directly. A record type would serialize and parse the values again, and they can be
-        // large.
-        let data: JSONValue = [
-            "namespace": .string(key.namespace.text), "action": .string(action.rawValue), "key": .string(key.name.text),
-            "old_value": old ?? .null, "new_value": new, "agent_id": .optional(agent?.text),
-        ]
+        let (old, new) = (published(old ?? .null), published(new))
+        let omitted = (old == nil ? ["old_value"] : []) + (new == nil ? ["new_value"] : [])
+        // Build a `JSONValue` directly, because a record type would serialize and parse the values again.
+        let data = JSONValue.members([
+            "namespace": .name(key.namespace), "action": .string(action.rawValue), "key": .name(key.name),
+            "old_value": old ?? JSONValue.null, "new_value": new ?? JSONValue.null,
+            "agent_id": JSONValue.optional(agent?.text), "omitted": omitted.isEmpty ? .none : JSONValue.texts(omitted),
+        ])
         try tx.publish(
             topic: topic(of: key.namespace), "ContextChanged", source: agent ?? Name(tx.settings.name),
             correlation: key.name, data)
+    }
+
+    /// A value for a change event; nil if it is too large, or if the event would keep a blob alive.
+    private static func published(_ value: JSONValue) -> JSONValue? {
+        value.hasBlobReference || value.encoded().count > maximumPublishedBytes ? .none : .some(value)
     }
 
     /// Reloads the namespace names if the node's whole state was replaced, for example by a snapshot.

@@ -51,13 +51,16 @@ function keyActions(path, { data: entry, text, etag }) {
   return [button("Delete", remove, "danger"), button("Edit", edit, "primary")];
 }
 
+const isOmitted = (change, field) => change.omitted?.includes(field);
+const side = (change, field, title) => (isOmitted(change, field) ? muted(`${title}: a large value or a file, which the history omits.`) : json(change[field], title));
+
 function keyView(namespace, key, cursor) {
   const entry = use(keyPath(namespace, key));
   const history = useList(api`/api/context/${namespace}/history`.with({ key }), { limit: 20, cursor, everyMs: 3_000 });
   const change = (one) =>
     h("details.attempt", { key: one.id },
-      h("summary", {}, clock(one.created_at), " ", badge(one.action), " ", muted(line(one.agent_id || "an operator", 60)), " ", ["set", "update"].includes(one.action) && code(line(one.new_value, 80))),
-      h("div.columns", {}, json(one.old_value, "Before"), json(one.new_value, "After")));
+      h("summary", {}, clock(one.created_at), " ", badge(one.action), " ", muted(line(one.agent_id || "an operator", 60)), " ", ["set", "update"].includes(one.action) && !isOmitted(one, "new_value") && code(line(one.new_value, 80))),
+      h("div.columns", {}, side(one, "old_value", "Before"), side(one, "new_value", "After")));
   const value = (data) => [facts({ "Set by": author(data), Changed: when(data.updated_at), Expires: when(data.expires_at) }), json(data.value, "Value")];
   return [
     heading(line(key, 120), {

@@ -58,6 +58,7 @@ function context({ topic, data }) {
   const namespace = data.namespace ?? topic.slice("hypha.context.".length);
   const key = link(["context", namespace, data.key], `${line(namespace, 40)}/${line(data.key, 60)}`);
   if (data.action === "expire") return [key, " expired"];
+  if (data.omitted?.includes("new_value")) return [agent(data.agent_id), " set ", key];
   return [agent(data.agent_id), ...(data.action === "delete" ? [" deleted ", key] : [" set ", key, " to ", muted(line(data.new_value, 100))])];
 }
 
