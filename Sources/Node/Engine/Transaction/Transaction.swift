@@ -151,14 +151,14 @@ package struct Transaction: ~Copyable {
     /// this node expects a reply, and `subject` is described at `Report.Subject.field`.
     package mutating func publish(
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
-        id: UUID? = nil, subject: Name? = nil, _ data: some JSONRepresentable
+        id: UUID? = nil, subject: Name? = nil, as purpose: EventPurpose = .notification, _ data: some JSONRepresentable
     ) throws(NodeError) {
         guard case .object(let fields) = data as? JSONValue ?? data.json else {
             throw NodeError(.internalError, "the data of the event \(type) is not an object")
         }
         try engine.publish(
             topic: topic, type, source: source.text, correlation: correlation?.text, replies: replies, id: id,
-            subject: subject?.text, fields, &reaction)
+            subject: subject?.text, as: purpose, fields, &reaction)
     }
 
     /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.

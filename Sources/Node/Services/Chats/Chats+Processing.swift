@@ -85,7 +85,7 @@ extension Chats {
         ]
         try tx.publish(
             topic: processor.topic, "ChatMessage", source: sender, correlation: Name(message.event.text),
-            replies: message.replyTopic, id: message.event, data)
+            replies: message.replyTopic, id: message.event, as: .content, data)
         if let request = tx.call.request { processing.add(request, of: tx.caller.owner, bytes: body.count, due: due) }
         return Self.awaitReply(to: message)
     }

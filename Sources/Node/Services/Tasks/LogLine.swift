@@ -47,7 +47,7 @@ package struct LogLine: JSONRecord {
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
             source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,
-            subject: execution == nil ? attempt?.task : nil,
+            subject: execution == nil ? attempt?.task : nil, as: .content,
             JSONValue.object(fields))
     }
 }

@@ -39,7 +39,7 @@ extension Tasks {
     ) throws(NodeError) {
         try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
-            subject: output.subject,
+            subject: output.subject, as: .content,
             JSONValue.object([("task_id", .name(task)), ("token", output.token.json)] + fields))
     }
 

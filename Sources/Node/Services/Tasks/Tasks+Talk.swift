@@ -51,7 +51,8 @@ extension Tasks {
             "parts": input.parts.isEmpty ? nil : input.parts.json, "metadata": input.metadata,
         ])
         try tx.publish(
-            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject, data)
+            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject,
+            as: .content, data)
         try note(question: nil, of: state, &tx)
         return .ok(try view(of: task, tx))
     }

@@ -199,6 +199,7 @@ extension Execution {
         if let when = step.when, try !when.holds(in: scope(ofStep: at, budget)) { return StepState(status: .skipped) }
         guard let list = step.forEach else { return StepState(hasBegun: true) }
         let value = try list.value(in: scope(ofStep: at, budget))
+        if value.isBlobReference { throw .insideBlob("for_each") }
         guard let items = value.elements, items.count <= Self.maximumParts else {
             throw .evaluation(
                 "for_each: expected an array of at most \(Self.maximumParts) elements, found \(value.phrase)")

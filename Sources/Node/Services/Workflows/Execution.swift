@@ -450,7 +450,7 @@ struct Execution: Sendable {
                 ]
             }
             // `write.text` is short for `write.output.text`.
-            if case .object(let inner) = step.output {
+            if case .object(let inner) = step.output, !step.output.isBlobReference {
                 members = inner.filter { member in !members.contains { $0.key == member.key } } + members
             }
             return .object(members)
@@ -511,7 +511,7 @@ struct Execution: Sendable {
         guard weight + added + Meter.steps(toParse: value.span.bytes) > Self.maximumWeight else { return }
         throw NodeError(
             .tooLarge,
-            "execution \(id.shown) would hold more than 16 MiB or 500,000 values; store large results elsewhere "
+            "execution \(id.shown) would hold more than 16 MiB or 500,000 values; upload large results as blobs "
                 + "and pass a reference")
     }
 

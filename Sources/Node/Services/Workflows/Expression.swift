@@ -8,6 +8,9 @@ import JSON
 ///
 /// `a?.b` and `a[?i]` are null if there is no such field or element, and so is the rest of their path. `truthy()` is
 /// not in CEL: it is false for null, false, 0 and empty values.
+///
+/// A reference to a blob can be passed on and compared with null, and a file's reference shows its name, size and media
+/// type. Any use that depends on the contents is an error, even with `?.` and `has()`.
 struct Expression: Equatable, Sendable {
     enum Comparison: String, Sendable {
         case equal = "==", unequal = "!=", less = "<", atMost = "<=", more = ">", atLeast = ">=", within = "in"
@@ -71,12 +74,7 @@ struct Expression: Equatable, Sendable {
 
     private static func value(_ node: Node, _ scope: Scope) throws(NodeError) -> JSONValue {
         let budget = scope.budget
-        func value(_ node: Node) throws(NodeError) -> JSONValue {
-            let value = try Self.value(node, scope)
-            // Using a number parses its text, which may be long.
-            if case .number(let text) = value { try budget.spend(bytes: 8 * text.utf8.count) }
-            return value
-        }
+        func value(_ node: Node) throws(NodeError) -> JSONValue { try operand(node, scope) }
         try budget.spend()
         switch node {
         case .literal(let value): return value
@@ -86,15 +84,15 @@ struct Expression: Equatable, Sendable {
             if case .object(let fields) = value { try budget.spend(steps: fields.count / 4) }
             return value
         case .select(let base, let key, let isOptional, let path):
-            let (base, key) = (try value(base), try value(key))
-            if let found = try select(key, of: base, isOptional: isOptional, path, budget) { return found }
+            let (key, found) = try select(key, of: base, isOptional: isOptional, path, in: scope)
+            if let found { return found }
             guard !isOptional else { return .null }
             throw .evaluation(
                 key.string == nil
                     ? "\(path) has no element \(key.plain.shown); use [?…] if it is optional"
                     : "\(path) has no field \(key.plain.shown); use has() or ?. if it is optional")
         case .has(let base, let key, let isOptional, let path):
-            return .bool(try select(value(key), of: value(base), isOptional: isOptional, path, budget) != nil)
+            return .bool(try select(key, of: base, isOptional: isOptional, path, in: scope).found != nil)
         case .not(let node): return .bool(try !boolean(value(node), for: "!"))
         case .all(let nodes): return .bool(try !contains(false, nodes, for: "&&", scope))
         case .any(let nodes): return .bool(try contains(true, nodes, for: "||", scope))
@@ -108,6 +106,9 @@ struct Expression: Equatable, Sendable {
             if left != .null, right != .null {
                 try budget.measure(left, limit: .max)
                 try budget.measure(right, limit: .max)
+                if left.hasBlobReference || right.hasBlobReference {
+                    throw .insideBlob("an operand of \(comparison.rawValue)")
+                }
             }
             try budget.spend(steps: 3 * (budget.used - before))
             if comparison == .within, let count = right.elements?.count {
@@ -120,6 +121,8 @@ struct Expression: Equatable, Sendable {
         case .size(let node):
             let value = try value(node)
             try budget.spend(bytes: 4 * (value.string?.utf8.count ?? 0))
+            if case .object(let fields) = value { try budget.spend(steps: fields.count / 4) }
+            if value.isBlobReference { throw .insideBlob("the argument of size()") }
             guard let size = value.size else {
                 throw .evaluation("size() needs a string, an array or an object, not \(value.phrase)")
             }
@@ -132,13 +135,38 @@ struct Expression: Equatable, Sendable {
         }
     }
 
+    private static func operand(_ node: Node, _ scope: Scope) throws(NodeError) -> JSONValue {
+        let value = try value(node, scope)
+        // Using a number parses its text, which may be long.
+        if case .number(let text) = value { try scope.budget.spend(bytes: 8 * text.utf8.count) }
+        return value
+    }
+
+    /// Evaluates both sides of a selection, and applies it.
+    private static func select(
+        _ key: Node, of base: Node, isOptional: Bool, _ path: String, in scope: Scope
+    ) throws(NodeError) -> (key: JSONValue, found: JSONValue?) {
+        let (value, key) = (try operand(base, scope), try operand(key, scope))
+        if let found = try select(key, of: value, isOptional: isOptional, path, scope.budget) { return (key, found) }
+        // A step also has the fields of its output. If that is in a blob, the field is unknown, not missing.
+        guard case .name(let name) = base, !Step.ownNames.contains(name), let output = value.member("output"),
+            output.isBlobReference
+        else { return (key, nil) }
+        return (key, try select(key, of: output, isOptional: isOptional, "\(path).output", scope.budget))
+    }
+
+    /// The fields of a reference that describe its file.
+    private static let fileFields: [JSONValue] = ["name", "size", "media_type"]
+
     /// A field of an object or an element of an array; nil if there is none.
     private static func select(
         _ key: JSONValue, of base: JSONValue, isOptional: Bool, _ path: String, _ budget: Budget
     ) throws(NodeError) -> JSONValue? {
+        if case .object(let fields) = base { try budget.spend(steps: fields.count / 4) }
+        if base.isBlobReference, base.isMovedValue || !fileFields.contains(key) { throw .insideBlob(path) }
         switch (base, key) {
         case (.object(let fields), .string(let name)):
-            try budget.spend(steps: fields.count / 4, bytes: fields.count * name.utf8.count / 4)
+            try budget.spend(steps: 0, bytes: fields.count * name.utf8.count / 4)
             return base.member(name)
         case (.array(let elements), .number) where key.wholeNumber != nil:
             return key.wholeNumber.flatMap { elements.indices.contains($0) ? elements[$0] : nil }
@@ -402,4 +430,10 @@ extension JSONValue {
 extension NodeError {
     /// An expression or its value is wrong. It becomes the error of a step.
     static func evaluation(_ message: String) -> NodeError { NodeError(.invalidRequest, message) }
+
+    static func insideBlob(_ subject: String) -> NodeError {
+        .evaluation(
+            "\(subject) refers to a blob, and a workflow cannot look inside one; pass it on as a whole value, or let "
+                + "an agent return the needed part")
+    }
 }

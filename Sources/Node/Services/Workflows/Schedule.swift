@@ -80,7 +80,7 @@ struct Schedule: JSONRecord {
     func input(at ms: UInt64) -> JSONValue {
         switch input {
         case .null: ["scheduled_at": .time(ms)]
-        case .object(let fields): .object(fields + [("scheduled_at", .time(ms))])
+        case .object(let fields) where !input.isBlobReference: .object(fields + [("scheduled_at", .time(ms))])
         default: input
         }
     }

@@ -39,7 +39,7 @@ final class Budget {
             bytes += more
             guard bytes > limit else { return }
             throw NodeError(
-                .tooMuchWork, "a value would have more than \(limit) bytes; pass a reference instead")
+                .tooMuchWork, "a value would have more than \(limit) bytes; pass it as a blob instead")
         }
         func add(inner: JSONValue) throws(NodeError) {
             guard depth < JSONScanner.maximumDepth + Self.envelopeDepth else {

@@ -202,7 +202,7 @@ struct StepSource: WorkSource {
     ) throws(NodeError) {
         let input = try execution.input(part, tx.meter)
         var data: [(key: String, value: JSONValue)] = [("input", input)]
-        if case .object(let members) = input { data = members }
+        if case .object(let members) = input, !input.isBlobReference { data = members }
         let namesBasis = execution.task(part.name)?.claimed?.namesBasis == true
         let asked = execution.correlation(part, attempt: attempt, namesBasis: namesBasis)
         var more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]

@@ -92,6 +92,9 @@ indirect enum Template: Sendable {
             }
             let punctuation = 2 * values.count + 2
             left -= try scope.budget.measure(.array(values), limit: max(0, left) + punctuation) - punctuation
+            if values.contains(where: \.hasBlobReference) {
+                throw .insideBlob("an expression in the text \"\(literalText.shown)\"")
+            }
             let text = values.map(\.plain).joined()
             return .string(CombiningMarks.streamSafe(text) ?? text)
         case .array(let elements):

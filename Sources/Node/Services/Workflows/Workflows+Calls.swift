@@ -258,7 +258,8 @@ extension Workflows {
         if child.waitCount > 0 { outcome.events = child.consumedEvents.sorted { $0.text < $1.text } }
         guard outcome.encoded().count > Self.maximumValueBytes else { return outcome }
         return CallOutcome(
-            error: "its output has more than \(Self.maximumValueBytes) bytes; pass a reference instead", atMs: end.atMs)
+            error: "its output has more than \(Self.maximumValueBytes) bytes; pass it as a blob instead", atMs: end.atMs
+        )
     }
 
     private mutating func calls(_ query: CallQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<

@@ -114,7 +114,7 @@ extension Workflows {
         guard text.count > maximumValueBytes else { return text }
         throw NodeError(
             .tooLarge,
-            "\(subject) has \(text.count) bytes, and the limit is \(maximumValueBytes); pass a reference instead")
+            "\(subject) has \(text.count) bytes, and the limit is \(maximumValueBytes); pass it as a blob instead")
     }
 
     /// Whether a limit keeps the child of a part from starting.

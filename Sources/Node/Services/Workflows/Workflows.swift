@@ -329,7 +329,7 @@ package struct Workflows: Service {
         }
         let text = terms.encoded()
         guard Meter.steps(toParse: text.span.bytes) <= Execution.maximumWeight * 9 / 10 else {
-            throw NodeError(.tooLarge, "the input has more than 400,000 values; pass a reference instead")
+            throw NodeError(.tooLarge, "the input has more than 400,000 values; pass it as a blob instead")
         }
         let field = ExecutionField.termsPrefix + terms.key
         let stamp = try tx.create(

@@ -61,9 +61,11 @@ package enum SoormaWorker {
         .members(["parts": task["parts"], "conversation_id": task["conversation_id"], "metadata": task["metadata"]])
     }
 
-    /// The worker receives the fields of an object in `task.data`, and any other input in `task.data["text"]`.
+    /// The worker receives the fields of an object in `task.data`, a reference to a blob in `task.data["input"]`, and
+    /// any other input in `task.data["text"]`.
     private static func input(of task: JSONValue) -> JSONValue {
         let input = task["input"] ?? .null
+        if input.isBlobReference { return ["input": input] }
         if case .object = input { return input }
         if let text = input.string, case .object(let members)? = try? JSONValue(Array(text.utf8)) {
             return .object(members)

@@ -100,7 +100,7 @@ struct MemoryChanges {
         throw NodeError(
             .tooLarge,
             "\(name.shown): a value may have at most \(maximumValueBytes) bytes, and this one has \(value.count); "
-                + "spread it over several keys, or store it elsewhere and pass a reference")
+                + "spread it over several keys, or upload it as a blob and store the reference")
     }
 
     /// Sets a field, unless the value is nil.

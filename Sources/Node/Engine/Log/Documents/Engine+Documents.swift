@@ -115,7 +115,8 @@ extension Engine {
         guard size > limit else { return }
         throw NodeError(
             .tooLarge,
-            "\(subject) may have at most \(limit) bytes, and would have \(size); store large data in shared context")
+            "\(subject) may have at most \(limit) bytes, and would have \(size); store large data in shared context or a blob"
+        )
     }
 
     /// Notifies the services about the document that a put has changed.

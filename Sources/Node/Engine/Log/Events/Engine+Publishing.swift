@@ -2,6 +2,15 @@ import CRDT
 import Gossip
 import JSON
 
+/// Why a node publishes an event, which decides whether the event keeps blobs alive.
+package enum EventPurpose: Sendable {
+    /// It reports on state that is stored elsewhere. Its references are replaced by descriptions, because the history
+    /// would otherwise keep a blob long after that state was deleted.
+    case notification
+    /// It delivers a client's data, which readers get from nowhere else. Its references count like those of any event.
+    case content
+}
+
 extension Engine {
     /// Publishes a notification from this node as a bus event.
     ///
@@ -10,12 +19,14 @@ extension Engine {
     /// is described at `Report.Subject.field`.
     mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
-        id: UUID? = nil, subject: String? = nil,
+        id: UUID? = nil, subject: String? = nil, as purpose: EventPurpose = .notification,
         _ fields: [(key: String, value: JSONValue)], _ reaction: inout Reaction
     ) throws(NodeError) {
         let id = id ?? newID()
+        var data = JSONValue.object(fields)
+        if purpose == .notification, data.hasBlobReference { data = data.describingBlobs }
         let more: [(key: String, value: JSONValue)] =
-            (subject.map { [("subject", .string($0))] } ?? []) + [("data", .object(fields))]
+            (subject.map { [("subject", .string($0))] } ?? []) + [("data", data)]
         let event = JSONValue.object(
             [
                 ("id", .string(id.text)), ("topic", .string(topic)), ("type", .string(type)),
