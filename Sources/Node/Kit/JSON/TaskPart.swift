@@ -1,35 +1,78 @@
+import CRDT
+
 /// A piece of a task's input or result: text, structured data or a file.
 package struct TaskPart: Equatable, JSONRecord {
-    package var text: String?, data: JSONValue?, base64: String?, url: String?
+    package var text: String?, data: JSONValue?, blob: BlobReference?, base64: String?, url: String?
     package var filename: String?, mediaType: String?, metadata: JSONValue?
 
-    package static let list = JSONType<[TaskPart]>.list(of: .record, count: 0...1_000)
+    package static let maximumCount = 1_000
+    package static let list = JSONType<[TaskPart]>.list(of: .record, count: 0...maximumCount)
     package static let schemaName: String? = "TaskPart"
     package static let fields: [JSONField<Self>] = [
         .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "Any JSON value except null."),
-        .ifSet("base64", \.base64, .text, "The content of a file, in Base64 (RFC 4648, section 4)."),
+        .ifSet("blob", \.blob, reference, "A file, as the reference that `POST /api/blobs` has returned."),
+        .ifSet("base64", \.base64, .text, "The content of a small file, in Base64 (RFC 4648, section 4)."),
         .ifSet("url", \.url, .text(bytes: 1...8_192), "The location of a file. The node does not fetch it."),
         .ifSet("filename", \.filename, .shortText), .ifSet("media_type", \.mediaType, .shortText),
         .ifSet("metadata", \.metadata, .object),
     ]
 
+    private static var reference: JSONType<BlobReference> {
+        JSONType<JSONValue>.object.converting(
+            expecting: "a reference to a blob, with its digest in $blob", read: { BlobReference($0) },
+            write: { $0.json })
+    }
+
     package init() {}
 
-    /// A text part for a string, and a data part for any other value.
+    /// A text part for a string, a file part for a reference to a blob, and a data part for any other value.
     package init(_ value: JSONValue) {
-        if let string = value.string { text = string } else { data = value }
+        if let file = BlobReference(value) {
+            (blob, filename, mediaType) = (file, file.name, file.mediaType)
+        } else if let string = value.string {
+            text = string
+        } else {
+            data = value
+        }
     }
 
     /// Reads the parts in a response of a node.
-    package static func all(in json: JSONValue?) -> [TaskPart] { (try? list.read(json ?? [])) ?? [] }
+    package static func all(in json: JSONValue?) -> [TaskPart] {
+        ((try? list.read(json ?? [])) ?? []).map { stored in
+            var part = stored
+            (part.filename, part.mediaType) = (part.filename ?? part.blob?.name, part.mediaType ?? part.blob?.mediaType)
+            // A large text travels as `data`, because `text` cannot hold the reference to a moved value.
+            if let text = part.data?.string, text.utf8.count > BlobReference.largeValueBytes {
+                (part.text, part.data) = (text, nil)
+            }
+            return part
+        }
+    }
 
-    package var isFile: Bool { base64 != nil || url != nil }
+    package var isFile: Bool { blob != nil || base64 != nil || url != nil }
 
-    package var valueCount: Int { 4 + (data?.valueCount ?? 0) + (metadata?.valueCount ?? 0) }
+    /// The bytes of a file that the part itself holds; nil for any other part.
+    package func inlineBytes() throws(NodeError) -> [UInt8]? {
+        guard let base64 else { return nil }
+        guard let bytes = [UInt8](base64: base64) else { throw .invalid("expected the file's content in Base64") }
+        return bytes
+    }
+
+    /// Replaces the bytes of a file by the blob to which they were uploaded.
+    package mutating func refer(to uploaded: BlobReference) {
+        (blob, base64) = (uploaded.asFile(mediaType: mediaType, name: filename), nil)
+    }
+
+    /// Replaces the blob of a file by its bytes, for a receiver that cannot download it.
+    package mutating func embed(_ bytes: [UInt8]) { (blob, base64) = (nil, bytes.base64) }
+
+    package var valueCount: Int {
+        4 + (blob?.json.valueCount ?? 0) + (data?.valueCount ?? 0) + (metadata?.valueCount ?? 0)
+    }
 
     package func validate() throws(NodeError) {
-        guard [text != nil, data != nil, base64 != nil, url != nil].count(where: { $0 }) == 1 else {
-            throw .invalid("expected exactly one of text, data, base64 and url")
+        guard [text != nil, data != nil, blob != nil, base64 != nil, url != nil].count(where: { $0 }) == 1 else {
+            throw .invalid("expected exactly one of text, data, blob, base64 and url")
         }
         if let base64, !Self.isBase64(base64.utf8) {
             throw .invalid(field: "base64", "expected Base64 with padding and without line breaks")
@@ -46,14 +89,21 @@ package struct TaskPart: Equatable, JSONRecord {
 }
 
 extension [TaskPart] {
-    /// The parts as one value, for clients that read only a task's `result`: the texts joined by line breaks, the data of
-    /// a single part, or else the list of parts. Large files are listed without their content.
+    /// The parts as one value, for clients that read only a task's `result`: the texts joined by line breaks, the data or
+    /// blob of a single part, or else the list of parts.
     package var value: JSONValue {
         if isEmpty { return .null }
         if allSatisfy({ $0.text != nil }) { return JSONValue(jsonOrText: compactMap(\.text).joined(separator: "\n")) }
-        if count == 1, let data = self[0].data { return data }
-        guard reduce(0, { $0 + ($1.base64?.utf8.count ?? 0) }) > 256 << 10 else { return json }
-        return .array(map { $0.json.merging(["base64": .null]) })
+        if count == 1, let only = self[0].data ?? self[0].blob?.json { return only }
+        return json
+    }
+
+    /// The parts, followed by a file part for each further blob that their data refers to. In other protocols, data cannot
+    /// contain files.
+    package var withNestedFiles: [TaskPart] {
+        var seen = Set(compactMap { $0.blob?.digest })
+        let nested = flatMap { $0.data?.blobReferences ?? [] }.filter { seen.insert($0.digest).inserted }
+        return self + nested.map { TaskPart($0.json) }
     }
 
     /// The parts of a completed task: its `result_parts`, preceded by its `result` unless that only repeats them.
@@ -88,6 +138,17 @@ extension [TaskPart] {
             "parts": self == [TaskPart(input)] ? nil : json,
         ])
     }
+}
+
+extension [UInt8] {
+    /// Decodes Base64 in either alphabet, with or without padding.
+    package init?(base64 text: String) {
+        guard let bytes = try? Base64URL.decode(any: text) else { return nil }
+        self = bytes
+    }
+
+    /// The bytes in Base64 with padding (RFC 4648, section 4).
+    package var base64: String { Base64URL.padded(self) }
 }
 
 extension JSONValue {
