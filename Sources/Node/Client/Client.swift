@@ -9,7 +9,7 @@ import Transport
 /// request carries the causal tokens of earlier responses, so the client reads its own writes at any node.
 ///
 /// Copies of a client share their connections, current node and causal tokens, and may be used from any task. Methods
-/// throw ``APIError``, ``ConnectionError`` or `CancellationError`.
+/// throw ``APIError``, ``ConnectionError`` or `CancellationError`, and those for blobs also ``TransferError``.
 public struct Client: Sendable {
     private final class Shared: Sendable {
         let nodeIndex = Mutex(0)
@@ -101,10 +101,11 @@ public struct Client: Sendable {
         let body = request.bytes ?? request.body?.encoded() ?? []
         var headers = [("Host", "\(node.target)")] + identityHeaders + request.headers.map { ($0.name, $0.value) }
         if request.body != nil { headers.append(("Content-Type", "application/json")) }
-        if request.method != .get { headers.append(("Content-Length", "\(body.count)")) }
+        if request.method != .get { headers.append(("Content-Length", "\(request.stream?.size ?? body.count)")) }
         let lines = ["\(request.method.rawValue) \(request.path) HTTP/1.1"] + headers.map { "\($0): \($1)" }
         let bytes = lines.flatMap(Self.encode(line:)) + Self.encode(line: "") + body
-        return try await pool.send(bytes, to: node, mayResend: request.retry != .ifNotExecuted, until: deadline)
+        return try await pool.send(
+            bytes, followedBy: request.stream, to: node, mayResend: request.retry != .ifNotExecuted, until: deadline)
     }
 
     /// Performs the opening handshake of a WebSocket (RFC 6455, section 4.1).

@@ -28,6 +28,8 @@ extension Client {
         public var body: JSONValue?
         /// A body that is not JSON. `headers` must then name its `Content-Type`.
         package var bytes: [UInt8]?
+        /// Like `bytes`, for a body that need not fit into memory.
+        var stream: StreamedBody?
         /// When the client may send the request again.
         public var retry: Retry
         /// Additional headers.

@@ -100,7 +100,8 @@ final class GatewayWorker: Sendable {
             throw TaskFailure(
                 "\(name) is a model gateway; give the task to an agent that has a model", isRetryable: false)
         }
-        var messages: [JSONValue] = [["role": "user", "content": try Self.content([TaskPart](inputOf: task.json))]]
+        let parts = try await client.embedFiles(in: [TaskPart](inputOf: task.json).withNestedFiles)
+        var messages: [JSONValue] = [["role": "user", "content": try Self.content(parts)]]
         if let system = prompt["system_prompt"], system != "" {
             messages.insert(["role": "system", "content": system], at: 0)
         }

@@ -137,8 +137,11 @@ final class Deployment: Sendable {
                         program.name, capabilities: program.capabilities, description: program.description)
                 },
                 onConnect: { [self] node in log("takes tasks at \(node)") },
-                onMessage: { message in
-                    if message["type"] == "input" { onInput(message) }
+                onMessage: { [self] message in
+                    guard message["type"] == "input" else { return nil }
+                    do { onInput(try await context.cluster.resolve(message)) } catch {
+                        log("cannot load the input for \(message["task"]?.plain ?? ""): \(describe(error))")
+                    }
                     return nil
                 })
         } _: { [self] in

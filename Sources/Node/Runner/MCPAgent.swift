@@ -113,7 +113,7 @@ final class MCPAgent: Sendable {
             throw TaskFailure(
                 "\(name) has several tools; name one as the capability: \(capabilities)", isRetryable: false)
         }
-        let arguments = try tool.arguments(for: task.json)
+        let arguments = try await task.client.embedFiles(in: tool.arguments(for: task.json))
         let result = try await connection.call("tools/call", ["name": .string(tool.name), "arguments": arguments]) {
             id, _ in
             try? await connection.notify("notifications/cancelled", ["requestId": .number(id)])
@@ -127,11 +127,11 @@ final class MCPAgent: Sendable {
             guard result["content"]?.elements != nil else {
                 throw TaskFailure("the tool's result has no content: \(result.plain.prefix(300))", isRetryable: false)
             }
-            return task.result(of: parts)
+            return try await task.result(of: parts)
         }
         // A server usually repeats structured content as one text.
         if parts.count != 1 || parts[0].metadata != nil || parts.value != structured {
-            for part in parts { task.attach(part.json) }
+            for part in try await task.client.storeFiles(in: parts) { task.attach(part.json) }
         }
         return structured
     }

@@ -64,7 +64,8 @@ final class RemoteAgent: Sendable {
 
     private func start(_ task: AssignedTask) async throws -> JSONValue {
         let fields = task.json.overwritten(by: Self.withDescription(task.json))
-        let remote = try await send(fields, isBlocking: false, .members(["contextId": task.json["conversation_id"]]))
+        let remote = try await send(
+            fields, of: task, isBlocking: false, .members(["contextId": task.json["conversation_id"]]))
         if let id = remote["id"], A2AVersion.State(remote["status"]?["state"])?.isTerminal == false {
             try await task.save(checkpoint: ["a2a_task_id": id])
         }
@@ -83,7 +84,7 @@ final class RemoteAgent: Sendable {
     /// Follows a remote task to its end. If the cluster's task ends first, the remote one is cancelled.
     private func follow(_ response: JSONValue, for task: AssignedTask) async throws -> JSONValue {
         guard let id = response["id"], response["status"] != nil else {
-            return try complete(task, withMessage: response)
+            return try await complete(task, withMessage: response)
         }
         do {
             return try await poll(response, id, for: task)
@@ -108,8 +109,9 @@ final class RemoteAgent: Sendable {
             let message = remote["status"]?["message"]
             let parts = try A2AVersion.parts(of: message)
             switch state {
-            case .completed: return try complete(task, withTask: remote)
+            case .completed: return try await complete(task, withTask: remote)
             case .inputRequired:
+                let parts = try await task.client.storeFiles(in: parts)
                 let isText = parts == [TaskPart(parts.input)] && parts.input.string != nil
                 let answer = try await task.ask(isText || parts.isEmpty ? parts.input : ["parts": parts.json])
                 let fields = JSONValue.members([
@@ -118,8 +120,8 @@ final class RemoteAgent: Sendable {
                 ])
                 // This request blocks, because a poll could still show the old question.
                 remote = try await send(
-                    fields, isBlocking: true, .members(["taskId": id, "contextId": remote["contextId"]]))
-                guard remote["status"] != nil else { return try complete(task, withMessage: remote) }
+                    fields, of: task, isBlocking: true, .members(["taskId": id, "contextId": remote["contextId"]]))
+                guard remote["status"] != nil else { return try await complete(task, withMessage: remote) }
             case .submitted, .working:
                 if !parts.isEmpty, message != shown { try await task.output(parts.input.plain + "\n") }
                 shown = message
@@ -138,15 +140,15 @@ final class RemoteAgent: Sendable {
         }
     }
 
-    private func complete(_ task: AssignedTask, withMessage message: JSONValue) throws -> JSONValue {
+    private func complete(_ task: AssignedTask, withMessage message: JSONValue) async throws -> JSONValue {
         let parts = try A2AVersion.parts(of: message)
         guard !parts.isEmpty else { throw NodeError.invalid("expected a task, or a message with parts") }
         setMetadata(of: task, from: message, ["reply": "message"])
-        return task.result(of: parts)
+        return try await task.result(of: parts)
     }
 
     /// The result consists of the artifacts, or else of the last message from the agent.
-    private func complete(_ task: AssignedTask, withTask remote: JSONValue) throws -> JSONValue {
+    private func complete(_ task: AssignedTask, withTask remote: JSONValue) async throws -> JSONValue {
         let artifacts = remote["artifacts"]?.elements ?? []
         let message = remote["status"]?["message"]
         let lastMessage =
@@ -161,7 +163,7 @@ final class RemoteAgent: Sendable {
                 "task_id": remote["id"], "artifacts": listed.isEmpty ? nil : .array(listed),
                 "status_message": listed.isEmpty ? nil : message,
             ]))
-        return task.result(of: artifacts.isEmpty ? try A2AVersion.parts(of: lastMessage) : groups.flatMap(\.self))
+        return try await task.result(of: artifacts.isEmpty ? A2AVersion.parts(of: lastMessage) : groups.flatMap(\.self))
     }
 
     private func setMetadata(of task: AssignedTask, from remote: JSONValue, _ details: JSONValue) {
@@ -180,20 +182,23 @@ final class RemoteAgent: Sendable {
     }
 
     /// Sends the `input`, `parts` and `metadata` of a task or an answer. Returns the remote task, or the agent's message.
-    private func send(_ fields: JSONValue, isBlocking: Bool, _ address: JSONValue) async throws -> JSONValue {
+    private func send(_ fields: JSONValue, of task: AssignedTask, isBlocking: Bool, _ address: JSONValue) async throws
+        -> JSONValue
+    {
         // The details are present if the task has come from an A2A client.
         let details = fields["metadata"]?[A2AVersion.metadataKey]
         let envelope = JSONValue.members([
             "messageId": .string(Client.randomID()), "metadata": details == nil ? fields["metadata"] : nil,
         ])
         .overwritten(by: details?["message"]).overwritten(by: address)
+        let parts = try await task.client.embedFiles(in: [TaskPart](inputOf: fields).withNestedFiles)
         let result = try await call("SendMessage", "message/send") { version in
             let configuration = JSONValue.members([
                 "acceptedOutputModes": details?["accepted_output_modes"],
                 version == .legacy ? "blocking" : "returnImmediately": .bool(isBlocking == (version == .legacy)),
             ])
             return .members([
-                "message": version.message([TaskPart](inputOf: fields), isFromUser: true, envelope),
+                "message": version.message(parts, isFromUser: true, envelope),
                 "configuration": configuration,
                 "metadata": details?["request_metadata"],
             ])

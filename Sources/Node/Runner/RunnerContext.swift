@@ -125,6 +125,10 @@ final class RunnerContext: Sendable {
         let agent = deployment.program.name
         var variables = minimalEnvironment.merging(passedVariables) { $1 }
         variables["PYTHONUNBUFFERED"] = "1"
+        // Scripts read and write files with `hypha blob`.
+        if let binary = Self.resolve("/proc/self/exe"), let slash = binary.lastIndex(of: "/") {
+            variables["PATH", default: "/usr/local/bin:/usr/bin:/bin"] += ":" + binary[..<slash]
+        }
         variables["HYPHA_NODES"] = cluster.nodes.map(\.description).joined(separator: ",")
         (variables["HYPHA_AGENT"], variables["HYPHA_TASK"]) = (agent, task?.id)
         variables["HYPHA_TOKEN"] = try await token(for: agent, in: deployment, verifies: task == nil)

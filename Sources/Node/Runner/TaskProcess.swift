@@ -6,7 +6,12 @@ import Synchronization
 /// Runs a program once for each task: the task on standard input, the result on standard output, and the log on
 /// standard error.
 struct TaskProcess: Sendable {
-    private static let maximumOutput = 1 << 20
+    enum Output: Equatable {
+        case value(JSONValue)
+        case file([UInt8], mediaType: String)
+    }
+
+    private static let maximumOutput = Client.maximumLoadedBytes
 
     private let deployment: Deployment
 
@@ -31,22 +36,27 @@ struct TaskProcess: Sendable {
         }
         // A program that handles SIGTERM may exit with 0 although it has not finished.
         try Task.checkCancellation()
-        return try Self.result(of: exit, output: output.withLock { $0 })
+        switch try Self.result(of: exit, output: output.withLock { $0 }) {
+        case .value(let value): return value
+        case .file(let bytes, let mediaType):
+            return try await task.client.upload(bytes, .init(mediaType: mediaType)).json
+        }
     }
 
     /// The exit codes are those of sysexits.h.
-    static func result(of exit: Subprocess.Exit, output: [UInt8]) throws(TaskFailure) -> JSONValue {
+    static func result(of exit: Subprocess.Exit, output: [UInt8]) throws(TaskFailure) -> Output {
         guard output.count <= maximumOutput else {
             throw TaskFailure(
-                "its result has more than \(sizeText(maximumOutput)); store it elsewhere and return a link",
+                "its result has more than \(sizeText(maximumOutput)); write it to a file, and end with `hypha blob put FILE`",
                 isRetryable: false)
         }
         guard exit.status == .exited(0) else {
             throw TaskFailure("the program \(exit)", isRetryable: ![.exited(64), .exited(65)].contains(exit.status))
         }
-        guard let text = String(validating: output, as: UTF8.self) else {
-            throw TaskFailure("its result is not UTF-8 text; encode binary data with base64", isRetryable: false)
+        let binaryType = MediaType.of(content: output)
+        guard binaryType == nil, let text = String(validating: output, as: UTF8.self) else {
+            return .file(output, mediaType: binaryType ?? BlobReference.defaultMediaType)
         }
-        return JSONValue(jsonOrText: text)
+        return .value(JSONValue(jsonOrText: text))
     }
 }

@@ -4,9 +4,8 @@ import Transport
 
 /// A task or workflow step that the cluster has assigned to a ``Worker``.
 public final class AssignedTask: Sendable {
-    /// All fields of the assignment.
-    public let json: JSONValue
-    private let client: Client
+    package let client: Client
+    private let assignment: Mutex<JSONValue>
     /// The fencing token, which may increase when the task's coordinator changes.
     private let token: Mutex<Int>
 
@@ -14,10 +13,13 @@ public final class AssignedTask: Sendable {
     let attachments = Mutex<(parts: [JSONValue], metadata: JSONValue?)>(([], nil))
 
     init(_ json: JSONValue, client: Client) {
-        (self.json, self.client) = (json, client)
+        self.client = client
+        assignment = Mutex(json)
         token = Mutex(json["token"]?.wholeNumber ?? 0)
     }
 
+    /// All fields of the assignment. Large values have been loaded from their blobs; files are references.
+    public var json: JSONValue { assignment.withLock { $0 } }
     /// The task's id, which is the same for all attempts. Use it to deduplicate side effects, since a task may run more
     /// than once.
     public var id: String { json["id"]?.string ?? "" }
@@ -28,7 +30,12 @@ public final class AssignedTask: Sendable {
     /// The last value that an earlier attempt saved, or `.null`.
     public var checkpoint: JSONValue { json["checkpoint"] ?? .null }
 
-    /// Saves progress for the next attempt.
+    func loadMovedValues() async throws {
+        let loaded = try await client.resolve(json)
+        assignment.withLock { $0 = loaded }
+    }
+
+    /// Saves progress for the next attempt. A large value is moved into a blob.
     public func save(checkpoint: JSONValue) async throws { try await report("checkpoint", ["value": checkpoint]) }
 
     /// Publishes partial output on the topic `hypha.tasks.ID.output`.
@@ -36,14 +43,15 @@ public final class AssignedTask: Sendable {
         try await report("output", ["text": .string(text)], retry: .ifNotExecuted)
     }
 
-    /// Adds a part to the result, such as `["base64": "…", "filename": "a.csv"]`. The task's own are in `json["parts"]`.
+    /// Adds a part to the result, such as `["blob": reference.json]`. The task's own are in `json["parts"]`.
     public func attach(_ part: JSONValue) { attachments.withLock { $0.parts.append(part) } }
 
     /// Sets the object that the completed task shows as `result_metadata`.
     public func setResultMetadata(_ metadata: JSONValue) { attachments.withLock { $0.metadata = metadata } }
 
     /// Attaches the parts of a result, unless its value represents them exactly. Returns that value.
-    package func result(of parts: [TaskPart]) -> JSONValue {
+    package func result(of parts: [TaskPart]) async throws -> JSONValue {
+        let parts = try await client.storeFiles(in: parts)
         let value = parts.value
         if parts != [TaskPart(value)] { for part in parts { attach(part.json) } }
         return value
@@ -62,7 +70,7 @@ public final class AssignedTask: Sendable {
                 let answer = page["events"]?.elements?.first(where: { $0["topic"]?.string?.hasSuffix(".input") == true }
                 )
             {
-                return answer["data"] ?? .null
+                return try await client.resolve(answer["data"] ?? .null)
             }
             guard !hasAsked, page["more"] != .bool(true) else { continue }
             try await report("ask", ["question": question])
@@ -94,9 +102,19 @@ public final class AssignedTask: Sendable {
     package func report(_ verb: String, members: [(key: String, value: JSONValue)], retry: Client.Request.Retry)
         async throws
     {
+        var members = members
+        for (index, (name, value)) in members.enumerated() { members[index].value = try await store(value, as: name) }
         try await client.report(verb, onTask: id, retry: retry) {
             .object([("agent_id", .string(client.agentID)), ("token", JSONValue(token.withLock { $0 }))] + members)
         }
+    }
+
+    /// Moves a large result, checkpoint or part into a blob. `field` is its name in a report.
+    private func store(_ value: JSONValue, as field: String) async throws -> JSONValue {
+        if field == "result" || field == "value" { return try await client.storeIfLarge(value) }
+        guard field == "parts", var parts = value.elements else { return value }
+        for index in parts.indices { parts[index] = try await client.storeIfLarge(part: parts[index]) }
+        return .array(parts)
     }
 
     /// Sends heartbeats until it is cancelled, or returns true when the task is over. A task that takes less than a second needs none.

@@ -151,17 +151,21 @@ public actor Worker {
         await withTaskGroup(of: Void.self) { group in
             group.addTask { if await task.keepLease() { await onEnd() } }
             defer { group.cancelAll() }
-            do { return .success(try await handler(task)) } catch {
+            do {
+                try await task.loadMovedValues()
+                return .success(try await handler(task))
+            } catch {
                 return .failure(error as? TaskFailure ?? TaskFailure("\(error)"))
             }
         }
     }
 
-    /// If the cluster has no room for the result of a step, this keeps the lease and retries until the attempt ends.
+    /// Keeps the lease while a result is uploaded. If the cluster has no space for that of a step, this retries
+    /// until the attempt ends.
     private func complete(_ task: AssignedTask, with result: JSONValue) async throws {
         let (parts, metadata) = task.attachments.withLock { $0 }
-        var heartbeats: Task<Bool, Never>?
-        defer { heartbeats?.cancel() }
+        let heartbeats = Task { await task.keepLease() }
+        defer { heartbeats.cancel() }
         while true {
             do {
                 return try await task.report(
@@ -169,7 +173,6 @@ public actor Worker {
             } catch let error as APIError where error.status == 507 {
                 guard task.json["execution_id"]?.string != nil, running[task.id]?.execution.isCancelled == false
                 else { throw error }
-                if heartbeats == nil { heartbeats = Task { await task.keepLease() } }
                 try await Task.sleep(for: .seconds(1))
             }
         }
@@ -181,7 +184,7 @@ public actor Worker {
             case .success(let result):
                 do {
                     try await complete(task, with: result)
-                } catch let error as APIError where [400, 413, 422, 507].contains(error.status) {
+                } catch let error as APIError where [400, 403, 413, 422, 507].contains(error.status) {
                     // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
                     let failure = TaskFailure(
                         "the node rejected the result: \(error.message)", isRetryable: error.status == 507)

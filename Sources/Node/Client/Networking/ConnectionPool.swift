@@ -25,16 +25,17 @@ package final class ConnectionPool: Sendable {
     /// A server may close an idle connection just as it is reused. With `mayResend`, the request is then sent again on
     /// a new connection.
     package func send(
-        _ request: [UInt8], to node: NodeURL, mayResend: Bool, until deadline: ContinuousClock.Instant
+        _ request: [UInt8], followedBy body: StreamedBody? = nil, to node: NodeURL, mayResend: Bool,
+        until deadline: ContinuousClock.Instant
     ) async throws -> ResponseReader {
         if let connection = take(node) {
             do {
-                return try await ResponseReader(sending: request, on: connection, pool: self, until: deadline)
+                return try await ResponseReader(sending: request, body, on: connection, pool: self, until: deadline)
             } catch let error as ConnectionError where error.kind == .closed && mayResend {}
         }
         let connection = try await Connection.open(
             to: node, trust: trust, timeout: connectTimeout, through: proxy?.applies(to: node) == true ? proxy : nil)
-        return try await ResponseReader(sending: request, on: connection, pool: self, until: deadline)
+        return try await ResponseReader(sending: request, body, on: connection, pool: self, until: deadline)
     }
 
     private func take(_ node: NodeURL) -> Connection? {

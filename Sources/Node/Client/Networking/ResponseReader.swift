@@ -13,20 +13,24 @@ package actor ResponseReader {
     package nonisolated let connection: Connection
     /// Bytes that were received but not yet returned.
     package private(set) var buffer: [UInt8]
-    private let pool: ConnectionPool
+    /// Nil after a refused upload, whose rest the server may still expect.
+    private let pool: ConnectionPool?
     private var chunks = ChunkReader()
     private var remainingBytes: Int?
     private var isComplete = false
 
     init(
-        sending request: [UInt8], on connection: Connection, pool: ConnectionPool,
+        sending request: [UInt8], _ body: StreamedBody?, on connection: Connection, pool: ConnectionPool,
         until deadline: ContinuousClock.Instant
     ) async throws {
         try await connection.send(request, until: deadline)
-        let (head, received) = try await Self.readHead(connection, until: deadline)
+        let (head, received) =
+            if let body { try await body.exchange(on: connection, until: deadline) } else {
+                try await Self.readHead(connection, until: deadline)
+            }
         self.head = head
         self.connection = connection
-        self.pool = pool
+        self.pool = body == nil || head.status < 300 ? pool : nil
         headBytes = Array(received[..<head.end])
         buffer = Array(received[head.end...])
         remainingBytes = head.contentLength
@@ -75,7 +79,7 @@ package actor ResponseReader {
         while !isComplete {
             let part = try takeBufferedPart()
             isComplete = head.isChunked ? chunks.isDone : remainingBytes == 0
-            if isComplete, !head.closes, buffer.isEmpty { pool.release(connection) }
+            if isComplete, !head.closes, buffer.isEmpty { pool?.release(connection) }
             if !part.isEmpty { return part }
             if isComplete { break }
             if let bytes = try await connection.receive(until: deadline) {
