@@ -33,6 +33,8 @@ package final class BridgeLane: Sendable {
 
     private func log(_ text: String) { printError(printable("\(source.name) → \(target.name): \(text)")) }
 
+    private var copier: BlobCopier { BlobCopier(source: source.client, target: target.client, log: log) }
+
     /// Forwards events until the task is cancelled. The client handles node failures. After any other error, forwarding
     /// resumes from the cursor that was last saved in the target cluster.
     package func run() async throws {
@@ -55,7 +57,7 @@ package final class BridgeLane: Sendable {
             var (events, bytes, next) = ([JSONValue](), 0, Optional(try await session.next()))
             while let message = next {
                 if let event = event(in: message) {
-                    events.append(event)
+                    events.append(try await copier.copyBlobs(of: event))
                     bytes += event.encoded().count
                 }
                 next =
@@ -83,7 +85,7 @@ package final class BridgeLane: Sendable {
     }
 
     /// Writes events and the cursor that follows them. Events that the target cluster rejects are skipped.
-    private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?) async throws {
+    private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?, attempt: Int = 1) async throws {
         var writes = events.map { JSONValue.members(["event": $0]) }
         if let cursor {
             let value: JSONValue = ["cursor": .string(cursor)]
@@ -94,6 +96,10 @@ package final class BridgeLane: Sendable {
             try await target.client.request(.post, "/api/batch", body: ["writes": .array(writes)], retry: .idempotent)
         } catch let error as APIError where Self.rejections.contains(error.status) && !events.isEmpty {
             guard events.count > 1 else {
+                // The target may have collected a blob between its copy and this write.
+                if error.code == "unknown_blob", attempt == 1, let event = events.first {
+                    return try await publish([copier.copyBlobs(of: event)], cursor, attempt: 2)
+                }
                 log("skipped an event: \(error.message)")
                 return try await publish([], cursor)
             }

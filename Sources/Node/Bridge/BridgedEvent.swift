@@ -19,4 +19,16 @@ enum BridgedEvent {
         }
         return name == target ? nil : .object(members.filter { !ownMembers.contains($0.key) })
     }
+
+    /// Marks the references to blobs that could not be copied: `$blob` becomes `missing_blob`, and `reason` is added.
+    ///
+    /// - Parameter reasons: The cause for each such digest.
+    static func markingMissing(_ reasons: [String: String], in value: JSONValue) -> JSONValue {
+        value.replacingBlobReferences { blob in
+            let digest = JSONValue.string(blob.digest)
+            let head: JSONValue =
+                reasons[blob.digest].map { ["missing_blob": digest, "reason": .string($0)] } ?? ["$blob": digest]
+            return head.overwritten(by: blob.json.removing("$blob").map { markingMissing(reasons, in: $0) })
+        }
+    }
 }
