@@ -24,6 +24,9 @@ package enum Commands {
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
         WorkflowCommand.self, ExecutionCommand.self, LogsCommand.self, CostsCommand.self,
     ]
+    package static let blobs: [any Command.Type] = [
+        BlobPutCommand.self, BlobGetCommand.self, BlobListCommand.self, BlobDeleteCommand.self,
+    ]
     package static let daemons: [any Command.Type] = [
         RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self, ForwardCommand.self,
     ]

@@ -15,6 +15,7 @@ enum Invocation {
             CommandGroup("agents and their work", Commands.agents),
             CommandGroup("runners and gateways", Commands.daemons), CommandGroup("access", Commands.access),
             CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),
+            CommandGroup("files", Commands.blobs),
             CommandGroup("data directories", dataCommands + Commands.data),
             CommandGroup("benchmarks", Commands.benchmarks),
             CommandGroup("shell support", [CompletionsCommand.self, ManCommand.self]),

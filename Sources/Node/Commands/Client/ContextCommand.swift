@@ -74,7 +74,7 @@ struct ContextCommand: AsyncCommand {
             try await client.request(.put, one, body: JSONValue.members(["value": value]))
         } else {
             let entry = try await client.request(.get, one)
-            printOutput(line(options.json ? entry : entry["value"] ?? .null))
+            printOutput(line(options.json ? entry : try await client.resolve(entry["value"] ?? .null)))
         }
     }
 }

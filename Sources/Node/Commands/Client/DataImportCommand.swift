@@ -15,7 +15,8 @@ struct DataImportCommand: AsyncCommand {
         name: "data import", summary: "Post the output of hypha data export to a running node.",
         detail: """
             Skips events that are still stored, and keys that exist or have expired, so it is safe to repeat. Events keep
-            their ids, get new timestamps, and are delivered as new events. Exits with 1 if a line was refused.
+            their ids, get new timestamps, and are delivered as new events. Their blobs are uploaded first. Exits with 1
+            if a line was refused.
             """,
         examples: [
             ("data import monday.ndjson", "bring back deleted events and keys"),
@@ -52,6 +53,7 @@ struct DataImportCommand: AsyncCommand {
             }
             if count == 0 { break }
         }
+        importer.refuseIncompleteBlob()
         try await importer.flush()
         guard importer.refused == 0 else { throw ExitCode.failure }
     }
@@ -74,6 +76,13 @@ private struct Importer {
         }
     }
 
+    /// A blob of which some lines have been read.
+    struct PartialBlob {
+        let line: Int
+        let digest: String
+        let file: LocalFile
+    }
+
     private static let batchEvents = 256, batchBytes = 512 << 10, concurrentLookups = 16
     /// The fields that the accepting node sets in all events, and in SEMP events only.
     private static let nodeFields = ["timestamp", "origin", "replica", "seq", "stamp"]
@@ -84,6 +93,7 @@ private struct Importer {
     let overwrites: Bool
     var batch: [Pending] = []
     var bytesInBatch = 0
+    var blob: PartialBlob?
     var events = 0, keys = 0, skipped = 0, refused = 0
 
     var countsText: String {
@@ -100,6 +110,8 @@ private struct Importer {
 
     mutating func add(_ text: [UInt8], line: Int) async throws {
         guard let item = try? JSONValue(text) else { return refuse(line, "this is not JSON") }
+        if item["kind"] == "blob" { return try await add(piece: item, line: line) }
+        refuseIncompleteBlob()
         if item["kind"]?.string == "context", let namespace = item["namespace"]?.string, let key = item["key"]?.string {
             try await flush()
             return try await put(item, at: "/api/context/\(namespace)/\(key)", line: line)
@@ -115,6 +127,37 @@ private struct Importer {
         if batch.count >= Self.batchEvents || bytesInBatch + text.count > Self.batchBytes { try await flush() }
         batch.append(Pending(line: line, id: id, event: .object(fields.filter { !omitted.contains($0.key) })))
         bytesInBatch += text.count
+    }
+
+    /// Collects the consecutive lines of a blob, and uploads it after the last one.
+    private mutating func add(piece: JSONValue, line: Int) async throws {
+        guard let digest = piece["digest"]?.string, let size = piece["size"]?.wholeNumber,
+            let offset = piece["offset"]?.wholeNumber,
+            let bytes = piece["data"]?.string.flatMap({ [UInt8](base64: $0) })
+        else {
+            return refuse(line, "expected a blob with digest, size, offset and data, as hypha data export prints it")
+        }
+        if offset == 0 {
+            refuseIncompleteBlob()
+            // Earlier uploads must get their references before their grace period ends.
+            try await flush()
+            blob = PartialBlob(line: line, digest: digest, file: try .temporary())
+        }
+        guard let partial = blob, partial.digest == digest, partial.file.size == offset else {
+            return refuse(line, "the previous line of the blob \(printable(digest)) is missing")
+        }
+        try partial.file.append(bytes)
+        guard offset + bytes.count >= size else { return }
+        blob = nil
+        let mediaType = piece["media_type"]?.string ?? BlobReference.defaultMediaType
+        do { _ = try await client.upload(partial.file, .init(mediaType: mediaType, digest: digest)) } catch {
+            try handle(error, line: partial.line)
+        }
+    }
+
+    mutating func refuseIncompleteBlob() {
+        guard let partial = blob.take() else { return }
+        refuse(partial.line, "the blob \(printable(partial.digest)) is incomplete; export it again")
     }
 
     /// Posts those events of the batch that the node does not have.

@@ -5,7 +5,16 @@ import Transport
 
 extension ClientOptions {
     /// Fetches one resource and prints it with one field per line, or as JSON.
-    func show(_ path: Client.Path) async throws { show(try await client.request(.get, path)) }
+    func show(_ path: Client.Path) async throws { show(await resolved(try await client.request(.get, path))) }
+
+    /// A response with its moved values loaded, except with `--json`, which prints responses as they are. If they cannot be
+    /// loaded, the references stay, so that the rest can still be shown.
+    func resolved(_ response: JSONValue) async -> JSONValue {
+        do { return json ? response : try await client.resolve(response) } catch {
+            printError("large values are shown as references: \(describe(error))")
+            return response
+        }
+    }
 
     func show(_ item: JSONValue) { printOutput(json ? line(item) : fieldsText(of: item)) }
 

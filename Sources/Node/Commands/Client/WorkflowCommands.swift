@@ -43,7 +43,7 @@ struct WorkflowCommand: AsyncCommand {
         if let input {
             let body = JSONValue.object([("input", input)])
             let run = try await client.request(.post, "\(path)/execute", body: body)
-            printOutput(options.json ? line(run) : ExecutionCommand.text(of: run))
+            await ExecutionCommand.show(run, options)
             guard run["status"]?.string == "completed" else { throw ExitCode.failure }
         } else if deletes {
             try await client.request(.delete, path)
@@ -131,7 +131,12 @@ struct ExecutionCommand: AsyncCommand {
             try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
         }
         let run = try await client.request(.get, path)
-        printOutput(options.json ? line(run) : Self.text(of: run))
+        await Self.show(run, options)
+    }
+
+    static func show(_ run: JSONValue, _ options: ClientOptions) async {
+        let output = await options.resolved(run["output"] ?? .null)
+        printOutput(options.json ? line(run) : text(of: run.overwritten(by: ["output": output])))
     }
 
     private static let width = 40

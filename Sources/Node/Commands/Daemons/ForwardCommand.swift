@@ -65,7 +65,7 @@ struct ForwardCommand: Command, Sendable {
                 try await withTimeout(
                     ms: Self.timeoutMs, throwing: Problem("no response within \(durationText(UInt64(Self.timeoutMs)))")
                 ) { [client] in
-                    try await send(delivery.event.id, from: client, to: receiver)
+                    try await send(delivery.event, from: client, to: receiver)
                 }
                 try await delivery.ack()
             } catch  where !Task.isCancelled {
@@ -76,16 +76,21 @@ struct ForwardCommand: Command, Sendable {
         throw Problem("the node has ended the subscription of the group \(group)")
     }
 
-    /// The node converts the event, so that its data keeps its exact bytes.
-    private func send(_ id: String, from client: Client, to receiver: RemoteServer) async throws {
-        var request = Client.Request(.get, "/compat/cloudevents/events/\(id)")
+    /// The node converts the event, so that its data keeps its exact bytes. Moved values are loaded, because the
+    /// receiver is not a client of the cluster.
+    private func send(_ stored: Event, from client: Client, to receiver: RemoteServer) async throws {
+        var request = Client.Request(.get, "/compat/cloudevents/events/\(stored.id)")
         if isStructured { request.headers = [("Accept", "application/cloudevents+json")] }
         let event = try await client.withFailover(isIdempotent: true) { [request] in
             try await client.start(request, at: $0, until: RemoteServer.never)
         }
         if let failure = await event.failure() { throw Problem("the node responded with \(failure)") }
         let headers = event.headers.filter { $0.name.hasPrefix("ce-") || $0.name == "content-type" }
-        let response = try await receiver.send(.post, bytes: event.body(until: RemoteServer.never), headers: headers)
+        var body = try await event.body(until: RemoteServer.never)
+        if stored.data.blobReferences.contains(where: \.isMovedValue), let json = try? JSONValue(body) {
+            body = try await client.resolve(json).encoded()
+        }
+        let response = try await receiver.send(.post, bytes: body, headers: headers)
         if let failure = await response.failure() { throw Problem("the receiver responded with \(failure)") }
         _ = try? await response.body(until: .now + .seconds(1))
     }
