@@ -162,6 +162,7 @@ nav:
           - internals/replication.md
           - internals/store.md
           - internals/archive.md
+          - internals/blobs.md
           - internals/models.md
           - internals/console.md
           - internals/large-clusters.md

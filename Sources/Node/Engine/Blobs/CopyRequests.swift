@@ -36,6 +36,10 @@ struct CopyRequests: Sendable {
     var version: UInt64 = 0
     /// The request by which a leaving node learns that a peer has all of its blobs.
     var departure: BlobTicket?
+    /// The request by which a node that lacks blobs learns whether all its peers lack some too.
+    var comparison: (ticket: BlobTicket, dueAt: Instant)?
+    /// The result of the last comparison.
+    var arePeersBehind = false
     /// Whether a request or a confirmation waits for log entries.
     var awaitsEntries = false
 
@@ -145,6 +149,23 @@ extension Engine {
         if cluster.log.hasRead(vector) { return true }
         blobs.copies.awaitsEntries = true
         return false
+    }
+
+    /// After a partition, all nodes may lack blobs. The one with the lowest id then stays healthy, so that a load
+    /// balancer has a node to use.
+    mutating func compareBlobBacklogs(now: Instant) {
+        guard blobs.isBehind, let lowest = cluster.mesh.linkedPeers.min(), replica < lowest else {
+            (blobs.copies.comparison, blobs.copies.arePeersBehind) = (nil, false)
+            return
+        }
+        if let (ticket, dueAt) = blobs.copies.comparison {
+            let isConfirmed = blobs.copies.outgoing[ticket]?.holders.isEmpty != true
+            if isConfirmed || now >= dueAt { blobs.copies.arePeersBehind = !isConfirmed }
+            guard now >= dueAt else { return }
+        }
+        let dueAt = now.advanced(milliseconds: 1_000)
+        let deadline = dueAt.advanced(milliseconds: CopyRequests.repeatMs)
+        blobs.copies.comparison = (requestCopies(of: [], until: deadline, now: now), dueAt)
     }
 
     /// Delays this node's departure until a peer has its blobs.

@@ -56,6 +56,7 @@ extension Engine {
     @inline(never) mutating func advanceBlobs(_ reaction: inout Reaction) {
         countDocumentReferences()
         currentRequest.blobs = []
+        compareBlobBacklogs(now: reaction.now)
         if !blobs.copies.isIdle { advanceCopyRequests(&reaction) }
         let hadLost = !blobs.lost.isEmpty
         blobs.advance(blobContext(now: reaction.now))

@@ -103,7 +103,9 @@ struct DiskWatch: Sendable {
 /// The health of this node, and its place on the roster.
 extension Engine {
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
-    package var problem: HealthProblem? { serviceProblem ?? historyProblem ?? (blobs.isBehind ? .copyingBlobs : nil) }
+    package var problem: HealthProblem? { serviceProblem ?? historyProblem ?? blobProblem }
+
+    private var blobProblem: HealthProblem? { blobs.isBehind && !blobs.copies.arePeersBehind ? .copyingBlobs : nil }
 
     /// Whether this node may lack archived events of which a peer has the only copy. An operator who sees it healthy
     /// may replace that peer. The node still serves, votes and coordinates.

@@ -1,0 +1,160 @@
+import CRDT
+import Gossip
+import JSON
+import Testing
+
+@testable import Engine
+
+/// The store of a node whose peers have the ports 1 and 2. Peer 2 writes all references.
+private final class Bench {
+    static let blob = BlobInfo(digest: BlobDigest(bytes: Array(0..<32)), size: 10_000, owner: .anonymous)
+
+    var store = BlobStore(hasFiles: false, seed: 1)
+    var context = BlobStore.Context(
+        conditions: .init(now: Instant(milliseconds: 1), lingerMs: 1_000, settledMs: 0), totalBytes: 1 << 30,
+        stampMs: 50, mayDelete: true,
+        sources: [1, 2].map { .init(node: ReplicaID(UInt64($0)), address: Address(high: 0, low: 1, port: UInt16($0))) },
+        reachesAll: true, writer: { $0.replica })
+    private var time: UInt64 = 0
+
+    /// Starts with an unreferenced file, or without a file.
+    init(hasFile: Bool) {
+        if hasFile { _ = run(.listed([Self.blob], isLast: true)) }
+    }
+
+    func refer() {
+        time += 1
+        store.addReference(to: Self.blob.digest, at: HybridTimestamp(time: time, replica: ReplicaID(2)))
+    }
+
+    /// Returns the fetches and removals that follow.
+    func run(_ result: BlobResult? = nil, afterMs: UInt64 = 0) -> [String] {
+        context.conditions.now = context.now.advanced(milliseconds: afterMs)
+        if let result { store.receive(result, context) }
+        store.advance(context)
+        return exchange(&store.jobs, with: []).compactMap { job in
+            switch job {
+            case .fetch(_, let peer): "fetch from \(peer.port)"
+            case .remove: "remove"
+            default: nil
+            }
+        }
+    }
+
+    func miss(_ failure: BlobFailure = .notFound) -> [String] { run(.fetched(Self.blob.digest, .failure(failure))) }
+
+    /// The status of a read that has begun at this time; nil while it waits.
+    func status(since start: Instant? = nil) -> UInt16? {
+        do throws(NodeError) { _ = try store.require(toRead: Self.blob.digest, since: start ?? context.now) } catch {
+            return error == .blobIsSlow ? nil : error.status
+        }
+        return 200
+    }
+}
+
+struct BlobStoreTests {
+    private let digest = Bench.blob.digest
+
+    @Test("A referenced blob is fetched from its writer, then from the others, and again after a pause")
+    func rounds() {
+        let node = Bench(hasFile: false)
+        node.refer()
+        #expect(node.run() == ["fetch from 2"])
+        #expect(node.miss(.unreachable) == ["fetch from 1"])
+        #expect(node.miss() == [])
+        #expect(node.store.isBehind)
+        #expect(node.run(afterMs: 250) == ["fetch from 2"])
+        #expect(node.run(.fetched(digest, .success(Bench.blob))) == [])
+        #expect(!node.store.isBehind)
+        #expect(node.store.table.liveByOwner[.anonymous]?.bytes == 10_000)
+        #expect(node.run(.damaged(digest)) == ["fetch from 2"])
+    }
+
+    @Test(
+        "A blob is unknown only if all members say so, and only for the requests that have asked",
+        arguments: [true, false])
+    func unknown(reachesAll: Bool) {
+        let node = Bench(hasFile: false)
+        node.context.reachesAll = reachesAll
+        #expect(node.status() == nil)
+        #expect(node.run() + node.miss() + node.miss() == ["fetch from 1", "fetch from 2"])
+        #expect(node.status() == (reachesAll ? 404 : 503))
+        #expect(node.run(afterMs: 5_000) == [])
+        #expect(node.status() == nil)
+    }
+
+    @Test("A blob that no member has does not keep the node unhealthy")
+    func lost() {
+        let node = Bench(hasFile: false)
+        node.refer()
+        _ = node.run() + node.miss() + node.miss()
+        node.store.noteLink(stampMs: 100)
+        #expect(node.run() == ["fetch from 2"])
+        #expect(node.store.lost == [digest])
+        #expect(!node.store.isBehind)
+    }
+
+    @Test("Garbage is deleted once its removal is stable, and a reader does not fetch it back")
+    func collection() {
+        let node = Bench(hasFile: true)
+        #expect(node.run(afterMs: 5_000) == [])
+        node.context.conditions.settledMs = 51
+        #expect(node.run() == ["remove"])
+        #expect(node.run(.removed(digest)) == [])
+        #expect(node.status() == 404)
+        #expect(node.store.table.count == 0)
+    }
+
+    @Test("A reference that comes and goes starts the wait again")
+    func revived() {
+        let node = Bench(hasFile: true)
+        node.context.conditions.settledMs = 51
+        node.refer()
+        node.store.removeReference(to: digest)
+        #expect(node.run(afterMs: 1_000) == [])
+        #expect(node.run(afterMs: 1_000) == ["remove"])
+    }
+
+    @Test("A lack of space overrules only a member that has long been absent")
+    func pressure() {
+        let node = Bench(hasFile: true)
+        node.context.totalBytes = 20_000
+        #expect(node.run() == [])
+        node.context.conditions.awaitsAbsent = true
+        #expect(node.run() == ["remove"])
+    }
+
+    @Test("An erasure deletes at once, but spares other references and writes that are under way")
+    func erasure() {
+        let node = Bench(hasFile: true)
+        node.refer()
+        node.store.erase(digest)
+        #expect(node.run() == [])
+        node.store.pin(digest, now: node.context.now)
+        node.store.removeReference(to: digest)
+        #expect(node.run() == [])
+        #expect(node.run(afterMs: 15_000) == ["remove"])
+    }
+
+    @Test("A file that arrives during its removal does not count as a copy")
+    func race() {
+        let node = Bench(hasFile: true)
+        node.store.erase(digest)
+        #expect(node.run() == ["remove"])
+        node.refer()
+        #expect(node.run(.committed(StagedBlob(number: 1, info: Bench.blob), nil)) == [])
+        #expect(!node.store.holds(digest))
+        #expect(node.run(.removed(digest)) == ["fetch from 2"])
+    }
+
+    @Test("Frames about copies survive their encoding")
+    func frames() throws {
+        let vector = VersionVector([ReplicaID(3): 7])
+        for frame in [CopyFrame.request(BlobTicket(9), vector, [digest]), .confirmation(BlobTicket(9), vector)] {
+            var bytes: [UInt8] = []
+            frame.encode(into: &bytes)
+            let decoded = try CopyFrame(bytes.span.bytes)
+            #expect(decoded == frame)
+        }
+    }
+}
