@@ -24,6 +24,8 @@ enum Services {
         Accounts.self,
         Votes.self,
         Spending.self,
+        IDReservations.self,
+        Permits.self,
         Workflows.self,
         // It assigns the steps that `Workflows` has offered in the same turn.
         Tasks.self,

@@ -25,6 +25,8 @@ struct AgentProgram: Equatable, Sendable {
     var description = ""
     /// The most tasks at a time, and the time limit of one; nil for the default.
     var maximum: Int?, timeoutMs: Int?
+    /// The most tasks at a time in the whole cluster; nil for no limit.
+    var clusterMaximum: Int?
     /// The permissions that its file declares.
     var permissions = AgentPermissions()
 
@@ -60,7 +62,7 @@ struct AgentProgram: Equatable, Sendable {
                 .success(
                     AgentProgram(
                         name: name, path: path, kind: .remote(card.endpoint), capabilities: card.skills.map(\.id),
-                        description: card.description, maximum: card.maximum))
+                        description: card.description, maximum: card.maximum, clusterMaximum: card.clusterMaximum))
             ]
         }
         guard path.hasSuffix(".mcp.json") || path.hasSuffix("/mcp.json") else {
@@ -70,7 +72,7 @@ struct AgentProgram: Equatable, Sendable {
             server.map {
                 AgentProgram(
                     name: name, path: path, kind: .mcp($0), description: $0.description, maximum: $0.maximum,
-                    timeoutMs: $0.timeoutMs)
+                    timeoutMs: $0.timeoutMs, clusterMaximum: $0.clusterMaximum)
             }
             .mapError { Problem("\(name): \($0)") }
         }
@@ -95,6 +97,6 @@ struct AgentProgram: Equatable, Sendable {
             name: name(ofFile: path), path: path, kind: kind,
             capabilities: (settings.capabilities ?? "").split(separator: ",").map { String($0) },
             description: settings.description ?? "", maximum: settings.maximum,
-            timeoutMs: settings.timeoutMs.map { Int($0) }, permissions: settings.permissions)
+            timeoutMs: settings.timeoutMs.map { Int($0) }, clusterMaximum: settings.clusterMaximum, permissions: settings.permissions)
     }
 }

@@ -43,7 +43,7 @@ final class MCPAgent: Sendable {
             register: { [self] in
                 try await deployment.context.register(
                     program.name, capabilities: tools.map { "\(program.name).\($0.name)" },
-                    description: program.description)
+                    description: program.description, clusterMaximum: program.clusterMaximum)
             }, handler: { [self] in try await perform($0, tools: tools, connection) })
     }
 

@@ -11,6 +11,7 @@ struct MCPServer: JSONRecord, Equatable {
     var url = "", headers: [String: String] = [:]
     var description = ""
     var maximum = 4
+    var clusterMaximum: Int?
     var isDisabled = false
     var disabledTools: [String] = []
     /// Seconds in some editors and milliseconds in others, so values from 1,000 on count as milliseconds.
@@ -28,6 +29,7 @@ struct MCPServer: JSONRecord, Equatable {
         .field("env", \.environment, texts),
         .ifSet("cwd", \.directory, .text), .field("url", \.url, .text), .field("headers", \.headers, texts),
         .field("description", \.description, .text), .field("max", \.maximum, .integer(1...1_000)),
+.ifSet("cluster_max", \.clusterMaximum, .integer(1...100_000)),
         .field("disabled", \.isDisabled, .bool), .field("disabledTools", \.disabledTools, .list(of: .text)),
         .ifSet("timeout", \.timeout, .integer(1...86_400_000)),
     ]

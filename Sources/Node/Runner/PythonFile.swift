@@ -60,6 +60,7 @@ final class PythonFile: Sendable {
         let (program, context) = (deployment.program, deployment.context)
         let settings: JSONValue = [
             "concurrency": program.maximum.map { .number($0) } ?? .null,
+            "cluster_concurrency": program.clusterMaximum.map { .number($0) } ?? .null,
             "timeout_ms": program.timeoutMs.map { .number($0) } ?? .null,
         ]
         let environment = try await context.environment(for: deployment)

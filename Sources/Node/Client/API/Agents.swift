@@ -8,9 +8,10 @@ extension Client {
     }
 
     /// Registers ``agent`` with the cluster, replacing its earlier manifest. An agent must be registered before it
-    /// works on tasks or joins chats.
-    public func register(capabilities: [String] = []) async throws {
-        try await request(.put, "/api/agents/\(agentID)", body: ["capabilities": .texts(capabilities)])
+    /// works on tasks or joins chats. `clusterConcurrency` is the most tasks that all its workers may hold together.
+    public func register(capabilities: [String] = [], clusterConcurrency: Int? = nil) async throws {
+        let manifest = JSONValue.members(["capabilities": .texts(capabilities), "cluster_concurrency": clusterConcurrency.map { JSONValue($0) }])
+        try await request(.put, "/api/agents/\(agentID)", body: manifest)
     }
 
     /// Puts a message from ``agent`` into another agent's mailbox, and returns the stored message.

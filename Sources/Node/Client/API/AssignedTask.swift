@@ -29,6 +29,9 @@ public final class AssignedTask: Sendable {
     public var attempt: Int { json["attempt"]?.wholeNumber ?? 1 }
     /// The last value that an earlier attempt saved, or `.null`.
     public var checkpoint: JSONValue { json["checkpoint"] ?? .null }
+    /// The concurrency key under which the task runs. Other work with this key starts only after the task has ended, so
+    /// the handler must not wait for such work.
+    public var concurrencyKey: String? { json["concurrency_key"]?.string }
 
     func loadMovedValues() async throws {
         let loaded = try await client.resolve(json)
@@ -76,6 +79,14 @@ public final class AssignedTask: Sendable {
             try await report("ask", ["question": question])
             hasAsked = true
         }
+    }
+
+    /// Lets the next task with the same concurrency key or agent start, after the handler of a withdrawn task has returned.
+    /// A task that has not ended may have moved to another worker, whose attempt a report would end.
+    func confirmStop() async {
+        guard json["confirms_stop"] == .bool(true), await isOver() else { return }
+        // The node notes the report, and then refuses it.
+        try? await report("fail", ["lost": .bool(true)])
     }
 
     /// Whether the task has ended, as opposed to only this attempt. False if no node responds.

@@ -39,12 +39,15 @@ public actor Worker {
     /// Cancellation also cancels the running handlers and waits until their outcomes are reported. Unfinished tasks
     /// go to other workers, without counting as failed attempts.
     ///
+    /// - Parameters:
+    ///   - capabilities: The skills that the agent announces.
+    ///   - clusterConcurrency: The most tasks that all workers of the agent may hold together.
     /// - Throws: `CancellationError`, an ``APIError`` if the cluster rejects the agent, or a ``RetiredError``.
-    public func run(capabilities: [String] = []) async throws {
-        try await run(register: { [client] in try await client.register(capabilities: capabilities) })
+    public func run(capabilities: [String] = [], clusterConcurrency: Int? = nil) async throws {
+        try await run(register: { [client] in try await client.register(capabilities: capabilities, clusterConcurrency: clusterConcurrency) })
     }
 
-    /// Like ``run(capabilities:)``, with hooks for long-running commands such as the gateway and the runner.
+    /// Like ``run(capabilities:clusterConcurrency:)``, with hooks for long-running commands such as the gateway and the runner.
     ///
     /// - Parameters:
     ///   - connector: The client for the WebSocket, if it must stay at particular nodes.
@@ -135,6 +138,7 @@ public actor Worker {
         if case .failure? = report { reporting.insert(task.id) }
         // A separate task delivers the report even if this one was cancelled.
         if let report { await Task { await self.report(report, for: task) }.value }
+        if report == nil { await Task { await task.confirmStop() }.value }
         reporting.remove(task.id)
         let successor = running.removeValue(forKey: task.id)?.successor
         if let successor, session != nil { start(successor) }
@@ -206,7 +210,7 @@ public actor Worker {
     }
 }
 
-/// Ends ``Worker/run(capabilities:)`` when a client retires the worker's agent.
+/// Ends ``Worker/run(capabilities:clusterConcurrency:)`` when a client retires the worker's agent.
 public struct RetiredError: Error, CustomStringConvertible {
     /// The agent's id.
     public let agent: String

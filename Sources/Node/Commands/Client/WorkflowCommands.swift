@@ -7,11 +7,12 @@ struct WorkflowCommand: AsyncCommand {
     var name = ""
     var file = ""
     var input: JSONValue?
+    var key: String?
     var deletes = false
 
     static let page = HelpPage(
         name: "workflow", summary: "List workflows, show one as a graph, define one, or run it.",
-        modes: ["[NAME]", "NAME [--set] [--run]", "NAME --delete"],
+        modes: ["[NAME]", "NAME [--set] [--run]", "NAME [--set] --run --concurrency-key", "NAME --delete"],
         examples: [
             ("workflow report --set report.json", "create or update the workflow"),
             ("workflow report --run '{\"topic\":\"ants\"}'", "run it and print the result"),
@@ -23,6 +24,7 @@ struct WorkflowCommand: AsyncCommand {
             .value(
                 "run", "JSON", \.input, "Run the workflow with this input", variable: false,
                 Read.json(example: #"'{"topic":"ants"}'"#)),
+            .value("concurrency-key", "KEY", \.key, "With --run: wait for earlier work with this key", variable: false, Read.text),
             .toggle("delete", \.deletes, "Delete the workflow", variable: false),
         ] + ClientOptions.flags(\.options)
     }
@@ -41,7 +43,7 @@ struct WorkflowCommand: AsyncCommand {
             printOutput("\(printable(stored["message"]?.plain ?? ""))\n")
         }
         if let input {
-            let body = JSONValue.object([("input", input)])
+            let body = JSONValue.object([("input", input), ("concurrency_key", .optional(key))])
             let run = try await client.request(.post, "\(path)/execute", body: body)
             await ExecutionCommand.show(run, options)
             guard run["status"]?.string == "completed" else { throw ExitCode.failure }

@@ -242,6 +242,10 @@ extension Engine {
 }
 
 extension Transaction {
+    /// Refuses a client that has no memory left. A handler that waits before its first write must call it, because a
+    /// request that is resumed counts as completing earlier work.
+    package func checkMemory() throws(NodeError) { try engine.checkCapacity() }
+
     /// Throws the 507 that creating a document would. Call it if the request writes something else first.
     package func checkCapacity(toCreate key: Name, of kind: DocumentKind) throws(NodeError) {
         let owner = engine.owner(ofPutTo: kind.name(key), kind)

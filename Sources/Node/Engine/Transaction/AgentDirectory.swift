@@ -112,6 +112,12 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return stored.flatMap { try? JSONValue($0) }?.double ?? 0
     }
 
+    /// The most tasks that an agent may hold in the whole cluster, from its manifest; nil for no limit.
+    package func clusterConcurrency(of agent: Name) -> Int? {
+        let stored = engine.documents.value(of: "cluster_concurrency", in: DocumentKind.agent.name(agent))
+        return stored.flatMap { try? JSONValue($0) }?.wholeNumber
+    }
+
     /// The capabilities that are declared to include this one.
     package func capabilities(directlyIncluding name: Name) -> [Name] {
         let fields = engine.documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)

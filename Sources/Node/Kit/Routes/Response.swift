@@ -119,6 +119,12 @@ package struct Response<Body: JSONRepresentable> {
         return Self(outcome: .wait(wait))
     }
 
+    /// A short wait before a handler's first write. The core runs the handler again when a key changes and at `time`, also
+    /// if the client closes its sending side. After `ms`, the request fails with the error.
+    package static func retry(after keys: [WaitKey], orAt time: Instant, ms: Int, else error: NodeError) -> Self {
+        Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms, retryAt: time, isLongPoll: false) { throw error }))
+    }
+
     /// Sets the body of the 503 that this wait ends with if the node stops.
     package func ifStopped(_ body: @escaping @Sendable (_ reason: String) -> some JSONRepresentable) -> Self {
         guard case .wait(var wait) = outcome else { return self }

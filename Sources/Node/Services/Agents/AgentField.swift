@@ -11,11 +11,12 @@ import JSON
 /// | `capability/<x>` | `true`, or a `DescribedCapability` |
 /// | `profile/<key>`, `metadata/<key>` | any value |
 /// | `price` | a number of credits |
+/// | `cluster_concurrency` | a number of tasks |
 /// | (`definition`) | the object that an adapter registered: the agent's name, ordered capabilities and events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
 package enum AgentField: CaseIterable, Sendable {
-    case status, type, description, price, definition, registered, heartbeat, lastSeen, updated
+    case status, type, description, price, clusterConcurrency, definition, registered, heartbeat, lastSeen, updated
     case activity, room, resource, capability, profile, metadata
 
     /// The field's name, or its prefix including the trailing slash.
@@ -25,6 +26,7 @@ package enum AgentField: CaseIterable, Sendable {
         case .type: "type"
         case .description: "description"
         case .price: "price"
+        case .clusterConcurrency: "cluster_concurrency"
         case .definition: "definition"
         case .registered: "registered"
         case .heartbeat: "heartbeat"

@@ -103,7 +103,7 @@ struct AgentIndex: Sendable {
             case .registered, .heartbeat, .lastSeen:
                 if field != .lastSeen { aliveMs = max(aliveMs, value.jsonNumber ?? 0) }
                 if field != .registered { seenMs = max(seenMs, value.jsonNumber ?? 0) }
-            case .description, .price, .updated, .activity, .room, .profile, .metadata: break
+            case .description, .price, .clusterConcurrency, .updated, .activity, .room, .profile, .metadata: break
             }
         }
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }

@@ -37,6 +37,7 @@ struct Manifest: JSONView {
         .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
         .computed("description", { $0.agent.text(.description) }, .optional(.text)),
         .computed("price", { $0.agent.number(.price) }, .optional(.count)),
+        .computed("cluster_concurrency", { $0.agent.number(.clusterConcurrency) }, .optional(.count)).omittingNull,
         .computed("current_activities", { $0.agent.names(.activity) }, .list(of: .anyName)),
         .computed("room_participation", \.rooms, .list(of: .anyName)),
         .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),

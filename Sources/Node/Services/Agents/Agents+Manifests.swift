@@ -7,6 +7,7 @@ import Kit
 /// and the inner nil that it is null.
 struct ManifestDraft: JSONRecord {
     var path = AgentPath(), status: String?, type: String??, description: String??, price: Int??
+    var clusterConcurrency: Int??
     var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentCapability]??
     var profile: AgentChanges.Fields??, metadata: AgentChanges.Fields??, claimedTasks = 0
 
@@ -21,6 +22,7 @@ struct ManifestDraft: JSONRecord {
         .field("agent_type", \.type, .optional(.nullable(.shortText))),
         .field("description", \.description, .optional(.nullable(.text))),
         .field("price", \.price, .optional(.nullable(.count)), "The credits that the agent charges for a task."),
+        .field("cluster_concurrency", \.clusterConcurrency, .optional(.nullable(.integer(1...100_000))), "The most tasks that all workers of the agent may hold together."),
         .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
         .field("available_resources", \.resources, names),
         .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
@@ -53,6 +55,9 @@ extension Agents {
         if !isPatch || draft.type != nil { changes.set(.type, .optional(draft.type ?? nil)) }
         if !isPatch || draft.description != nil { changes.set(.description, .optional(draft.description ?? nil)) }
         if !isPatch || draft.price != nil { changes.set(.price, (draft.price ?? nil).map { .number($0) } ?? .null) }
+        if !isPatch || draft.clusterConcurrency != nil {
+            changes.set(.clusterConcurrency, (draft.clusterConcurrency ?? nil).map { .number($0) } ?? .null)
+        }
         if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
         let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }
         if let set = value(draft.rooms, or: []) {

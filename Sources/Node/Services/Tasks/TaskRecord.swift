@@ -22,6 +22,7 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var question: TaskQuestion?
     /// By the node of the agent and that of the claim: the token of a claim that did not reach its agent.
     private(set) var returned: [String: FencingToken] = [:]
+    private(set) var stopped: FencingToken?
     /// The time of the last write, in milliseconds since the Unix epoch.
     private(set) var updatedMs: UInt64 = 0
 
@@ -68,6 +69,7 @@ package struct TaskRecord: Equatable, Sendable {
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.question.name: question = try value(TaskQuestion.jsonType)
+            case TaskField.stopped.name: stopped = try value(FencingToken.jsonType)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)
             case TaskField.posterRating.name: posterRating = try value(TaskRating.jsonType)
             default: break

@@ -63,6 +63,8 @@ package struct TaskTerms: Equatable, JSONRecord {
     private(set) var choice = Choice.best
     /// Nil unless the task takes bids.
     private(set) var bidMs: UInt64?
+    /// Nil for a step, which runs under the key of its execution.
+    private(set) var concurrencyKey: Name?
     /// Empty for a step, whose source computes it when it is needed.
     var input = TaskInput()
 
@@ -121,7 +123,7 @@ package struct TaskTerms: Equatable, JSONRecord {
             "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
             "With `choose: bids`, how long agents may bid; 5,000 by default."
         ).omittingNull,
-        .inline(\.input), .traceparent(\.trace),
+        .concurrencyKey(\.concurrencyKey), .inline(\.input), .traceparent(\.trace),
     ]
 
     package init() {}

@@ -12,6 +12,7 @@ package struct TaskView: JSONView {
     /// The decision that counts, unless the task is claimed or completed.
     private let ending: TaskClaim?
     private let decidedBy: String
+    private let waitingFor: String?
     private let attempts: [Attempt]
 
     private struct Attempt: JSONView {
@@ -59,6 +60,7 @@ package struct TaskView: JSONView {
         .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
         .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
         .computed("reason", \.reason, .optional(.text), "The reason why the last attempt did not complete the task."),
+        .computed("waiting_for", \.waitingFor, .optional(.text), "Set if a concurrency key or an agent's limit delays it.").omittingNull,
         .computed("result", { $0.result?.output.value ?? .null }, .json),
         .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
         .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,
@@ -82,6 +84,7 @@ package struct TaskView: JSONView {
         (self.state, terms, claimed, result) = (state, state.terms, state.active, state.result)
         ending = claimed == nil && result == nil ? state.highest : nil
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
+        waitingFor = Tasks.reason(toWaitForPermit: state, tx)
         if let agent = state.agent { terms.reservedFor = [agent] }
         if let input { terms.input = input }
 

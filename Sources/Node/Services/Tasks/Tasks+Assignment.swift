@@ -16,6 +16,18 @@ extension TaskState {
         return need
     }
 
+    var ticket: Workers.Ticket {
+        Workers.Ticket(
+            priority: terms.settings.priority, createdMs: createdMs, index: offer?.index ?? 0, task: id,
+            subject: subject, isStrict: terms.strict)
+    }
+
+    /// Whether it is available, and does not wait for its concurrency key.
+    func mayStart(_ tx: borrowing Transaction) -> Bool {
+        guard isAvailable else { return false }
+        return terms.concurrencyKey == nil || !Permits.awaitsKey(.task(id), tx)
+    }
+
     /// The connection over which its agent received it; nil if the agent has claimed it by its id.
     var worker: Workers.Worker? { claimed?.worker }
 }
@@ -32,7 +44,7 @@ extension Tasks {
         while !tx.meter.isOver(slice), let task = workers.next(tx) {
             tx.meter.beginUnit()
             do throws(NodeError) {
-                guard let state = try find(task, tx), state.isAvailable, state.offer?.refusal == nil,
+                guard let state = try find(task, tx), state.mayStart(tx), state.offer?.refusal == nil,
                     Self.decidingNode(of: state.address, tx) == tx.cluster.me,
                     let (connection, agent) = choose(for: state, tx)
                 else {
@@ -42,6 +54,8 @@ extension Tasks {
                 var decider = Self.decider(of: state, decides: true, &tx)
                 try grant(to: agent, at: connection, &decider, &tx)
                 workers.note(task, heldBy: decider.state.worker)
+                // While it waits for a slot of this agent, another one may take it.
+                if decider.state.isAvailable { documents.retry(task, tx) }
             } catch {
                 // For example, a strict task has lost its majority, or the memory for documents is full.
                 documents.retry(task, tx)
@@ -50,11 +64,11 @@ extension Tasks {
     }
 
     /// Gives an open task to an agent, or fails it if its input cannot be computed. Without a connection, the task is
-    /// reserved for the agent.
+    /// reserved for the agent. The task stays open if it has to wait for a slot of the agent.
     private mutating func grant(
         to agent: Name, at connection: Workers.Worker?, _ decider: inout TaskDecider, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard try hasValidInput(&decider, &tx) else { return }
+        guard try hasValidInput(&decider, &tx), try Self.acquireSlot(of: agent, for: decider.state, &tx) else { return }
         let isAward = connection == nil && decider.state.offer == nil
         try apply(isAward ? .award(agent) : .claim(agent, leaseMs: nil, at: connection), to: &decider, &tx)
         counters.given += 1
@@ -79,9 +93,10 @@ extension Tasks {
         let (state, absentUntilMs) = (decider.state, absent.removeValue(forKey: decider.id))
         if state.offer?.isDispatched == true, try acceptResponse(&decider, &tx) { return nil }
         guard !state.status.isFinal else { return nil }
+        try Self.occupySlot(for: state, &tx)
         if let reason = state.offer?.refusal, !state.isDraining {
             try apply(.reject(reason), to: &decider, &tx)
-        } else if state.isAvailable, !decider.lacksMajority {
+        } else if state.mayStart(tx), !decider.lacksMajority {
             try place(&decider, &tx)
         } else if let worker = state.worker, state.claimed?.isProposal == false,
             !worker.connection.session.isPoll
@@ -150,12 +165,11 @@ extension Tasks {
         if state.offer?.isDispatched == true {
             return try grant(to: state.terms.reservedFor.first ?? "", at: nil, &decider, &tx)
         }
+        if let worker = workerWithSlot(for: state, tx) { return try grant(to: worker.agent, at: worker, &decider, &tx) }
         if !state.bids.isEmpty, let (connection, agent) = choose(for: state, tx), connection == nil {
             return try grant(to: agent, at: nil, &decider, &tx)
         }
-        let ticket = Workers.Ticket(
-            priority: state.terms.settings.priority, createdMs: state.createdMs, index: state.offer?.index ?? 0,
-            task: state.id, subject: state.subject)
+        let ticket = state.ticket
         // An error must not wait for an agent that may never come. The later elements of a list are checked in their
         // turn.
         if workers.enqueue(ticket, for: state.need(tx), nowMs: tx.nowMs) || ticket.index == 0 {
@@ -168,7 +182,7 @@ extension Tasks {
         for state: TaskState, _ tx: borrowing Transaction
     ) -> (connection: Workers.Worker?, agent: Name)? {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
-        let all = workers.free(workers.narrow(need, to: state.subject), tx)
+        let all = workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx)
         let others = all.filter { $0.worker.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {

@@ -171,6 +171,7 @@ extension Tasks {
             }
         }
         if state.offer == nil, report.body.statement.isFinal { try tx.agents.check(agent) }
+        if report.body.statement.isFinal { try noteStop(of: agent, try token, in: state, &tx) }
         switch report.body.statement {
         case .complete(let completion):
             flush(task, &tx)

@@ -65,7 +65,7 @@ extension Tasks {
                 coordinator.isStrict = try tasks.find(claim.action.task, tx)?.terms.strict ?? false
                 return coordinator
             } confirm: {
-                try $0.confirmed($1, $3)
+                try $2 == awaitsPermit ? repeatClaim($3) : $0.confirmed($1, $3)
             }
         ) { try $0.claim($1, &$2) },
         Route(
@@ -115,6 +115,7 @@ extension Tasks {
 
     struct Query: JSONRecord {
         var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?, conversation: Name?
+        var concurrencyKey: Name?
         var page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
@@ -125,6 +126,7 @@ extension Tasks {
                 "for", \.assignee, .optional(.anyName),
                 "Only tasks that are reserved for this agent, or whose current or last worker it is."),
             .field("conversation_id", \.conversation, .optional(.anyName), "Only tasks of this conversation."),
+            .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only tasks that hold this key or wait for it."),
             .inline(\.page),
         ]
 

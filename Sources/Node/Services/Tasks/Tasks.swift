@@ -17,7 +17,7 @@ package struct Tasks: Service {
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/",
-                TaskField.payments.prefix,
+                TaskField.payments.prefix, TaskField.stopped.name,
             ])
         ],
         reports: [
@@ -31,7 +31,8 @@ package struct Tasks: Service {
     package static let reconcilers = [
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) },
-            decide: { try $0.decide($1.task, $1.state, $2, &$3) })
+            decide: { try $0.decide($1.task, $1.state, $2, &$3) }),
+        permitReconciler,
     ]
     /// The topic of `TaskEvent`s.
     static let topic = "hypha.tasks"
@@ -39,6 +40,7 @@ package struct Tasks: Service {
     package var source: (any WorkSource)?
     /// It also has the ids of offered tasks, which have no document of their own.
     var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
+    var permitChecks = ReconcileQueue(.permit)
     private(set) var index = TaskIndex()
     private var decoded = DecodedDocuments<TaskState>()
     /// The unfinished tasks that are offered in each document of the source, and the document of each.
@@ -99,6 +101,12 @@ package struct Tasks: Service {
             try tx.checkIsNotDenied(.write, .agent, agent)
             try tx.check(.write, .agent, agent)
         }
+        // A task with a reward was forwarded to the coordinator of its id.
+        if !request.terms.id.isEmpty, terms.reward == 0, !tx.documents.exists(DocumentKind.task.name(terms.id)),
+            let wait: Response<TaskView> = try IDReservations.wait(toCreate: terms.id, of: .task, &tx)
+        {
+            return wait
+        }
         return try .spending(&self, &tx) { [terms] in try $0.place(terms, &$1) }
     }
 
@@ -141,6 +149,9 @@ package struct Tasks: Service {
             changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
         }
         let stamp = try tx.put(name, changes)
+        if let key = terms.concurrencyKey {
+            try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
+        }
         try publish("TaskPosted", terms, subject: terms.id, source: terms.createdBy, Posted(terms: terms), &tx)
         return .done(.created(TaskView(TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp)), tx), stamp: stamp))
     }
@@ -151,6 +162,7 @@ package struct Tasks: Service {
         let reader = tx.caller
         return try query.page.response(of: index.all, tx.meter) { task, entry in
             query.matches(entry) && (reader.isOperator || reader.may(.read, .task, task))
+ && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
         } element: { task in
             try Self.read(task, tx).map { TaskView($0.state, tx) }
         }
@@ -234,7 +246,7 @@ package struct Tasks: Service {
         decidingNode(of: address.document, tx)
     }
 
-    private static func decidingNode(of document: String, _ tx: borrowing Transaction) -> ReplicaID {
+    static func decidingNode(of document: String, _ tx: borrowing Transaction) -> ReplicaID {
         tx.cluster.coordinator(of: document, preferred: tx.documents.created(document)?.replica)
     }
 
@@ -259,6 +271,7 @@ package struct Tasks: Service {
     }
 
     mutating func claim(_ claim: Claim, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
+        _ = try tx.with(Permits.self) { $0.reload($1) }
         let (agent, state) = (try tx.agent(or: claim.action.agent), try state(of: claim.action.task, tx))
         if state.offer == nil { try tx.agents.check(agent) }
         try state.record.allowedAgents?.check(agent, for: state.id)
@@ -271,6 +284,7 @@ package struct Tasks: Service {
             _ = try hasValidInput(&decider, &tx)
         }
         try decider.checkDeadline()
+        guard try Self.admitClaim(of: agent, decider, &tx) else { return .proposed(Self.awaitsPermit) }
         let stamp = try apply(.claim(agent, leaseMs: claim.leaseMs), to: &decider, &tx)
         return state.terms.strict ? .proposed(stamp: stamp) : .ok(try view(of: state.id, tx), stamp: stamp)
     }
@@ -437,11 +451,15 @@ package struct Tasks: Service {
         switch change {
         case .document(.agent, let agent):
             for task in index.claimed(by: agent) { documents.recheck(task) }
+            if tx.agents.clusterConcurrency(of: agent) != nil { for task in workers.tasks(of: agent) { documents.recheck(task) } }
             workers.noteCapacity(of: agent)
         case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
         case .document(.task, let key):
             let name = DocumentKind.task.name(key)
             if !tx.documents.exists(name) { decoded.remove(name) }
+        case .document(.permit, let id):
+            if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }
+            workers.noteSlotsChanged()
         case .document(.prompt, _): documents.recheckLive()
         case .everything: index = TaskIndex()
         case .event(let event):
@@ -491,11 +509,15 @@ package struct Tasks: Service {
         refreshWorkers(tx)
         guard let changes = source?.takeChanges() else { return }
         for task in changes.tasks { documents.recheck(task) }
-        for key in changes.documents { for task in offered[key] ?? [] { documents.recheck(task) } }
+        for key in changes.documents {
+for task in offered[key] ?? [] { documents.recheck(task) }
+recheckPermits(of: .execution(key), tx)
+}
     }
 
     private mutating func serveWorkers(_ tx: inout Transaction) {
         Self.reconcilers[0].run(&self, &tx)
+        Self.permitReconciler.run(&self, &tx)
         if !undelivered.isEmpty {
             for task in exchange(&undelivered, with: []).sorted() {
                 tx.meter.beginUnit()
@@ -515,6 +537,7 @@ package struct Tasks: Service {
     {
         refreshWorkers(tx)
         undelivered.insert(task)
+        recheckPermits(of: .task(task), tx)
         let found = Result { () throws(NodeError) in try find(task, tx) }
         let state = (try? found.get()) ?? nil
         note(task, state, tx)
@@ -554,7 +577,7 @@ package struct Tasks: Service {
         let due = dueMs != nil && decider.lacksMajority && (new.offer != nil || !status.isFinal) ? nil : new.dueMs
         let owedMs = status.isFinal ? try settle(new, &tx) : nil
         workers.note(task, heldBy: new.active == nil ? nil : new.worker)
-        queue(task, new, isHere: decides && new.isAvailable && !decider.lacksMajority, tx)
+        queue(task, new, isHere: decides && new.mayStart(tx) && !decider.lacksMajority, tx)
         undelivered.remove(task)
         deliver(task, new, &tx)
         // A posted task that has ended is removed by whichever node is its coordinator by then.
@@ -612,7 +635,7 @@ package struct Tasks: Service {
     /// Records where an available task waits for an agent: in this node's queue, or in that of another coordinator.
     private mutating func queue(_ task: Name, _ state: TaskState?, isHere: Bool, _ tx: borrowing Transaction) {
         if !isHere { workers.dequeue(task) }
-        let rival = state.flatMap { $0.isAvailable && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
+        let rival = state.flatMap { $0.mayStart(tx) && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
         workers.note(
             task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
     }

@@ -43,6 +43,12 @@ package protocol WorkSource: Sendable {
     /// The agent's response to a task that the source has dispatched; nil if there is none yet.
     func response(to task: Name, attempt: TaskAttempt, _ tx: borrowing Transaction) -> DispatchResponse?
 
+    /// The first execution of the tree to which an execution belongs.
+    func root(of execution: Name) -> Name
+
+    /// How long an execution still needs its concurrency key.
+    func keyNeed(of execution: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed
+
     /// The tasks whose state may have changed since the last call.
     func takeChanges() -> SourceChanges
 }
@@ -105,6 +111,8 @@ package struct Offer: Equatable, Sendable {
     /// The position in a `for_each`, which orders tasks of the same priority and age.
     package var index = 0
     package var demand = Demand.wanted
+    /// When its execution was cancelled or has ended, in milliseconds since the Unix epoch.
+    package var endedMs: UInt64?
     /// Why the task must fail without another attempt; for example, its author has lost a grant.
     package var refusal: String?
     /// Each of these must allow `write agent` for the worker.

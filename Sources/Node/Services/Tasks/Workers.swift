@@ -63,6 +63,7 @@ package struct Workers: Sendable {
         let priority: Int, createdMs: UInt64, index: Int, task: Name
         /// See `TaskState.subject`.
         let subject: Name
+        var isStrict = false
 
         static func < (a: Self, b: Self) -> Bool {
             (b.priority, a.createdMs, a.index, a.task) < (a.priority, b.createdMs, b.index, b.task)
@@ -92,6 +93,9 @@ package struct Workers: Sendable {
     /// The keys of `queues` that have yielded to `rivals`, and when to look at them again at the latest.
     private var yielding: Set<Need> = [], yieldingUntil: Instant?
 
+    /// The keys of `queues` that may be waiting for a slot of an agent (`Permits`).
+    private var awaitingSlots: Set<Need> = []
+
     /// Whether presence may have changed since `refresh`, and when that may read it again.
     private var isStale = true
     private var nextRefresh = Instant(microseconds: 0)
@@ -106,6 +110,7 @@ package struct Workers: Sendable {
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
 
+    func tasks(of agent: Name) -> Set<Name> { tasksByAgent[agent] ?? [] }
     package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
     func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker] != nil }
     /// Whether the WebSocket over which an agent received a claim has closed.
@@ -209,6 +214,8 @@ package struct Workers: Sendable {
         if limits[agent] != nil { promising.formUnion(needsByAgent[nil] ?? []) }
     }
 
+    mutating func noteSlotsChanged() { promising.formUnion(exchange(&awaitingSlots, with: [])) }
+
     private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
         let need = need.isPrompt && limits[need.agents[0]]?.values.max() ?? 0 == 0 ? .gateway : need
         let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
@@ -217,9 +224,10 @@ package struct Workers: Sendable {
     }
 
     /// The agents that fit and have capacity, each with its least loaded connection, preferably one to this node.
-    func free(_ need: Need, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
+    func free(_ need: Need, for ticket: Ticket, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
+            if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
             let ranked = connections(of: agent, for: need).map { worker, limit in
                 let connection = worker.connection
                 return (
@@ -235,6 +243,7 @@ package struct Workers: Sendable {
     package func shortage(of need: Need, in workflow: Name, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count
         let (need, agents) = (narrow(need, to: workflow), connectedAgents(for: need, tx))
+        for agent in agents { if let reason = Permits.reason(toWaitForAgent: agent, tx) { return reason } }
         if agents.contains(where: { !connections(of: $0, for: need).isEmpty }) {
             return "no \(need.text) has free capacity"
         }
@@ -267,6 +276,7 @@ package struct Workers: Sendable {
         }
         queue.count -= 1
         guard queue.count > 0 else {
+            awaitingSlots.remove(need)
             promising.remove(need)
             for key in need.keys {
                 needsByAgent[key]?.remove(need)
@@ -287,7 +297,7 @@ package struct Workers: Sendable {
         tx.meter.charge(steps: 4 * promising.count)
         let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }
         for (need, ticket) in heads.sorted(by: { $0.ticket < $1.ticket }) {
-            let agents = free(need, tx).map(\.worker.agent)
+            let agents = free(need, for: ticket, tx).map(\.worker.agent)
             if agents.contains(where: { !rivals.comeFirst(at: $0, before: ticket.priority, tx) }) {
                 dequeue(ticket.task)
                 return ticket.task
@@ -296,10 +306,19 @@ package struct Workers: Sendable {
                 yielding.insert(need)
                 yieldingUntil = yieldingUntil ?? tx.now.advanced(milliseconds: RivalTasks.patienceMs)
             }
+            if awaitsSlot(need, ticket, tx) { awaitingSlots.insert(need) }
             promising.remove(need)
         }
         promising.removeAll()
         return nil
+    }
+
+    private func awaitsSlot(_ need: Need, _ ticket: Ticket, _ tx: borrowing Transaction) -> Bool {
+        guard tx.reading(Permits.self, { !$0.all.isEmpty }) else { return false }
+        let (me, agents) = (tx.cluster.me, connectedAgents(for: need, tx))
+        return tx.reading(Permits.self) { permits in
+            agents.contains { permits.isBehindRequest(of: me, ticket, at: $0) }
+        }
     }
 
     /// Whether `next` may return a task.

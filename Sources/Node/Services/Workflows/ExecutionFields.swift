@@ -92,6 +92,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The time within which it must end.
     var timeoutMs: UInt64?
     var labels: [String: String] = [:]
+    var concurrencyKey: Name?
     /// The span of the caller, or of the parent's step.
     var trace: TraceContext?
     /// The execution from which it was forked.
@@ -153,7 +154,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .ifSet("fork_digest", \.forkDigest, .record),
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .text),
         .field("generation", \.generation, .count).omitting(json: "0"),
-        .field("labels", \.labels, .labels).omitting(json: "{}"),
+        .field("labels", \.labels, .labels).omitting(json: "{}"), .concurrencyKey(\.concurrencyKey),
     ]
 }
 

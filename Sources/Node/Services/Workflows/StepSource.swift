@@ -96,6 +96,7 @@ struct StepSource: WorkSource {
             execution: execution.shownID, workflow: execution.terms.workflow, step: step.id)
         offer.index = part.index.map { part.isUndo ? (execution.steps[part.step].items?.count ?? 0) - 1 - $0 : $0 } ?? 0
         offer.demand = demand(for: part, execution, tx)
+        offer.endedMs = execution.reversal?.cancelledMs ?? execution.end?.atMs
         if case .request = execution.work(part) { offer.isDispatched = true }
         // A late result of a step with an undo reopens a failed execution, in order to undo it.
         offer.acceptsLateResult = !part.isUndo && step.undo != nil
@@ -124,6 +125,7 @@ struct StepSource: WorkSource {
         if part.isDraining {
             return execution.reversal?.cancelledMs.map { .cancelled(untilMs: $0 + Self.cancelMs) } ?? .draining
         }
+        if execution.awaitsKey(tx) { return .paused }
         if awaitsAncestors(execution, tx) { return .blocked }
         return execution.status == .paused || workflows.service.isSuspended(part.name, of: execution, tx)
             ? .paused : .wanted
@@ -191,6 +193,12 @@ struct StepSource: WorkSource {
         guard let data = event?["data"] else { return nil }
         let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
         return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)
+    }
+
+    func root(of execution: Name) -> Name { workflows.service.index.root(of: execution) }
+
+    func keyNeed(of execution: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
+        try workflows.service.keyNeed(of: execution, tx)
     }
 
     func takeChanges() -> SourceChanges { exchange(&workflows.service.taskChanges, with: SourceChanges()) }

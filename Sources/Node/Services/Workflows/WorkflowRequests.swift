@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 import Kit
 import Tasks
@@ -54,6 +55,7 @@ extension Workflows {
         var input = JSONValue.null
         var timeoutMs: UInt64?
         var labels: [String: String] = [:]
+        var concurrencyKey: Name?
         var waitMs = 60_000
         var trace: TraceContext?
 
@@ -64,7 +66,7 @@ extension Workflows {
                 "timeout_ms", \.timeoutMs, .integer(1...366 * 86_400_000),
                 "The execution is undone and fails unless it has ended after this time."),
             .field("labels", \.labels, .labels, "Your own fields, by which lists can be filtered."),
-            .traceparent(\.trace),
+            .concurrencyKey(\.concurrencyKey), .traceparent(\.trace),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
 
@@ -107,6 +109,7 @@ extension Workflows {
         var workflow: Name?, parent: Name?
         var status: Execution.Status?
         var label: String?
+        var concurrencyKey: Name?
         var sinceMs: UInt64?, untilMs: UInt64?
         package var page = Page<HybridTimestamp>()
 
@@ -121,12 +124,14 @@ extension Workflows {
                 "parent_id", \.parent, .anyName,
                 "Only the children of this execution. Without it or `agent_id`, the list of executions omits calls."),
             .ifSet("label", \.label, .text(bytes: 1...512), "Only executions with this label: `KEY` or `KEY=VALUE`."),
+            .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only executions that hold this key or wait for it."),
             .ifSet("start_at", \.sinceMs, .time, "Only executions that started at or after this time."),
             .ifSet("end_at", \.untilMs, .time, "Only executions that started at or before this time."),
             .inline(\.page),
         ]
 
-        func matches(_ entry: ExecutionIndex.Entry) -> Bool {
+        func matches(_ id: Name, _ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
+if let concurrencyKey, Permits.key(of: .execution(id), tx) != concurrencyKey { return false }
             guard status ?? entry.status == entry.status, workflow ?? entry.workflow == entry.workflow,
                 parent == nil || parent == entry.parent?.id, entry.createdMs >= sinceMs ?? 0,
                 entry.createdMs <= untilMs ?? .max, agent.map(entry.mayInvolve) ?? true

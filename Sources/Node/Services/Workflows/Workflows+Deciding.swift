@@ -156,6 +156,7 @@ extension Workflows {
             if try cancelIfOutdated(execution, &tx) { return true }
             // Claims and attempts count too, and may exceed the limit for results.
             try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
+            let names = execution.awaitsKey(tx) ? [] : names
             let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
             var ready: [Execution.Part] = []
             for part in parts where !awaitsMemory(part, execution, tx) { ready.append(part) }

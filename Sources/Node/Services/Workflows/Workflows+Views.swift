@@ -34,6 +34,7 @@ package struct ExecutionView: JSONView {
             "deadline_at", { view in view.execution.terms.timeoutMs.map { view.execution.createdMs + $0 } },
             .optional(.time)
         ).omittingNull,
+        .computed("concurrency_key", \.execution.terms.concurrencyKey, .optional(.anyName)).omittingNull,
         .computed("fork_of", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
         .computed("parent_id", \.execution.parent?.id, .optional(.anyName)).omittingNull,
         .computed("parent_step", \.execution.parent?.part, .optional(.text), "The step of the parent that started it.")
@@ -158,6 +159,7 @@ extension Workflows {
     private func reason(
         toWaitFor part: Execution.Part, _ execution: Execution, _ slice: Meter.Slice, _ tx: borrowing Transaction
     ) -> String {
+        if let reason = Permits.reason(toWaitForKey: .execution(execution.id), tx) { return reason }
         let decision = execution.decision(part.name)
         if part.isDraining, execution.work(part).isChild {
             return "the end of its child, which may have to undo its steps"
@@ -243,8 +245,8 @@ extension Workflows {
     mutating func approvals(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [Approvals]
     > {
-        try query.page.response(of: index.all, among: Array(index.asking), tx.meter) { _, entry in
-            query.matches(entry) && tx.may(.read, .task, entry.workflow)
+        try query.page.response(of: index.all, among: Array(index.asking), tx.meter) { id, entry in
+            query.matches(id, entry, tx) && tx.may(.read, .task, entry.workflow)
         } element: { id in
             guard let execution = try? execution(id, for: tx.caller, tx) else { return nil }
             let slice = tx.meter.slice()

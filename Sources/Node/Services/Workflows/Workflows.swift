@@ -294,12 +294,12 @@ package struct Workflows: Service {
             try tx.check(.read, .task, name)
             guard let known = try? execution(id, for: tx.caller, tx), known.terms.workflow == name,
                 known.terms.input.means(request.input), known.terms.timeoutMs == request.timeoutMs,
-                known.terms.labels == request.labels,
+                known.terms.labels == request.labels, known.terms.concurrencyKey == request.concurrencyKey,
                 brought == nil || known.terms.version == brought?.version
             else {
                 throw .conflict(
-                    "execution \(id.shown) already exists with a different workflow, input, labels or timeout_ms; "
-                        + "choose another id")
+                    "execution \(id.shown) already exists with a different workflow, input, labels, timeout_ms "
+                        + "or concurrency_key; choose another id")
             }
             return try wait(for: id, ms: request.waitMs, tx)
         }
@@ -310,12 +310,14 @@ package struct Workflows: Service {
         let terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
             definers: [isOwn ? author : try Self.definer(of: name, tx)], definition: definition?.json,
-            timeoutMs: request.timeoutMs, labels: request.labels, trace: request.trace)
+            timeoutMs: request.timeoutMs, labels: request.labels, concurrencyKey: request.concurrencyKey, trace: request.trace)
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
-        try begin(id, terms, &tx)
-        return try wait(for: id, ms: request.waitMs, tx)
+        if request.id != nil, let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: id, of: .execution, &tx) { return wait }
+        let stamp = try begin(id, terms, &tx)
+        try Self.requestKey(for: id, terms, workflow, &tx)
+        return try wait(for: id, ms: request.waitMs, tx).changingHead { $0.stamp = stamp }
     }
 
     /// Writes a new execution. `fields` are further fields of its document.
@@ -495,8 +497,8 @@ package struct Workflows: Service {
         [ExecutionView]
     > {
         let children = query.parent.map { id in [index.children[id], index.calls[id]].flatMap { ($0 ?? [:]).keys } }
-        return try query.page.response(of: index.all, among: children, tx.meter) { _, entry in
-            (entry.parent?.call == nil || query.parent != nil || query.agent != nil) && query.matches(entry)
+        return try query.page.response(of: index.all, among: children, tx.meter) { id, entry in
+            (entry.parent?.call == nil || query.parent != nil || query.agent != nil) && query.matches(id, entry, tx)
                 && tx.may(.read, .task, entry.workflow)
         } element: { id in
             guard let found = try? execution(id, for: tx.caller, tx), query.agent.map(found.involves) ?? true else {
@@ -588,6 +590,7 @@ package struct Workflows: Service {
             }
         // The execution is read again anyway, or it was deleted.
         case .document(.execution, let key): if !missingDefinitions.isEmpty { missingDefinitions[key] = nil }
+        case .document(.permit, let id): followPermit(id)
         case .document(.quarantine, _): cache.widenChanges()
         case .document: break
         }

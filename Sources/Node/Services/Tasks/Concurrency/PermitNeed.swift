@@ -1,0 +1,46 @@
+import JSON
+import Kit
+
+/// How long work still needs a `Permit`. Of several needs, the greatest counts.
+package enum PermitNeed: Comparable, Sendable {
+    case over
+    /// A slot is granted, but its agent has not taken the task.
+    case unused
+    /// The work has ended, but an agent may be busy with it until this time, in milliseconds since the Unix epoch.
+    case stopping(untilMs: UInt64)
+    /// Until the work changes.
+    case ongoing
+}
+
+extension TaskRecord {
+    /// How long an agent has to stop after its task was taken away, in milliseconds.
+    static let stoppingMs: UInt64 = 10_000
+
+    /// For a task that has ended: the attempt that was running at that time, until its agent reports that it has stopped.
+    var interruptedAttempt: TaskAttempt? {
+        guard let decision, stopped != decision.firstToken else { return nil }
+        if let claimed { return claimed.isGranted ? TaskAttempt(claimed) : nil }
+        let wasOvertaken = decision.state == .open && result?.atMs == decision.atMs
+        guard decision.state == .cancelled || decision.state == .expired || wasOvertaken else { return nil }
+        return attempts.last { $0.token == decision.firstToken && $0.error == decision.reason }
+    }
+
+    /// The need of a task that has ended. The agent of a strict one may be cut off, so it has its whole lease.
+    package func permitNeed(afterEndAt endMs: UInt64, isStrict: Bool) -> PermitNeed {
+        guard let attempt = interruptedAttempt, let leaseMs = decision?.lease.untilMs else { return .over }
+        return .stopping(untilMs: isStrict ? leaseMs : min(leaseMs, (attempt.endedMs ?? endMs) + Self.stoppingMs))
+    }
+}
+
+extension TaskState {
+    /// A task keeps its key between attempts, but an agent's slot only during one.
+    func need(for permit: Permit) -> PermitNeed {
+        guard !status.isFinal else {
+            guard permit.state != .waiting, permit.resource == .key || last == permit.name else { return .over }
+            return record.permitNeed(afterEndAt: offer?.endedMs ?? record.updatedMs, isStrict: terms.strict)
+        }
+        if permit.resource == .key || claimed?.agent == permit.name { return .ongoing }
+        guard isAvailable else { return .over }
+        return permit.state == .granted ? .unused : .ongoing
+    }
+}

@@ -1,0 +1,64 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Tasks
+
+/// The concurrency keys of executions (`Permits`).
+///
+/// An execution begins no step until it has its key. Its children and calls run under that key and request none of their
+/// own, so they cannot wait for their parent.
+extension Workflows {
+    /// Queues a new execution for its key, if it has one. The key is strict if any step is.
+    static func requestKey(for id: Name, _ terms: ExecutionTerms, _ workflow: Workflow, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        guard let key = terms.concurrencyKey else { return }
+        try Permits.request(
+            key: key, for: .execution(id), in: DocumentKind.execution.name(id), isStrict: workflow.hasStrictStep, &tx)
+    }
+
+    /// Lets an execution begin after a grant, and lets finished ones leave the memory after a release.
+    mutating func followPermit(_ permit: Name) {
+        switch Permit.Work(permit: permit) {
+        case .execution(let id):
+            agendas[id]?.isStale = true
+            taskChanges.documents.append(id)
+            for member in index.family(of: id) where member == id || index.all[member]?.status != .completed {
+                documents.recheck(member)
+            }
+        case .task(let task):
+            if let (id, _) = task.executionAndPart, index.all[id]?.status.isFinal == true { documents.recheck(id) }
+        case nil: break
+        }
+    }
+
+    /// An execution needs its key until it and its descendants have ended, and their agents have stopped.
+    mutating func keyNeed(of root: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
+        guard !tx.cluster.isQuarantined(.execution, root), try execution(root, for: .node, tx).end != nil else {
+            return .ongoing
+        }
+        var need = PermitNeed.over
+        for id in index.family(of: root).sorted() where id == root || index.all[id]?.status != .completed {
+            guard !tx.cluster.isQuarantined(.execution, id) else { continue }
+            let member = try execution(id, for: .node, tx)
+            guard let end = member.end else { return .stopping(untilMs: .max) }
+            tx.meter.charge(steps: member.tasks.count)
+            let isStrict = member.workflow.hasStrictStep
+            for part in member.tasks.keys {
+                need = max(need, member.task(part)?.permitNeed(afterEndAt: end.atMs, isStrict: isStrict) ?? .over)
+            }
+        }
+        return need
+    }
+}
+
+extension Workflow {
+    fileprivate var hasStrictStep: Bool { steps.contains { $0.settings.isStrict } }
+}
+
+extension Execution {
+    func awaitsKey(_ tx: borrowing Transaction) -> Bool {
+        terms.concurrencyKey != nil && Permits.awaitsKey(.execution(id), tx)
+    }
+}
