@@ -97,6 +97,7 @@ struct AgentProgram: Equatable, Sendable {
             name: name(ofFile: path), path: path, kind: kind,
             capabilities: (settings.capabilities ?? "").split(separator: ",").map { String($0) },
             description: settings.description ?? "", maximum: settings.maximum,
-            timeoutMs: settings.timeoutMs.map { Int($0) }, clusterMaximum: settings.clusterMaximum, permissions: settings.permissions)
+            timeoutMs: settings.timeoutMs.map { Int($0) }, clusterMaximum: settings.clusterMaximum,
+            permissions: settings.permissions)
     }
 }

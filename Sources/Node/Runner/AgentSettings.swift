@@ -17,7 +17,9 @@ struct SettingsComment: JSONRecord {
         .field("capabilities", \.capabilities, .optional(.text(bytes: 1...Int.max))),
         .field("description", \.description, .optional(.text)),
         .field("max", \.maximum, .optional(.word(read: { try Read.integer(1...1_000)($0) }, write: { "\($0)" }))),
-        .field("cluster_max", \.clusterMaximum, .optional(.word(read: { try Read.integer(1...100_000)($0) }, write: { "\($0)" }))),
+        .field(
+            "cluster_max", \.clusterMaximum,
+            .optional(.word(read: { try Read.integer(1...100_000)($0) }, write: { "\($0)" }))),
         .field(
             "timeout", \.timeoutMs,
             .optional(.word(read: { try Read.duration(1...86_400_000)($0) }, write: { durationText($0) }))),
@@ -139,7 +141,7 @@ struct AgentCardFile: JSONRecord {
         .field("skills", \.skills, .list(of: partOfCard())),
         .field("description", \.description, .text),
         .field("max", \.maximum, .integer(1...1_000)),
-.ifSet("cluster_max", \.clusterMaximum, .integer(1...100_000)),
+        .ifSet("cluster_max", \.clusterMaximum, .integer(1...100_000)),
     ]
 
     /// The other fields of an `AgentCard` (A2A 0.3 and 1.0). They describe the agent and are not settings, so a card can

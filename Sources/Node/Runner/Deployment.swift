@@ -106,7 +106,8 @@ final class Deployment: Sendable {
     func report(problem: String) async {
         guard predecessors.withLock({ $0.isEmpty }), !context.isRetired(program.name) else { return }
         try? await context.register(
-            program.name, capabilities: program.capabilities, description: program.description, clusterMaximum: program.clusterMaximum, problem: problem)
+            program.name, capabilities: program.capabilities, description: program.description,
+            clusterMaximum: program.clusterMaximum, problem: problem)
     }
 
     /// Takes the agent's tasks until the deployment has drained.
@@ -134,7 +135,8 @@ final class Deployment: Sendable {
             try await worker.run(
                 register: register ?? { [self] in
                     try await context.register(
-                        program.name, capabilities: program.capabilities, description: program.description, clusterMaximum: program.clusterMaximum)
+                        program.name, capabilities: program.capabilities, description: program.description,
+                        clusterMaximum: program.clusterMaximum)
                 },
                 onConnect: { [self] node in log("takes tasks at \(node)") },
                 onMessage: { [self] message in

@@ -29,7 +29,7 @@ struct MCPServer: JSONRecord, Equatable {
         .field("env", \.environment, texts),
         .ifSet("cwd", \.directory, .text), .field("url", \.url, .text), .field("headers", \.headers, texts),
         .field("description", \.description, .text), .field("max", \.maximum, .integer(1...1_000)),
-.ifSet("cluster_max", \.clusterMaximum, .integer(1...100_000)),
+        .ifSet("cluster_max", \.clusterMaximum, .integer(1...100_000)),
         .field("disabled", \.isDisabled, .bool), .field("disabledTools", \.disabledTools, .list(of: .text)),
         .ifSet("timeout", \.timeout, .integer(1...86_400_000)),
     ]

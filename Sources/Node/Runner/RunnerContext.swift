@@ -168,7 +168,10 @@ final class RunnerContext: Sendable {
     func forgetRetirements(in file: String) { retired.withLock { $0 = $0.filter { $0.value != file } } }
 
     /// Registers an agent. A problem shows in its manifest.
-    func register(_ agent: String, capabilities: [String] = [], description: String = "", clusterMaximum: Int?, problem: String? = nil)
+    func register(
+        _ agent: String, capabilities: [String] = [], description: String = "", clusterMaximum: Int?,
+        problem: String? = nil
+    )
         async throws
     {
         var client = cluster
@@ -179,7 +182,7 @@ final class RunnerContext: Sendable {
             body: [
                 "status": problem == nil ? "active" : "failed", "capabilities": .texts(capabilities),
                 "description": .string(description), "metadata": ["problem": .optional(problem)],
-"cluster_concurrency": clusterMaximum.map { .number($0) } ?? .null,
+                "cluster_concurrency": clusterMaximum.map { .number($0) } ?? .null,
             ])
     }
 }

@@ -36,7 +36,8 @@ final class ServingProgram: Sendable {
     @Sendable private func register() async throws {
         let (capabilities, description) = manifest.withLock { $0 }
         try await deployment.context.register(
-            deployment.program.name, capabilities: capabilities, description: description, clusterMaximum: deployment.program.clusterMaximum)
+            deployment.program.name, capabilities: capabilities, description: description,
+            clusterMaximum: deployment.program.clusterMaximum)
     }
 
     private func perform(_ task: AssignedTask, _ connection: RPCConnection, _ process: Subprocess) async throws

@@ -10,7 +10,9 @@ extension Client {
     /// Registers ``agent`` with the cluster, replacing its earlier manifest. An agent must be registered before it
     /// works on tasks or joins chats. `clusterConcurrency` is the most tasks that all its workers may hold together.
     public func register(capabilities: [String] = [], clusterConcurrency: Int? = nil) async throws {
-        let manifest = JSONValue.members(["capabilities": .texts(capabilities), "cluster_concurrency": clusterConcurrency.map { JSONValue($0) }])
+        let manifest = JSONValue.members([
+            "capabilities": .texts(capabilities), "cluster_concurrency": clusterConcurrency.map { JSONValue($0) },
+        ])
         try await request(.put, "/api/agents/\(agentID)", body: manifest)
     }
 

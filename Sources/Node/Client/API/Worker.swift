@@ -44,7 +44,9 @@ public actor Worker {
     ///   - clusterConcurrency: The most tasks that all workers of the agent may hold together.
     /// - Throws: `CancellationError`, an ``APIError`` if the cluster rejects the agent, or a ``RetiredError``.
     public func run(capabilities: [String] = [], clusterConcurrency: Int? = nil) async throws {
-        try await run(register: { [client] in try await client.register(capabilities: capabilities, clusterConcurrency: clusterConcurrency) })
+        try await run(register: { [client] in
+            try await client.register(capabilities: capabilities, clusterConcurrency: clusterConcurrency)
+        })
     }
 
     /// Like ``run(capabilities:clusterConcurrency:)``, with hooks for long-running commands such as the gateway and the runner.

@@ -14,7 +14,10 @@ struct TasksCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "tasks", summary: "List tasks, newest first, show one, or post one.",
-        modes: ["[--status] [--skill] [--agent] [--concurrency-key] [--limit]", "TASK", "--post --agent [--skill] [--concurrency-key]"],
+        modes: [
+            "[--status] [--skill] [--agent] [--concurrency-key] [--limit]", "TASK",
+            "--post --agent [--skill] [--concurrency-key]",
+        ],
         examples: [
             ("tasks --status claimed", "list the tasks in progress"),
             ("tasks --post 'sum the ledger' --skill arithmetic --agent ada", "post a task as ada"),
@@ -26,7 +29,9 @@ struct TasksCommand: AsyncCommand {
             .value("skill", "NAME", \.skill, "Only tasks that need this skill", variable: false, Read.text),
             .value("agent", "NAME", \.agent, "Only this agent's tasks; with --post, the task's creator", Read.text),
             .value("post", "TEXT", \.description, "Post a task with this description", variable: false, Read.text),
-            .value("concurrency-key", "KEY", \.key, "Only tasks queued on this key; with --post, the task's key", variable: false, Read.text),
+            .value(
+                "concurrency-key", "KEY", \.key, "Only tasks queued on this key; with --post, the task's key",
+                variable: false, Read.text),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
     }
@@ -37,11 +42,13 @@ struct TasksCommand: AsyncCommand {
             let skills = JSONValue.texts(skill.map { [$0] } ?? [])
             let body: JSONValue = [
                 "description": .string(description), "skills_required": skills, "created_by": .optional(agent),
-"concurrency_key": .optional(key),
+                "concurrency_key": .optional(key),
             ]
             return try await options.post("/api/tasks", body)
         }
-        let path = Client.Path("/api/tasks").query(["status": status, "skill": skill, "agent_id": agent, "concurrency_key": key])
+        let path = Client.Path("/api/tasks").query([
+            "status": status, "skill": skill, "agent_id": agent, "concurrency_key": key,
+        ])
         try await options.list(
             path, "task", limit: limit,
             [

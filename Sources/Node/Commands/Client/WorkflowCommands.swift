@@ -24,7 +24,9 @@ struct WorkflowCommand: AsyncCommand {
             .value(
                 "run", "JSON", \.input, "Run the workflow with this input", variable: false,
                 Read.json(example: #"'{"topic":"ants"}'"#)),
-            .value("concurrency-key", "KEY", \.key, "With --run: wait for earlier work with this key", variable: false, Read.text),
+            .value(
+                "concurrency-key", "KEY", \.key, "With --run: wait for earlier work with this key", variable: false,
+                Read.text),
             .toggle("delete", \.deletes, "Delete the workflow", variable: false),
         ] + ClientOptions.flags(\.options)
     }

@@ -22,7 +22,9 @@ struct ManifestDraft: JSONRecord {
         .field("agent_type", \.type, .optional(.nullable(.shortText))),
         .field("description", \.description, .optional(.nullable(.text))),
         .field("price", \.price, .optional(.nullable(.count)), "The credits that the agent charges for a task."),
-        .field("cluster_concurrency", \.clusterConcurrency, .optional(.nullable(.integer(1...100_000))), "The most tasks that all workers of the agent may hold together."),
+        .field(
+            "cluster_concurrency", \.clusterConcurrency, .optional(.nullable(.integer(1...100_000))),
+            "The most tasks that all workers of the agent may hold together."),
         .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
         .field("available_resources", \.resources, names),
         .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),

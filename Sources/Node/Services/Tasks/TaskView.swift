@@ -60,7 +60,9 @@ package struct TaskView: JSONView {
         .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
         .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
         .computed("reason", \.reason, .optional(.text), "The reason why the last attempt did not complete the task."),
-        .computed("waiting_for", \.waitingFor, .optional(.text), "Set if a concurrency key or an agent's limit delays it.").omittingNull,
+        .computed(
+            "waiting_for", \.waitingFor, .optional(.text), "Set if a concurrency key or an agent's limit delays it."
+        ).omittingNull,
         .computed("result", { $0.result?.output.value ?? .null }, .json),
         .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
         .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,

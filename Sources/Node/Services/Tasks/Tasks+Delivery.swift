@@ -27,8 +27,12 @@ struct Assignment: JSONView {
         .computed("input", { $0.input.value ?? .string($0.state.terms.description) }, .json),
         .computed("parts", \.input.parts, TaskPart.list).omitting(json: "[]"),
         .computed("conversation_id", \.input.conversation, .optional(.anyName)).omittingNull,
-        .computed("concurrency_key", \.concurrencyKey, .optional(.anyName), "The key under which the task runs.").omittingNull,
-        .computed("confirms_stop", { $0.confirmsStop ? true : nil }, .optional(.bool), "After `cancel`, send `fail` once the work has stopped. Other tasks wait for that.").omittingNull,
+        .computed("concurrency_key", \.concurrencyKey, .optional(.anyName), "The key under which the task runs.")
+            .omittingNull,
+        .computed(
+            "confirms_stop", { $0.confirmsStop ? true : nil }, .optional(.bool),
+            "After `cancel`, send `fail` once the work has stopped. Other tasks wait for that."
+        ).omittingNull,
         .computed("metadata", \.input.metadata, .optional(.object)).omittingNull,
         .computed(
             "traceparent", { $0.input.trace ?? $0.state.record.trace }, .optional(.record),
@@ -265,6 +269,8 @@ extension Tasks {
         if let agent = state.terms.reservedFor.first, !state.terms.reservedFor.contains(claim.agent) {
             prompt = Prompt(of: agent, tx).map { (agent, $0) }
         }
-        return Assignment(state: state, claim: claim, input: (try? input(of: state, tx)) ?? TaskInput(), prompt: prompt, concurrencyKey: concurrencyKey(of: state, tx), confirmsStop: runsUnderPermit(state, tx))
+        return Assignment(
+            state: state, claim: claim, input: (try? input(of: state, tx)) ?? TaskInput(), prompt: prompt,
+            concurrencyKey: concurrencyKey(of: state, tx), confirmsStop: runsUnderPermit(state, tx))
     }
 }

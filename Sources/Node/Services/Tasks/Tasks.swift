@@ -162,7 +162,7 @@ package struct Tasks: Service {
         let reader = tx.caller
         return try query.page.response(of: index.all, tx.meter) { task, entry in
             query.matches(entry) && (reader.isOperator || reader.may(.read, .task, task))
- && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
+                && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
         } element: { task in
             try Self.read(task, tx).map { TaskView($0.state, tx) }
         }
@@ -451,7 +451,9 @@ package struct Tasks: Service {
         switch change {
         case .document(.agent, let agent):
             for task in index.claimed(by: agent) { documents.recheck(task) }
-            if tx.agents.clusterConcurrency(of: agent) != nil { for task in workers.tasks(of: agent) { documents.recheck(task) } }
+            if tx.agents.clusterConcurrency(of: agent) != nil {
+                for task in workers.tasks(of: agent) { documents.recheck(task) }
+            }
             workers.noteCapacity(of: agent)
         case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
         case .document(.task, let key):
@@ -510,9 +512,9 @@ package struct Tasks: Service {
         guard let changes = source?.takeChanges() else { return }
         for task in changes.tasks { documents.recheck(task) }
         for key in changes.documents {
-for task in offered[key] ?? [] { documents.recheck(task) }
-recheckPermits(of: .execution(key), tx)
-}
+            for task in offered[key] ?? [] { documents.recheck(task) }
+            recheckPermits(of: .execution(key), tx)
+        }
     }
 
     private mutating func serveWorkers(_ tx: inout Transaction) {

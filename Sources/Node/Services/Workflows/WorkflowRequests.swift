@@ -131,7 +131,7 @@ extension Workflows {
         ]
 
         func matches(_ id: Name, _ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
-if let concurrencyKey, Permits.key(of: .execution(id), tx) != concurrencyKey { return false }
+            if let concurrencyKey, Permits.key(of: .execution(id), tx) != concurrencyKey { return false }
             guard status ?? entry.status == entry.status, workflow ?? entry.workflow == entry.workflow,
                 parent == nil || parent == entry.parent?.id, entry.createdMs >= sinceMs ?? 0,
                 entry.createdMs <= untilMs ?? .max, agent.map(entry.mayInvolve) ?? true

@@ -64,7 +64,8 @@ extension Workflows {
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
-            labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, trace: request.trace, forkOf: id, forkDigest: request.digest)
+            labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, trace: request.trace, forkOf: id,
+            forkDigest: request.digest)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]
@@ -89,7 +90,11 @@ extension Workflows {
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
         let new = request.newID ?? Name(tx.newID().text)
-        if request.newID != nil, let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: new, of: .execution, &tx) { return wait }
+        if request.newID != nil,
+            let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: new, of: .execution, &tx)
+        {
+            return wait
+        }
         let startKey = Name(terms.key)
         let fields = results.map { part, result in
             var free = result

@@ -310,11 +310,16 @@ package struct Workflows: Service {
         let terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
             definers: [isOwn ? author : try Self.definer(of: name, tx)], definition: definition?.json,
-            timeoutMs: request.timeoutMs, labels: request.labels, concurrencyKey: request.concurrencyKey, trace: request.trace)
+            timeoutMs: request.timeoutMs, labels: request.labels, concurrencyKey: request.concurrencyKey,
+            trace: request.trace)
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
-        if request.id != nil, let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: id, of: .execution, &tx) { return wait }
+        if request.id != nil,
+            let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: id, of: .execution, &tx)
+        {
+            return wait
+        }
         let stamp = try begin(id, terms, &tx)
         try Self.requestKey(for: id, terms, workflow, &tx)
         return try wait(for: id, ms: request.waitMs, tx).changingHead { $0.stamp = stamp }

@@ -99,7 +99,8 @@ package struct IDReservations: Service {
     }
 
     @discardableResult
-    private static func send(_ message: Message, _ document: Name, to peer: ReplicaID, _ tx: inout Transaction) -> Bool {
+    private static func send(_ message: Message, _ document: Name, to peer: ReplicaID, _ tx: inout Transaction) -> Bool
+    {
         tx.cluster.send(frame, to: peer) { $0 += [message.rawValue] + document.bytes }
     }
 

@@ -59,7 +59,9 @@ package struct Permits: Service {
     }
 
     /// Whether work waits for a key that no other work holds or waits for before it.
-    func isNextForKey(_ work: Permit.Work) -> Bool { awaitedKey(of: work).flatMap { queues[$0.queue]?.count(before: $0) } == 0 }
+    func isNextForKey(_ work: Permit.Work) -> Bool {
+        awaitedKey(of: work).flatMap { queues[$0.queue]?.count(before: $0) } == 0
+    }
 
     /// A task's permit for an agent, preferably a granted one.
     func slot(of agent: Name, for task: Name) -> Permit? {
@@ -79,12 +81,15 @@ package struct Permits: Service {
     package static func reason(toWaitForKey work: Permit.Work, _ tx: borrowing Transaction) -> String? {
         let reader = tx.caller
         return tx.reading(Self.self) { permits in
-            guard let permit = permits.awaitedKey(of: work), let queue = permits.queues[permit.queue] else { return nil }
+            guard let permit = permits.awaitedKey(of: work), let queue = permits.queues[permit.queue] else {
+                return nil
+            }
             let place = "number \(queue.count(before: permit) + 1) in the queue for the concurrency key \(permit.name)"
             guard let holder = queue.granted.min().flatMap(Permit.Work.init(permit:)) else {
                 return queue.needsMajority ? "\(place), which needs a majority of the nodes" : place
             }
-            return reader.isOperator || reader.owner.key == permit.owner ? "\(place), which \(holder.text) holds" : place
+            return reader.isOperator || reader.owner.key == permit.owner
+                ? "\(place), which \(holder.text) holds" : place
         }
     }
 
@@ -229,6 +234,7 @@ package struct Permits: Service {
     package func measure(into out: inout MetricsWriter) {
         let held = queues.values.reduce(0) { $0 + $1.granted.count }
         out.gauge("permits_held", "Concurrency keys and slots of agents that tasks and executions hold.", held)
-        out.gauge("permits_waiting", "Requests that wait for a concurrency key or a slot of an agent.", all.count - held)
+        out.gauge(
+            "permits_waiting", "Requests that wait for a concurrency key or a slot of an agent.", all.count - held)
     }
 }

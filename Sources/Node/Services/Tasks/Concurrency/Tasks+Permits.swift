@@ -77,7 +77,8 @@ extension Tasks {
     /// Runs at the node that has received a claim, after the proposal `awaitsPermit`.
     static func repeatClaim(_ tx: borrowing Transaction) throws(NodeError) -> Response<TaskView> {
         guard tx.now.milliseconds(since: tx.call.startedAt) < tx.settings.ackTimeoutMs else {
-            throw .unavailable("the task's concurrency key or the agent's slot was not granted in time; retry in a moment")
+            throw .unavailable(
+                "the task's concurrency key or the agent's slot was not granted in time; retry in a moment")
         }
         return .restart
     }
@@ -112,7 +113,8 @@ extension Tasks {
     }
 
     /// Records that the agent of an interrupted attempt has stopped. Its last report shows that, even if it is refused.
-    func noteStop(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: inout Transaction) throws(NodeError) {
+    func noteStop(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: inout Transaction) throws(NodeError)
+    {
         guard state.status.isFinal, let attempt = state.record.interruptedAttempt, attempt.covers(agent, token),
             runsUnderPermit(state, tx)
         else { return }
