@@ -127,6 +127,17 @@ extension Engine {
         currentRequest.blobs += digests
     }
 
+    /// Accepts the references in a put. They may differ from those in the request's body: a handler may copy stored ones,
+    /// and parsing turns an escaped `$blob` into a plain one.
+    mutating func admit(referencesOfPut digests: [BlobDigest]) throws(NodeError) {
+        for digest in digests {
+            guard !currentRequest.isHandlingClient || blobs.holds(digest) || blobs.table[digest].references > 0 else {
+                throw NodeError(.unknownBlob, NodeError.noBlob(digest).message, field: "$blob")
+            }
+            currentRequest.blobs.append(digest)
+        }
+    }
+
     /// Refuses a reference with a wrong size, because readers decide by it whether to load the blob.
     private func checkSizes(in value: JSONValue) throws(NodeError) {
         if case .array(let items) = value { for item in items { try checkSizes(in: item) } }

@@ -49,7 +49,7 @@ extension Engine {
                 "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
                     + "use flatter data")
         }
-        currentRequest.blobs += BlobDigest.references(in: scratch.span.bytes)
+        try admit(referencesOfPut: BlobDigest.references(in: scratch.span.bytes))
         let stamp = nextStamp(now: reaction.now)
         guard dryRun == nil else {
             try countInDryRun(entryBytes: scratch.count)
