@@ -52,6 +52,7 @@ struct ServeCommand: Command, Equatable {
     var limits: [LimitSetting] = []
     var logAgeMs: UInt64 = 10 * 365 * 86_400_000
     var forgetAfterMs: UInt64 = 72 * 3_600_000
+    var keepFinishedMs: UInt64 = 30 * 86_400_000
     var mailboxSize = 1_000
     var mailboxHistory = 10_000
     var clockWaitMs: UInt64 = 2_000
@@ -174,6 +175,9 @@ struct ServeCommand: Command, Equatable {
             .value(
                 "forget-after", "DURATION", \.forgetAfterMs, "How long data is kept for a dead durable member",
                 default: "72h", Read.duration(24 * 3_600_000...365 * 86_400_000)),
+            .value(
+                "keep-finished", "DURATION", \.keepFinishedMs, "How long finished tasks and executions are kept",
+                default: "30d", Read.duration(1_000...10 * 365 * 86_400_000)),
             .count(
                 "mailbox-size", \.mailboxSize, "Maximum number of messages in one mailbox", NodeSettings.mailboxSizes),
             .count(

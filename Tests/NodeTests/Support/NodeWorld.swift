@@ -51,6 +51,7 @@ struct TestResponse {
 /// rebuilds the services, and verifies that each read request of the test gets the same response before and after.
 final class RunningNode {
     var core: NodeCore
+    var blobs = BlobFiles()
     /// The read requests of the test, keyed by their description.
     private var reads: [String: Request] = [:]
     private var now = Instant(milliseconds: 0)
@@ -59,12 +60,13 @@ final class RunningNode {
 
     deinit {
         finishWork()
-        let before = reads.mapValues { core.look($0, now: now) }
+        let before = reads.mapValues { look($0) }
         var effects = Effects()
         core.rebuild(now: now, into: &effects)
+        for case .blob(let job) in effects.list { blobs.jobs.append(job) }
         finishWork()
         for (read, response) in before {
-            let after = core.look(reads[read]!, now: now)
+            let after = look(reads[read]!)
             // A 503 means that the service is not ready yet. `text` ignores `has_more`, because a queue group scans its
             // logs incrementally.
             let text = (Self.text(response), Self.text(after))
@@ -76,12 +78,17 @@ final class RunningNode {
         }
     }
 
+    private func look(_ request: Request) -> (status: UInt16, body: [UInt8]) {
+        core.look(request, now: now) { [blobs] in blobs.files[$0]?.bytes }
+    }
+
     /// Runs up to 100 more turns, so that background work can finish.
     private func finishWork() {
-        var effects = Effects()
         for _ in 0..<100 {
-            core.handle(.tick, RawSpan(), now: now, into: &effects)
-            let isDue = core.services.wake.map { $0 <= now } ?? false
+            var effects = Effects()
+            core.handle(blobs.runNext().map { .blob($0) } ?? .tick, RawSpan(), now: now, into: &effects)
+            for case .blob(let job) in effects.list { blobs.jobs.append(job) }
+            let isDue = !blobs.jobs.isEmpty || core.services.wake.map { $0 <= now } ?? false
             guard isDue || core.engine.transfers.merge != nil || Soak.isOn else { return }
         }
     }
@@ -144,7 +151,7 @@ struct NodeWorld {
     }
     /// For each node, the types of frame that never reach it. Its links stay open.
     var lostFrames: [Int: [Frame.FrameType]] = [:]
-    /// Nodes with a journal whose disk has only its reserve left.
+    /// Nodes whose disk has only its reserve left. That affects their blobs, and their journal if they have one.
     var fullDisks: Set<Int> = []
     /// Responses must conform to their schemas. Off for tests that forge events, which a node serves as they are stored.
     var checksResponses = true
@@ -158,6 +165,7 @@ struct NodeWorld {
     /// The last request under each number, per node, for checking its response.
     private var requests: [Int: [RequestID: Request]] = [:]
     private var repairsBySnapshot = false
+    private var runningBlobJobs: Set<Int> = []
     private var journaled: Set<Int> = []
 
     /// Milliseconds since the Unix epoch on an exact clock, when a test begins.
@@ -486,8 +494,26 @@ struct NodeWorld {
             case .disk(.commit), .disk(.segment):
                 inputs.append((i, .disk(.committed(hasCapacity: !fullDisks.contains(i))), []))
             case .disk(.probeSpace): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))
+            case .blob(let job): nodes[i].blobs.jobs.append(job)
             case .disk, .archive, .leaving, .left: break
             }
+        }
+        let later = runBlobJobs(i)
+        return response ?? later
+    }
+
+    /// Runs a node's blob jobs at once, so that a request that reads a blob gets its response from `send`.
+    private mutating func runBlobJobs(_ i: Int) -> TestResponse? {
+        guard !nodes[i].blobs.jobs.isEmpty, runningBlobJobs.insert(i).inserted else { return nil }
+        defer { runningBlobJobs.remove(i) }
+        let peers = nodes.indices.filter { $0 != i && !isCut(i, $0) && !silent.contains($0) }
+            .map { (address: address($0), files: nodes[$0].blobs.files) }
+        func files(at address: Address) -> [BlobDigest: BlobFiles.File]? {
+            peers.first { $0.address == address }?.files
+        }
+        var response: TestResponse?
+        while let result = nodes[i].blobs.runNext(isFull: fullDisks.contains(i), peer: files) {
+            response = feed(.blob(result), [], to: i) ?? response
         }
         return response
     }

@@ -45,6 +45,9 @@ package struct BlobView: ~Copyable, EngineView {
         try engine.blobs.contents(of: digest, since: since, now: reaction.now)
     }
 
+    /// The blob for which `NodeError.blobIsSlow` was last thrown.
+    package var awaited: BlobDigest? { engine.awaitedBlob }
+
     /// Turns an upload into a blob. Write a reference to it in the same run of the handler.
     package func commit(_ staged: StagedBlob) throws(NodeError) { try engine.blobs.commit(staged, now: reaction.now) }
 

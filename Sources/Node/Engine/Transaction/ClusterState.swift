@@ -328,8 +328,3 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.closeLink(to: peer, reason, &reaction)
     }
 }
-
-extension [DocumentMap.Field] {
-    /// The hybrid timestamp of the latest write to any of these fields, in milliseconds.
-    package var lastStampMs: UInt64 { map(\.stamp.milliseconds).max() ?? 0 }
-}

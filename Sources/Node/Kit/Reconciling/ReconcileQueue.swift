@@ -21,6 +21,8 @@ package struct ReconcileQueue: Sendable {
     private var queue: [Name] = []
     /// The documents that wait for a mode in which this node may decide.
     private var undecided: Set<Name> = []
+    /// The documents that wait for each blob. They also have a timer, so an eviction only delays them.
+    private var awaitingBlobs = Cache<BlobDigest, Set<Name>>(maximumCount: 4_096)
     private static let retryMs: UInt64 = 1_000
     /// The last document whose timer fired.
     private var due: (key: Name, dueMs: UInt64)?
@@ -74,6 +76,9 @@ package struct ReconcileQueue: Sendable {
     mutating func note(_ occurrence: Occurrence) {
         if case .membersChanged = occurrence { isLiveStale = true }
         if case .stored(kind, let key) = occurrence { stale.note(key) }
+        if case .blobs(.ready(let digest)) = occurrence {
+            for key in awaitingBlobs.remove(digest) ?? [] { recheck(key) }
+        }
     }
 
     /// Queues a document because state that it depends on has changed.
@@ -85,6 +90,12 @@ package struct ReconcileQueue: Sendable {
     /// Queues a document after a pause, because a decision that was made outside its reconciler has failed.
     package mutating func retry(_ key: Name, _ tx: borrowing Transaction) {
         schedule(key, NextCheck(atMs: tx.nowMs + Self.retryMs, isLive: true), tx)
+    }
+
+    /// Queues a document for the time when the blob that it has just asked for is ready.
+    mutating func awaitBlob(for key: Name, _ tx: borrowing Transaction) {
+        if let digest = tx.blobs.awaited { awaitingBlobs[digest] = (awaitingBlobs[digest] ?? []).union([key]) }
+        retry(key, tx)
     }
 
     /// Queues a document for the time when this node may decide.
@@ -188,11 +199,11 @@ package struct ReconcileQueue: Sendable {
     ) -> UInt64? {
         let (nowMs, stampMs) = (tx.nowMs, tx.cluster.stampMs)
         guard dueMs <= nowMs else { return dueMs }
-        let fields = tx.documents.fields(of: kind.name(key))
-        let lastMs = fields.lastStampMs
+        let (lastWrite, bytes) = tx.extent(of: kind.name(key))
+        let lastMs = lastWrite?.milliseconds ?? 0
         // Take the smaller of two ages: by the hybrid logical clock, and by the wall clock. The former jumps ahead when
         // any node's clock does, and would make the document look older than it is.
-        let lastWallMs = fields.max { $0.stamp < $1.stamp }?.wallMs ?? 0
+        let lastWallMs = lastWrite.map { tx.wallMs(of: $0) } ?? 0
         let ageMs = min(stampMs - min(lastMs, stampMs), nowMs - min(lastWallMs, nowMs))
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = tx.cluster.clockDoubtMs { return doubtMs }
@@ -200,7 +211,7 @@ package struct ReconcileQueue: Sendable {
         // could still write to it during that period, and the write would be lost. A large cluster waits only for
         // the last write, because its `settledMs` advances only with new writes.
         let untilMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
-        guard held.hold(key, untilMs: untilMs, bytes: fields.byteCount, tx.cluster.stability) else { return nil }
+        guard held.hold(key, untilMs: untilMs, bytes: bytes, tx.cluster.stability) else { return nil }
         releaseAt = releaseAt ?? tx.now.advanced(milliseconds: Self.retryMs)
         return Self.heldMs
     }

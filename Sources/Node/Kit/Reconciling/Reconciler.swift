@@ -10,7 +10,8 @@ import JSON
 /// document. Both run on every node, so they must check whether this node is the document's coordinator.
 ///
 /// The core limits the work per event loop iteration and skips quarantined documents. If a part throws, the error is
-/// logged and the document is not retried until it changes.
+/// logged and the document is not retried until it changes. After `NodeError.blobIsSlow`, it is retried when the blob
+/// is ready.
 package struct Reconciler<Owner: Sendable>: Sendable {
     package typealias Queue = any WritableKeyPath<Owner, ReconcileQueue> & Sendable
 
@@ -84,6 +85,10 @@ package struct Reconciler<Owner: Sendable>: Sendable {
         while let (key, dueMs) = owner[keyPath: queue].next(tx) {
             var next: NextCheck? = .onChange
             do { next = try reconcile(&owner, key, dueMs, &tx) } catch {
+                guard NodeError(error) != .blobIsSlow else {
+                    owner[keyPath: queue].awaitBlob(for: key, tx)
+                    continue
+                }
                 tx.report(NodeError(error), while: "\(owner[keyPath: queue].kind.rawValue) \(key.shown)")
             }
             guard let next else {
