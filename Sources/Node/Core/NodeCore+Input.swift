@@ -100,6 +100,7 @@ extension NodeCore.Input {
     @inline(__always) var hasClientJSON: Bool {
         switch self {
         case .request, .burst, .sessionText: true
+        case .subjects(let input): input.storesEvents
         default: false
         }
     }

@@ -194,6 +194,7 @@ package struct Engine: ~Copyable, Sendable {
         receive(.tick, RawSpan(), &reaction)
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         removeOrphans(&reaction)
+        if !declarations.evictsBlocks { history.blobs.follow(cluster.log, in: &blobs) }
         countDocumentReferences()
         ledger.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
         if journal != nil { tickStore(&reaction) }
@@ -439,6 +440,7 @@ package struct Engine: ~Copyable, Sendable {
             } else {
                 if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
                 if kind == .deletion { apply(deletion: position, body) }
+                if kind == .blobErasure { apply(blobErasure: position, body, at: stamp) }
                 index.skip()
             }
         }
@@ -482,6 +484,7 @@ package struct Engine: ~Copyable, Sendable {
                 if EventKind(kind) == nil {
                     if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
                     if kind == .deletion { apply(deletion: position, body) }
+                    if kind == .blobErasure { apply(blobErasure: position, body, at: stamp) }
                 } else if isInSnapshot(position) {
                     indexOnly(position, body, at: stamp)
                 } else {

@@ -25,17 +25,22 @@ private struct ArchiveWorld {
 
     static func id(_ number: UInt64) -> UUID { UUID(high: 0x4000, low: 1 << 63 | number) }
 
+    static func blob(_ number: UInt64) -> BlobDigest { BlobDigest(bytes: Array(repeating: UInt8(number), count: 32)) }
+
     mutating func perform(_ work: ArchiveJob.Work) -> ArchiveResult.Outcome {
         archive.perform(ArchiveJob(ticket: 1, work, ArchiveContext(limitBytes: 1 << 30)), &files).outcome
     }
 
     /// Stores one segment, whose events are the first entries of a log. `delay` is added to their times.
-    mutating func store(_ numbers: [UInt64], of log: ReplicaID, bytes: Int, delay: UInt64 = 0) {
+    mutating func store(
+        _ numbers: [UInt64], of log: ReplicaID, bytes: Int, delay: UInt64 = 0, referring: Set<UInt64> = []
+    ) {
         var encoded: [UInt8] = []
         for (at, number) in numbers.enumerated() {
-            let data = String(repeating: "x", count: bytes)
+            let text = String(repeating: "x", count: bytes)
+            let data = referring.contains(number) ? #"{"$blob":"\#(Self.blob(number))"}"# : #""\#(text)""#
             let json = Array(
-                #"{"id":"\#(Self.id(number).text)","topic":"jobs","type":"t","source":"s","data":"\#(data)","timestamp":"2026-01-01T00:00:00.000Z"}"#
+                #"{"id":"\#(Self.id(number).text)","topic":"jobs","type":"t","source":"s","data":\#(data),"timestamp":"2026-01-01T00:00:00.000Z"}"#
                     .utf8)
             ArchivedEvent.encode(
                 EntryName(log: log, sequence: UInt64(at + 1)), time: number + delay, wallMs: 1, isCanonical: true,
@@ -62,6 +67,42 @@ private struct ArchiveWorld {
 
 @Suite("The archive")
 struct ArchiveTests {
+    @Test("after a restart, one deleted event among many releases its blob, in one rewrite", arguments: [false, true])
+    func releasedBlobs(isDropped: Bool) {
+        var (world, context) = (ArchiveWorld(), ArchiveContext(limitBytes: 1 << 30))
+        world.store(Array(1...50), of: ReplicaID(1), bytes: 1_000, referring: [1, 40])
+        world.archive = Archive()
+        /// The blobs of all segments; nil if the archive has not changed.
+        func maintain() -> [BlobDigest]? {
+            let result = world.archive.perform(ArchiveJob(ticket: 1, .maintain(scrubs: true), context), &world.files)
+            return result.contents?.blobs.values.flatMap { $0 }
+        }
+        #expect(maintain() == [1, 40].map(ArchiveWorld.blob))
+        if isDropped {
+            context.dropped = EntrySet([(ReplicaID(1), 1, 1)])
+        } else {
+            var usage = RuleUsage()
+            usage.deletedThrough = 1
+            context.usage = context.rules.all.map { _ in usage }
+        }
+        #expect(maintain() == [ArchiveWorld.blob(40)])
+        let files = world.files.contents
+        _ = maintain()
+        #expect(world.files.contents == files)
+    }
+
+    @Test("a blob is counted once for each place of its event, however often a place is reported")
+    func countedBlobs() {
+        var (places, store, blob) = (EventBlobs(), BlobStore(hasFiles: false, seed: 1), ArchiveWorld.blob(1))
+        places.add([blob], at: 7, .never, to: &store)
+        for number: UInt64 in [1, 1, 2] { places.follow(segments: [number: [blob]], in: &store) }
+        #expect(store.table[blob].references == 2)
+        for _ in 0..<2 { places.release(7, from: &store) }
+        #expect(store.table[blob].references == 1)
+        places.follow(segments: [:], in: &store)
+        #expect(store.table[blob].references == 0)
+    }
+
     @Test("a replaced segment that a power loss has brought back is not read")
     func replacedSegment() {
         var world = ArchiveWorld()

@@ -18,6 +18,9 @@ struct PayloadSchemaTests {
             (#"{"uniqueItems":true}"#, "[1,2,1]", "has a duplicate element"),
             (#"{"oneOf":[{"minimum":1},{"maximum":5}]}"#, "3", "exactly one"),
             (#"{"not":{"type":"string"}}"#, "\"a\"", "must not match"),
+            (#"{"not":{"required":["a"]}}"#, #"{"$blob":"sha256:0","encoding":"json"}"#, "it is stored in a blob"),
+            (#"{"required":["a"]}"#, #"{"a":{"$blob":"sha256:0","encoding":"json"}}"#, nil),
+            (#"{"required":["$blob"]}"#, #"{"$blob":"sha256:0"}"#, nil),
             (
                 ##"{"$defs":{"n":{"properties":{"next":{"$ref":"#/$defs/n"}},"required":["id"]}},"$ref":"#/$defs/n"}"##,
                 #"{"id":1,"next":{"id":2,"next":{}}}"#, "next.next.id is required"

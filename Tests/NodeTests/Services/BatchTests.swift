@@ -230,11 +230,11 @@ struct BatchTests {
     @Test("adds no more to the log than fits into one frame")
     mutating func size() {
         // The event about a change holds the old value and the new one.
-        let long = "\"\(String(repeating: "x", count: 500 << 10))\""
+        let long = "\"\(String(repeating: "x", count: 16_000))\""
         let before = world.traces(0)
-        let values = world.send(0, .post("/api/batch"), batch((0..<11).map { set("\($0)", long) }))
+        let values = world.send(0, .post("/api/batch"), batch((0..<220).map { _ in set("k", long) }))
         #expect(
-            values.status == 413 && values.message.hasPrefix("writes[10].context: this write would"),
+            values.status == 413 && values.message.contains("].context: this write would"),
             "\(values.message)")
         // A reward without a pattern inherits those of its parent. If the parent has not arrived, their number is
         // unknown.
@@ -242,7 +242,7 @@ struct BatchTests {
         let rewards = world.send(0, .post("/api/batch"), batch((0..<100).map { _ in reward(parent) }))
         #expect(rewards.status == 413 && rewards.message.contains("send it and the following writes"))
         #expect(world.traces(0) == before)
-        #expect(world.send(0, .post("/api/batch"), batch((0..<8).map { set("\($0)", long) })).status == 200)
+        #expect(world.send(0, .post("/api/batch"), batch((0..<200).map { _ in set("k", long) })).status == 200)
         world.deliver()
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }

@@ -130,6 +130,47 @@ struct ContextTests {
         #expect(listed.compactMap { $0["namespace"] as? String } == ["global"])
     }
 
+    @Test("lists the keys with a prefix in both directions, page by page", arguments: [1, 3, 50])
+    mutating func prefixes(limit: Int) {
+        let names = (0..<20).map { "t.\($0 * 7 % 20)" }
+        for name in ["t"] + names + ["u"] { _ = world.set(0, name, "1") }
+        for (order, expected) in [("asc", names.sorted()), ("desc", names.sorted(by: >))] {
+            var (found, cursor) = ([String](), String?.none)
+            for _ in stride(from: 0, to: names.count, by: limit) {
+                let page = world.send(
+                    0, .get("/api/context/global?prefix=t.", query: ["order": order, "limit": limit, "cursor": cursor]))
+                found += page.list.compactMap { $0["key"] as? String }
+                cursor = page.cursor
+            }
+            #expect(found == expected && cursor == nil)
+        }
+    }
+
+    @Test("keeps a write that a deletion by prefix has not seen, even if the deletion is later")
+    mutating func deletionByPrefix() {
+        for name in ["t.1", "t.2", "u"] { _ = world.set(0, name, "1") }
+        advanceStamp()
+        _ = world.set(1, "t.2", "2")
+        world.now = world.now.advanced(milliseconds: 1)
+        #expect(world.send(0, .delete("/api/context/global?prefix=t.")).text == #"{"deleted":2}"#)
+        advanceStamp()
+        for i in 0...1 { #expect(world.keys(i) == ["t.2", "u"]) }
+        #expect(world.changes(1, of: "t.1").first?["action"] as? String == "delete")
+        #expect(world.send(1, .delete("/api/context/global/")).status == 404, "an empty key is not the namespace")
+        #expect(world.send(1, .delete("/api/context/global")).text == #"{"deleted":2}"#)
+        advanceStamp()
+        for i in 0...1 { #expect(world.send(i, .get("/api/context")).text == "[]") }
+    }
+
+    @Test("omits a large value from its change events")
+    mutating func largeValues() {
+        let large = "\"\(String(repeating: "x", count: Contexts.maximumPublishedBytes))\""
+        for value in ["1", large, "2"] { _ = world.set(0, "k", value) }
+        let changes = world.changes(0)
+        #expect(changes.map { $0["omitted"] as? [String] } == [["old_value"], ["new_value"], nil])
+        #expect(changes[0]["old_value"] is NSNull && changes[0]["new_value"] as? Int == 2)
+    }
+
     @Test("publishes each change on the namespace's topic, for every kind of subscriber")
     mutating func watching() {
         world.begin(.get("/api/stream", query: ["topic": Contexts.topic(of: "team.alpha")]), at: 1, id: 50)

@@ -5,7 +5,7 @@ import JSON
 /// Connects the `BlobStore` to the documents, the cluster and the requests.
 extension Engine {
     /// Whether every reference that this node stores is counted. Until then, no file is deleted.
-    var knowsAllBlobReferences: Bool { allows(.read) && !isIn(.stale) }
+    var knowsAllBlobReferences: Bool { allows(.read) && !isIn(.stale) && knowsArchivedReferences }
 
     /// The peers from which blobs are fetched. A large cluster has links to only a few of them.
     var blobSources: [BlobFetches.Source] {

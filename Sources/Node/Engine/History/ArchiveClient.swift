@@ -199,6 +199,7 @@ extension Engine {
         let reader = history.archive?.readers.removeValue(forKey: result.ticket)
         for (level, text) in result.log { reaction.log(level, text) }
         if let contents = result.contents { adopt(contents, now: reaction.now) }
+        eraseBlobs(result.erasedBlobs)
         if !result.drops.isEmpty { notifications.occurrences.append(.backlogsDropped(result.drops)) }
         var failure: String?
         if case .failed(let reason) = result.outcome { failure = reason }
@@ -249,6 +250,7 @@ extension Engine {
 
     private mutating func adopt(_ contents: ArchiveContents, now: Instant) {
         let old = exchange(&history.archive!.contents, with: contents)
+        history.blobs.follow(segments: contents.blobs, in: &blobs)
         if history.archive?.duplicates.isComplete == false { history.archive?.duplicates.version = -1 }
         if contents.needsRepair, history.archive?.maintenanceDue != nil { history.archive?.maintenanceDue = now }
         guard old.map({ !$0.covered.subtracting(contents.covered).isEmpty }) ?? true else { return }

@@ -55,6 +55,7 @@ extension Engine {
         index.keep(positions)
         cluster.evictOldestBlock(keeping: positions)
         index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
+        history.blobs.follow(cluster.log, in: &blobs)
         for kind in history.removals.indices { history.removals[kind] += 1 }
     }
 
@@ -63,6 +64,7 @@ extension Engine {
         for position in positions { history.removals[Int(index.kind(at: position).rawValue)] += 1 }
         index.release(positions)
         cluster.release(positions)
+        for position in positions where !holds(position) { history.blobs.release(position, from: &blobs) }
     }
 
     /// Hides events from all readers. Those in the log's blocks keep their bytes, because peers that are behind need
@@ -148,6 +150,7 @@ extension Engine {
         guard history.rules.purged != old.purged || history.rules.erased != old.erased else { return }
         noteUnarchivedDrops(among: Set(deleted))
         history.holdsAtErasure = history.hasHolds ? history.holds : nil
+        eraseBlobs(deleted.flatMap { history.blobs[$0] }.sorted())
         delete(Set(deleted).sorted(), freesIDs: true)
         if deleted.isEmpty { note(.eventsDeleted) }
     }

@@ -29,6 +29,7 @@ struct History: Sendable {
     /// Nil for a node without an archive.
     var archive: ArchiveClient?
     var searches = BackgroundSearches()
+    var blobs = EventBlobs()
 }
 
 /// A consumer that is too far behind, so that new events for it are refused.

@@ -36,6 +36,8 @@ package struct DataReport: Sendable {
     package var archivedEvents = 0
     /// The entries that are neither in the log nor accounted for by the archive.
     package var missingHistory = EntrySet()
+    /// The blobs that the documents and events refer to.
+    package var blobReferences: Set<BlobDigest> = []
     package var documents = 0
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
@@ -53,6 +55,7 @@ package struct DataReport: Sendable {
         for file in try directory.files() { report.files.append(try look(at: file, &directory, &report.cluster)) }
         guard !report.files.isEmpty else { return report }
         let recovery = try Recovery.offline(&directory, secrets)
+        report.blobReferences = Set(recovery.engine.blobs.table.page(after: nil, limit: .max).map(\.digest))
         report.replica = recovery.node
         (report.epoch, report.clusterID) = (recovery.epoch, recovery.clusterID)
         let log = recovery.engine.cluster.log

@@ -154,6 +154,7 @@ struct Recovery: ~Copyable {
             found.sealed.append(Journal.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
         }
         endHistory()
+        engine.countDocumentReferences()
         blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
         if let first, first > segments.last?.file.number ?? 0 {
             lose("the segment \(DataFile.segment(first)) that follows the newest snapshot is missing", nil)

@@ -1,3 +1,4 @@
+import CRDT
 import JSON
 
 /// Accepts events on behalf of the caller, whose grants are checked.
@@ -71,6 +72,12 @@ package struct EventWriter: ~Copyable, EngineView {
         engine.beginDryRun()
         defer { engine.endDryRun() }
         _ = try post(draft, json)
+    }
+
+    /// Refuses an event that refers to a blob which this node lacks. The core checks the bodies of requests and commands,
+    /// so only events from other protocols need this.
+    package func checkReferences(in json: RawSpan) throws(NodeError) {
+        if BlobDigest.mayOccur(in: json) { try engine.admitReferences(in: json, now: reaction.now) }
     }
 
     /// Refuses a topic on which the caller may not publish.

@@ -14,6 +14,12 @@ package enum SubjectInput: Sendable {
     case respond(SessionID, SubjectCommand)
     case closed(SessionID)
 
+    /// Whether a message of this input becomes an event.
+    package var storesEvents: Bool {
+        guard case .commands(_, let commands) = self else { return false }
+        return commands.contains { if case .publish(_, _, _, _, let isStored) = $0 { isStored } else { false } }
+    }
+
     package var session: SessionID {
         switch self {
         case .opened(let session, _, _), .commands(let session, _), .pass(let session, _),

@@ -323,6 +323,7 @@ extension Subjects {
         let source = name ?? tx.caller.agent?.text ?? settings.name ?? "nats"
         let event = try EventMessage.event(of: message, bytes, source: source)
         let before = settings.hasEcho ? nil : tx.events.positions.upperBound
+        try tx.posting.checkReferences(in: event.span.bytes)
         _ = try tx.posting.post(event.span.bytes)
         counters.stored += 1
         if let before { for position in before..<tx.events.positions.upperBound { silent[position] = session } }

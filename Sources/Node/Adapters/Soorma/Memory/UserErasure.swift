@@ -30,10 +30,13 @@ private struct UserErasure: JSONRecord {
             if let (kind, key) = rest.unchecked.popLast() {
                 tx.meter.charge(steps: 20)
                 let changes = changes(to: kind, key, tx)
+                guard !changes.isEmpty else { continue }
+                let blobs = tx.blobs.references(inDocument: kind.name(key))
                 for start in stride(from: 0, to: changes.count, by: Self.changesPerWrite) {
                     let some = Array(changes[start...].prefix(Self.changesPerWrite))
                     rest.lastWrite = try tx.put(kind.name(key), some)
                 }
+                tx.blobs.eraseEverywhere(blobs.subtracting(tx.blobs.references(inDocument: kind.name(key))))
             } else if let kind = rest.kinds.popLast() {
                 let wanted = Tenancy.key(tenant)
                 rest.unchecked = tx.keys(of: kind).filter { Tenancy.tenantKey(of: $0) == wanted }.map { (kind, $0) }

@@ -59,8 +59,7 @@ extension Archive {
                     isFree = false
                 }
                 guard isFree else { continue }
-                let tally = ArchiveSegment.TopicTally(
-                    bytes: bytes, times: event.time...event.time, wallMs: event.wallMs...event.wallMs)
+                let tally = ArchiveSegment.TopicTally(bytes: bytes, of: event, refersToBlobs: !event.blobs.isEmpty)
                 if tallies[rule]?.add(tally) == nil { tallies[rule] = tally }
             }
         }

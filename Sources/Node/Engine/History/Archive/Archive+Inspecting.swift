@@ -30,6 +30,7 @@ extension DataReport {
             return file
         }
         file.entries = segment.eventCount
+        blobReferences.formUnion(segment.blobs)
         missingHistory = missingHistory.subtracting(segment.covered)
         for chunk in segment.blocks.map(\.chunk) + segment.indexChunks {
             let offset = segment.bodyOffset + chunk.lowerBound

@@ -10,6 +10,7 @@ extension Archive {
 
     /// Does the most urgent step. Returns false if there was none.
     mutating func maintain(scrubs: Bool, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        if scrubs { mayReleaseBlobs = true }
         do throws(Failure) {
             if let at = segments.firstIndex(where: \.isDamaged) {
                 try rewrite([at], &files)
@@ -21,6 +22,7 @@ extension Archive {
             if try tally(&files) { return true }
             if try removeExpired(&files) { return true }
             if try applySizeLimit(&files) { return true }
+            if mayReleaseBlobs, try releaseBlobs(&files) { return true }
             return try mergeSmall(&files)
         } catch {
             guard case .damaged = error else { throw error }
@@ -199,6 +201,25 @@ extension Archive {
         }
         if let due { try rewrite([due], &files) }
         return due != nil
+    }
+
+    /// Rewrites a segment in which a deleted event may keep a blob alive. The event can be tiny, and its blob a gigabyte.
+    ///
+    /// The least recently written segment goes first, so one in which events expire all the time cannot starve the others.
+    private mutating func releaseBlobs(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        let cutoffs = context.rules.all.indices.map { cutoff(ofRule: $0) }
+        func hasDeletedReference(_ segment: ArchiveSegment) -> Bool {
+            guard !segment.blobs.isEmpty else { return false }
+            if context.dropped.subtracting(segment.omitted).intersects(segment.covered) { return true }
+            return (segment.tallies ?? [:]).contains { rule, tally in
+                tally.firstReference.map { $0.time <= cutoffs[rule].time || $0.wallMs < cutoffs[rule].wallMs } ?? false
+            }
+        }
+        let due = segments.indices.filter { hasDeletedReference(segments[$0]) }
+        guard let at = due.min(by: { segments[$0].number < segments[$1].number }) else { return false }
+        mayReleaseBlobs = false
+        try rewrite([at], &files)
+        return true
     }
 
     /// Drops the events of the oldest segment while the archive is too large. Those of protected rules go last, and held ones stay.

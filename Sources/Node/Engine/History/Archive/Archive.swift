@@ -46,6 +46,9 @@ package struct Archive: Sendable {
     /// By the numbers of a segment and of a block: the last entry of each log in that block.
     var blockEnds = Cache<UInt64, [Int: VersionVector]>(maximumCount: 32)
     var drops: [BacklogDrop] = []
+    private var erasedBlobs: [BlobDigest] = []
+    /// Whether a segment may be rewritten just to release blobs. Each scrub allows one such rewrite.
+    var mayReleaseBlobs = false
     /// Replaced policies, until the events that they had deleted have left the files.
     var replacedPolicies: [ReplacedPolicies] = []
     private var isOpen = false
@@ -83,7 +86,7 @@ package struct Archive: Sendable {
         let contents = exchange(&hasChanged, with: false) ? contents : nil
         return ArchiveResult(
             ticket: job.ticket, outcome: outcome, contents: contents, drops: exchange(&drops, with: []),
-            log: exchange(&log, with: []))
+            erasedBlobs: exchange(&erasedBlobs, with: []), log: exchange(&log, with: []))
     }
 
     /// Rewrites all segments that have purged or erased events, for a backup. No policy deletes anything.
@@ -134,6 +137,7 @@ package struct Archive: Sendable {
             found.bytes += segment.size
             found.events += segment.eventCount
             found.shares.append(segment.shares)
+            if !segment.blobs.isEmpty { found.blobs[segment.number] = segment.blobs }
             if segment.isDamaged { found.needsRepair = true }
             if segment.tallies == nil, segment.held.isEmpty { found.untalliedBytes += segment.size }
             for (name, held) in segment.held {
@@ -369,6 +373,8 @@ package struct Archive: Sendable {
         let bytes = segment.build(kept, &seal)
         do { try files.write(segment.number, bytes) } catch { throw .files(error) }
         segment.isVerified = true
+        segment.omitted = context.dropped.intersection(covered)
+        if kept.count < events.count { erasedBlobs += events.filter(context.rules.isErased).flatMap(\.blobs) }
         for number in old { files.remove(number) }
         segments.removeAll { old.contains($0.number) }
         segments.insert(segment, at: segments.partitionPoint { Self.isOrdered(segment, $0) })

@@ -132,6 +132,8 @@ package struct ArchiveResult: Sendable {
     /// Set if the job has changed the archive, or found damage.
     package var contents: ArchiveContents?
     var drops: [BacklogDrop] = []
+    /// The blobs of the purged and erased events that the job has removed.
+    var erasedBlobs: [BlobDigest] = []
     package var log: [(level: LogLevel, text: String)] = []
 }
 
@@ -148,6 +150,8 @@ package struct ArchiveContents: Sendable {
     package var bytes = 0, segments = 0, events = 0
     /// For each segment: the owners of its events.
     var shares: [[SegmentShare]] = []
+    /// By the number of a segment: the blobs that its events refer to, if there are any.
+    var blobs: [UInt64: [BlobDigest]] = [:]
     /// Since the node started: the damaged segments found, and the events dropped at the size limit.
     package var damagedSegments = 0, droppedEvents = 0
     /// The size of the events that queue groups hold, by group and by rule.

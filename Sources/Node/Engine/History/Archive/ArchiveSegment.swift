@@ -27,8 +27,14 @@ struct ArchiveSegment: Sendable {
         var bytes: Int
         var times: ClosedRange<UInt64>
         var wallMs: ClosedRange<UInt64>
+        /// The lowest times of the events that refer to blobs; nil if none does.
+        var firstReference: (time: UInt64, wallMs: UInt64)?
 
         mutating func add(_ other: TopicTally) {
+            if let theirs = other.firstReference {
+                let mine = firstReference ?? theirs
+                firstReference = (min(mine.time, theirs.time), min(mine.wallMs, theirs.wallMs))
+            }
             bytes += other.bytes
             times = min(times.lowerBound, other.times.lowerBound)...max(times.upperBound, other.times.upperBound)
             wallMs = min(wallMs.lowerBound, other.wallMs.lowerBound)...max(wallMs.upperBound, other.wallMs.upperBound)
@@ -59,6 +65,8 @@ struct ArchiveSegment: Sendable {
     var replaces: [UInt64] = []
     private(set) var eventCount = 0
     private(set) var shares: [SegmentShare] = []
+    /// The distinct blobs that its events refer to, in order.
+    private(set) var blobs: [BlobDigest] = []
     private(set) var blocks: [Block] = []
     private var buckets: [Range<Int>] = []
     private(set) var topics = 0..<0
@@ -77,6 +85,8 @@ struct ArchiveSegment: Sendable {
     /// Whether the segment may hold purged events, and the ids that it may hold which were erased or found to be duplicates.
     var mayHavePurged = false
     var mayHaveErased: [UUID] = []
+    /// The part of `ArchiveContext.dropped` that this process left out when it wrote the file.
+    var omitted = EntrySet()
 
     /// The hybrid times of the first and the last event; zero without events.
     var times: ClosedRange<UInt64> { (blocks.first?.times.lowerBound ?? 0)...(blocks.last?.times.upperBound ?? 0) }
@@ -162,7 +172,9 @@ struct ArchiveSegment: Sendable {
             for id in [event.view.trace, event.view.correlation] where !id.isEmpty {
                 add(XXH64.hash(json.span.bytes.extracting(id), seed: .max))
             }
-            let tally = TopicTally(bytes: 0, times: event.time...event.time, wallMs: event.wallMs...event.wallMs)
+            let references = event.blobs
+            blobs += references
+            let tally = TopicTally(bytes: 0, of: event, refersToBlobs: !references.isEmpty)
             let place = cache.value(kind, address) {
                 if let known = places[.address(kind, address.array)] { return known }
                 places[.address(kind, address.array)] = topics.count
@@ -181,6 +193,7 @@ struct ArchiveSegment: Sendable {
             (first, isPrivate) = (at + 1, false)
         }
         eventCount = events.count
+        blobs = Set(blobs).sorted()
         appendIndex(keys, to: &body)
         self.topics = append(Self.encode(topics), isPrivate: topics.contains { $0.kind.isPrivate }, &seal, to: &body)
         shares = SegmentShare.shares(of: events, size: body.count)
@@ -238,6 +251,10 @@ struct ArchiveSegment: Sendable {
             out.append(varint: UInt64(tally.bytes))
             out.append(span: tally.times)
             out.append(span: tally.wallMs)
+            out.append(tally.firstReference == nil ? 0 : 1)
+            guard let (time, wallMs) = tally.firstReference else { continue }
+            out.append(varint: time)
+            out.append(varint: wallMs)
         }
         return out
     }
@@ -258,6 +275,8 @@ struct ArchiveSegment: Sendable {
         for chunk in indexChunks { out.append(varint: UInt64(chunk.count)) }
         out.append(varint: UInt64(shares.count))
         for share in shares { share.encode(into: &out) }
+        out.append(varint: UInt64(blobs.count))
+        for digest in blobs { out += digest.bytes }
         return out + filter
     }
 
@@ -325,6 +344,7 @@ struct ArchiveSegment: Sendable {
         for _ in 0..<(try cursor.count(bytes, limit: SegmentShare.maximumPerSegment)) {
             shares.append(try SegmentShare(&cursor, bytes))
         }
+        for _ in 0..<(try count(&cursor)) { blobs.append(try BlobDigest(&cursor, bytes)) }
         filter = bytes.extracting(try cursor.take(filterBytes)).array
     }
 
@@ -335,10 +355,19 @@ struct ArchiveSegment: Sendable {
             guard let kind = EventKind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
             let address = bytes.extracting(try cursor.block(bytes, limit: bytes.byteCount)).array
             let size = try cursor.count(bytes, limit: 1 << 30)
-            found.append(
-                (kind, address, TopicTally(bytes: size, times: try cursor.span(bytes), wallMs: try cursor.span(bytes))))
+            var tally = TopicTally(bytes: size, times: try cursor.span(bytes), wallMs: try cursor.span(bytes))
+            if try cursor.u8(bytes) != 0 { tally.firstReference = (try cursor.varint(bytes), try cursor.varint(bytes)) }
+            found.append((kind, address, tally))
         }
         return found
+    }
+}
+
+extension ArchiveSegment.TopicTally {
+    init(bytes: Int, of event: ArchivedEvent, refersToBlobs: Bool) {
+        self.init(
+            bytes: bytes, times: event.time...event.time, wallMs: event.wallMs...event.wallMs,
+            firstReference: refersToBlobs ? (event.time, event.wallMs) : nil)
     }
 }
 

@@ -27,6 +27,12 @@ package struct ArchivedEvent: Equatable, Sendable {
 
     package var stamp: HybridTimestamp { HybridTimestamp(time: time, replica: name.log) }
 
+    /// The blobs that the event refers to.
+    var blobs: [BlobDigest] {
+        let json = json
+        return BlobDigest.references(in: json.span.bytes)
+    }
+
     private static let maximumCopies = 64
 
     package static func == (a: Self, b: Self) -> Bool { a.name == b.name && a.json == b.json }

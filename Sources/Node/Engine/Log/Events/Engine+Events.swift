@@ -176,6 +176,7 @@ extension Engine {
         } else {
             outcome = index.insert(view, json.span.bytes, jsonOffset: offset, stamp: stamp, log: cluster.log)
         }
+        if view.mayReferToBlobs(json.span.bytes) { countReferences(ofEventAt: position) }
         scratch = consume json
         apply(view, at: position, outcome, &reaction)
         return position
@@ -390,14 +391,15 @@ extension Engine {
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
         let found = Self.insert(position, body, at: stamp, into: &index, of: cluster.log, history.rules)
         if found == nil { counters.malformedEvents += 1 }
-        return found
+        if found?.mayReferToBlobs == true { countReferences(ofEventAt: position) }
+        return found.map { ($0.view, $0.outcome) }
     }
 
     /// The implementation of `insert`. It is static so that the log is borrowed instead of copied.
     private static func insert(
         _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, into index: inout EventIndex,
         of log: ReplicatedLog, _ rules: borrowing RetentionRules
-    ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
+    ) -> (view: EventView, outcome: EventIndex.Outcome?, mayReferToBlobs: Bool)? {
         log.read(position) { entry in
             let json = entry.extracting(body)
             guard let view = EventView(json) else {
@@ -416,7 +418,7 @@ extension Engine {
             } else if LogEntry.isRedacted(entry) {
                 index.delete(position, freesID: false)
             }
-            return (view, outcome)
+            return (view, outcome, view.mayReferToBlobs(json))
         }
     }
 
