@@ -487,6 +487,7 @@ def context(walk, ada):
     walk("GET", "/api/context")
     walk("DELETE", path, place, "plan", by=ada)
     assert len(walk("GET", "/api/context/{namespace}/history", place)) == 3
+    assert walk("DELETE", "/api/context/{namespace}", place, by=ada) == {"deleted": 0}
 
 
 def batch(walk, ada):

@@ -291,6 +291,10 @@ def test_the_lists_show_what_agents_do(one):
     succeeded(hypha("context", own, "goal", *at, "--set", '{"ship":"friday"}', "--agent", ada))
     assert json.loads(succeeded(hypha("context", own, "goal", *at))) == {"ship": "friday"}
     assert "friday" in succeeded(hypha("context", own, *at)) and own in succeeded(hypha("context", *at))
+    for key in "draft1", "draft2":
+        succeeded(hypha("context", own, key, *at, "--set", "1"))
+    assert "draft2" in succeeded(hypha("context", own, *at, "--prefix", "draft", "--reverse", "--limit", "1"))
+    assert succeeded(hypha("context", own, *at, "--delete-all", "--prefix", "draft")) == "deleted 2 keys\n"
     succeeded(hypha("context", own, "goal", *at, "--delete"))
     gone = hypha("context", own, "goal", *at)
     assert gone.returncode == 1 and "404" in gone.stderr

@@ -31,10 +31,10 @@ def send(node, method: str, path: str, body):
     return node.request(method, path, data=text, headers={"Content-Type": "application/json"})
 
 
-def fill(node, count: int) -> list[str]:
+def fill(node, count: int, zeros: list[int] = ZEROS) -> list[str]:
     keys = [f"k{number:02}" for number in range(count)]
     for key in keys:
-        assert send(node, "PUT", f"/api/context/big/{key}", {"value": {"zeros": ZEROS}}).status_code == 201
+        assert send(node, "PUT", f"/api/context/big/{key}", {"value": {"zeros": zeros}}).status_code == 201
     return keys
 
 
@@ -44,7 +44,7 @@ def test_keys_with_many_values_come_in_several_pages(node):
 
 
 def test_a_history_with_many_values_comes_in_several_pages(node):
-    keys, pages = fill(node, 12), node.pages("/api/context/big/history")
+    keys, pages = fill(node, 80, ZEROS[:8_000]), node.pages("/api/context/big/history")
     assert [change["key"] for page in pages for change in page] == keys[::-1] and len(pages) > 1
 
 

@@ -292,6 +292,7 @@ def page_work(t):
     t.fill(8, lambda number: PUT(f"/api/context/n/{number}", {"value": numbers(400_000)}))
     first = t.exchange(GET("/api/context/n"))
     assert 2 <= first.body.count(b'"key":') < 8 and t.get(first.headers["link"][1:].partition(">")[0])
+    t.fill(60, lambda _: PUT("/api/context/n/k", {"value": numbers(16_000)}))
     assert "link" in t.exchange(GET("/api/context/n/history")).headers
 
 

@@ -326,8 +326,8 @@ def events_in_one_request(t):
 @probe("bytes that a batch adds to the logs")
 def batch_log_bytes(t):
     """Small requests that add the most to the logs: patches of large values, and rewards for 256 signals."""
-    t.fill(8, lambda number: PUT(f"/api/context/n/{name(number)}", {"value": {"x": "x" * 468_000}}))
-    t.boundary(7, lambda count: context_batch(count, {"more": 1}, method="PATCH"), 413)
+    t.fill(216, lambda number: PUT(f"/api/context/n/{name(number)}", {"value": {"x": "x" * 16_000}}))
+    t.boundary(208, lambda count: context_batch(count, {"more": 1}, method="PATCH"), 413, beyond=8)
     t.publish_all(256, lambda number: proposal(number, 1_024))
     t.boundary(38, lambda count: publish([semp("reward", {"value": 0.01})] * count), 413, beyond=3)
 
