@@ -17,6 +17,7 @@ final class Instance {
     /// A number that is unique among the running instances; 0 for the node's own core.
     let number: UInt32
     let store: DurableStore?
+    let blobs: BlobExecutor
     var core: NodeCore
     /// The pending effects of the latest inputs.
     var effects = Effects()
@@ -28,13 +29,17 @@ final class Instance {
     /// The last value of `NodeCore.Input.neighbours` that the core has received.
     var neighbourBytes = 0
 
-    init(tenant: String, realm: String, number: UInt32, store: DurableStore?, _ core: consuming NodeCore) {
-        (self.tenant, self.realm, self.number, self.store) = (tenant, realm, number, store)
+    init(
+        tenant: String, realm: String, number: UInt32, store: DurableStore?, blobs: BlobExecutor,
+        _ core: consuming NodeCore
+    ) {
+        (self.tenant, self.realm, self.number, self.store, self.blobs) = (tenant, realm, number, store, blobs)
         self.core = core
     }
 
     /// Releases the instance's files on a graceful stop.
     func close() {
+        blobs.store.close()
         store?.close()
         (core.engine.settings.marker as? MarkerFile)?.remove()
     }

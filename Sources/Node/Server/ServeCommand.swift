@@ -47,6 +47,9 @@ struct ServeCommand: Command, Equatable {
     var maxSkewMs: UInt64 = 2_000
     var logBytes = 1 << 30
     var historyBytes: Int?
+    var blobSize = BlobSettings().maximumBytes
+    var blobBytes: Int?
+    var blobGraceMs = BlobSettings().graceMs
     var logEvents = 1 << 40
     var documentsBytes = 1 << 30
     var limits: [LimitSetting] = []
@@ -160,6 +163,16 @@ struct ServeCommand: Command, Equatable {
             .value(
                 "history-bytes", "SIZE", \.historyBytes, "Disk space for older events; 0 for none",
                 default: "half the disk", Read.size(0...1 << 52)),
+            .value(
+                "blob-size", "SIZE", \.blobSize, "Maximum size of one blob", default: "1GiB",
+                Read.size(1 << 10...3 << 30)),
+            .value(
+                "blob-bytes", "SIZE", \.blobBytes, "Disk space for all blobs", default: "a quarter of the disk",
+                Read.size(1 << 20...1 << 52)),
+            .value(
+                "blob-grace", "DURATION", \.blobGraceMs, "How long an upload is kept without a reference",
+                default: "1h",
+                Read.duration(1_000...30 * 86_400_000)),
             .value(
                 "log-events", "COUNT", \.logEvents, "Maximum number of log entries in memory",
                 default: "no limit",

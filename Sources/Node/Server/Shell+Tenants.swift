@@ -164,6 +164,7 @@ extension Shell {
             case .log(let level, let text): log(level, "tenant \(tenant.tenant): \(text)")
             case .disk(let job): tenant.store?.add(job)
             case .archive(let job): tenant.store?.archive?.add(job)
+            case .blob(let job): tenant.blobs.add(job)
             case .left:
                 tenant.close()
                 tenants.remove(tenant)

@@ -1,5 +1,4 @@
 import Access
-import CEpoll
 import CRDT
 import CLISupport
 import Commands
@@ -11,50 +10,12 @@ import Kit
 import NodeCore
 import Transport
 
-/// Runs one node until SIGTERM or until its disk fails, and returns the exit code.
-func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
-    signal(SIGPIPE, SIG_IGN)
-    // Keep freed memory in the process. Trimming after each loop iteration can halve fan-out throughput.
-    mallopt(M_TRIM_THRESHOLD, 32 << 20)
-    mallopt(M_MMAP_THRESHOLD, 4 << 20)
-    let descriptors = ResourceLimits.raiseOpenDescriptors()
-    let writer = LogWriter(options.logFile.isEmpty ? STDERR_FILENO : try LogWriter.open(options.logFile))
-    var log = log
-    log.sink = { writer.write($0) }
-    defer { writer.close() }
-    let shell = try Shell(options, descriptors: descriptors, log: log)
-    var given = try ServeCommand.reader(serveArguments, .current)
-    shell.onHangUp = { [unowned shell, log] in
-        do {
-            let now = try ServeCommand.reader(serveArguments, .current)
-            let new = try ServeCommand.read(serveArguments, .current)
-            if !new.logFile.isEmpty { try writer.reopen(new.logFile) }
-            log.minimum = new.logLevel
-            shell.apply(new)
-            let changed = now.changes(since: given).map { "--\($0)" }
-            given = now
-            let summary = changed.isEmpty ? "none has" : changed.joined(separator: ", ") + " have"
-            log(.info, "reloaded the settings: \(summary) changed")
-            let fixed = changed.filter { !ServeCommand.changeable.contains(String($0.dropFirst(2))) }
-            if !fixed.isEmpty {
-                log(.warning, "\(fixed.joined(separator: ", ")): the new value takes effect after a restart")
-            }
-        } catch {
-            log(.error, "the settings were not reloaded: \((error as? UsageError)?.message ?? "\(error)")")
-        }
-    }
-    return shell.run()
-}
-
-/// The arguments after `hypha serve`.
-private var serveArguments: [String] { Array(CommandLine.arguments.dropFirst(2)) }
-
 /// The server around the core, and the only part of a node that performs I/O.
 ///
 /// It runs one event loop, which turns socket activity, timers and disk results into inputs for `NodeCore`, and
 /// executes the effects that the core returns. All cores, the node's own and one for each tenant (`Instance`), run on
-/// the loop's thread. Blocking work has its own threads: the disk (`DiskThread`), name resolution (`SeedResolver`) and
-/// logging (`LogWriter`).
+/// the loop's thread. Blocking work has its own threads: the disk (`DiskThread`), blobs (`BlobExecutor`), name
+/// resolution (`SeedResolver`) and logging (`LogWriter`).
 final class Shell {
     /// How long a leaving node waits for its clients and peers, in microseconds. The process must exit within 5 s of
     /// SIGTERM.
@@ -69,6 +30,7 @@ final class Shell {
     private let seeds: SeedResolver
     private let manager: ServiceManager?
     let loop: EventLoop
+    let blobResources: BlobResources
     /// The node's own core.
     var own: Instance!
     var tenants = Tenants()
@@ -114,6 +76,7 @@ final class Shell {
         certificates = Certificates(options, found.secrets, log: log)
         loop = try EventLoop()
         manager = ServiceManager(loop)
+        blobResources = BlobResources(loop.waker)
         seeds = SeedResolver(loop.waker)
         seeds.seeds = options.join
         let gossip = try Self.address(of: options.gossip)
@@ -177,6 +140,7 @@ final class Shell {
         settings.meshLimit = options.meshLimit
         (settings.mailboxSize, settings.mailboxHistory) = (options.mailboxSize, options.mailboxHistory)
         settings.ackTimeoutMs = options.ackTimeoutMs
+        prepareBlobs(options)
         own = try start(settings, store)
         noteAdmission()
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
@@ -193,6 +157,7 @@ final class Shell {
                 LateInputs { [unowned self] in own.isInTurn || tenants.instances.values.contains(where: \.isInTurn) })
         }
         loop.onWake = { [unowned self] in
+            blobResources.connections.startDials(links)
             for instance in instances { takeDiskResults(of: instance) }
             takeSeeds()
         }
@@ -202,6 +167,7 @@ final class Shell {
             for tenant in tenants.instances.values where tenant.wake <= now { feed(.tick, to: tenant) }
             announceMembers()
             if certificates.isDue(now: now) { renewCertificate() }
+            blobResources.connections.expire(now: now)
             if now >= warnings.due { checkWarnings() }
             setDeadline()
         }
@@ -254,7 +220,8 @@ final class Shell {
             } else {
                 NodeCore(settings, wallMilliseconds: wall, now: Instant(microseconds: loop.now), rng: rng)
             }
-        return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, core)
+        let blobs = makeBlobExecutor(store, realm: realm, secrets: settings.secrets)
+        return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, blobs: blobs, core)
     }
 
     /// Opens the file that records which document a core is processing (`DecisionMarker`), and adds the crashes that it
@@ -308,8 +275,10 @@ final class Shell {
                 "cannot store the cluster's new keys, so this node must be given one by hand after a restart: \(error)")
         }
         certificates.secrets = secrets
+        own.blobs.store.secrets = secrets
         if let library = try? OpenSSL.shared.get() {
             for (realm, tenant) in tenants.instances {
+                tenant.blobs.store.secrets = Instance.secrets(of: realm, from: secrets, library)
                 feed(.keys(Instance.ring(of: realm, from: secrets, library)), to: tenant)
             }
         }
@@ -426,6 +395,8 @@ final class Shell {
         links.shutDown()
         clients.server.shutDown()
         for instance in instances { instance.close() }
+        // The next node that starts on this machine removes the temporary blobs that remain after this time.
+        blobResources.changes.drain(milliseconds: 300)
         log(.info, "stopped")
         return exitCode
     }
@@ -570,6 +541,7 @@ final class Shell {
             feed(.disk(result), to: instance)
         }
         for result in instance.store?.archive?.takeResults() ?? [] { feed(.archive(result), to: instance) }
+        for result in instance.blobs.results.take() { feed(.blob(result), to: instance) }
     }
 
     // MARK: - Out
@@ -616,6 +588,7 @@ final class Shell {
             case .spans(let spans): traces?.add(spans)
             case .disk(let job): own.store?.add(job)
             case .archive(let job): own.store?.archive?.add(job)
+            case .blob(let job): own.blobs.add(job)
             case .left:
                 own.hasLeft = true
                 stopIfDone()

@@ -19,6 +19,9 @@ static inline int cepoll_accept(int listener, void *address, unsigned int *lengt
 // Sets O_CLOEXEC atomically, so that a child spawned by another thread cannot inherit the pipe. Needs _GNU_SOURCE too.
 int pipe2(int ends[2], int flags);
 
+// Controls the write-back of a part of a file. Needs _GNU_SOURCE too.
+int sync_file_range(int file, long offset, long count, unsigned int flags);
+
 // Sets the working directory of a spawned process (glibc 2.29). `actions` points to a posix_spawn_file_actions_t.
 int posix_spawn_file_actions_addchdir_np(void *actions, const char *path);
 

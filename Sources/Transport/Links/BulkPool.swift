@@ -1,3 +1,4 @@
+import Glibc
 import Synchronization
 
 /// Lends outbound `BulkConnection`s to background threads, and keeps them for reuse. `Links` belongs to the event loop,
@@ -14,9 +15,15 @@ package final class BulkPool: Sendable {
     private static let maximumIdle = 32
     /// An idle connection occupies a thread at the peer, so it is closed after this long.
     private static let idleMicroseconds: UInt64 = 3_000_000
-    /// After a failed dial, the target counts as unreachable for this long. Otherwise retries could use up the peer's
-    /// rate limit for handshakes, which links need too.
-    private static let pauseMicroseconds: UInt64 = 250_000
+    /// The time between two dials to a peer. Its rate limit for handshakes must also suffice for links.
+    private static let spacingMicroseconds: UInt64 = 100_000
+    /// After a failed dial, requests to the target fail at once for this long.
+    private static let pauseMicroseconds: UInt64 = 200_000
+
+    private enum Step {
+        case reuse(BulkConnection)
+        case dial, wait, fail
+    }
 
     private final class Dial: Sendable {
         let result = Mutex<BulkConnection?>(nil)
@@ -27,6 +34,15 @@ package final class BulkPool: Sendable {
         var idle: [(target: Target, connection: BulkConnection, until: UInt64)] = []
         var dials: [(target: Target, dial: Dial)] = []
         var pausedUntil: [Target: UInt64] = [:]
+        var nextDial: [SocketAddress: UInt64] = [:]
+
+        mutating func step(towards target: Target, now: UInt64) -> Step {
+            if let at = idle.lastIndex(where: { $0.target == target }) { return .reuse(idle.remove(at: at).connection) }
+            if now < pausedUntil[target] ?? 0 { return .fail }
+            if now < nextDial[target.address] ?? 0 { return .wait }
+            nextDial[target.address] = now + spacingMicroseconds
+            return .dial
+        }
     }
 
     private let state = Mutex(State())
@@ -39,15 +55,21 @@ package final class BulkPool: Sendable {
     package func request(
         _ request: [UInt8], to target: Target, receiving count: Int
     ) throws(BulkConnection.Broken) -> (BulkConnection, [UInt8]) {
-        let idle = state.withLock { state in
-            state.idle.lastIndex { $0.target == target }.map { state.idle.remove(at: $0).connection }
+        func attempt(on connection: BulkConnection) throws(BulkConnection.Broken) -> (BulkConnection, [UInt8]) {
+            try connection.send(request)
+            return (connection, try connection.receive(count: count))
         }
-        if let idle, (try? idle.send(request)) != nil, let response = try? idle.receive(count: count) {
-            return (idle, response)
+        while true {
+            switch state.withLock({ $0.step(towards: target, now: MonotonicClock.now()) }) {
+            case .reuse(let connection):
+                if let response = try? attempt(on: connection) { return response }
+                // The others are probably broken too, and each could take a timeout.
+                state.withLock { $0.idle.removeAll { $0.target == target } }
+            case .dial: return try attempt(on: try connect(to: target))
+            case .wait: usleep(2_000)
+            case .fail: throw .init()
+            }
         }
-        let connection = try connect(to: target)
-        try connection.send(request)
-        return (connection, try connection.receive(count: count))
     }
 
     /// Takes back a connection whose response has been read completely.
@@ -59,7 +81,6 @@ package final class BulkPool: Sendable {
     }
 
     private func connect(to target: Target) throws(BulkConnection.Broken) -> BulkConnection {
-        guard state.withLock({ $0.pausedUntil[target] ?? 0 }) <= MonotonicClock.now() else { throw .init() }
         let dial = Dial()
         state.withLock { $0.dials.append((target, dial)) }
         waker.wake()
@@ -86,6 +107,7 @@ package final class BulkPool: Sendable {
         state.withLock { state in
             state.idle.removeAll { $0.until <= now }
             state.pausedUntil = state.pausedUntil.filter { $0.value > now }
+            state.nextDial = state.nextDial.filter { $0.value > now }
         }
     }
 }

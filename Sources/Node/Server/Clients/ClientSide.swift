@@ -535,7 +535,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
         case .leaving: drain()
         case .datagram, .dial, .resolveSeeds, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .spans, .disk,
-            .archive,
+            .archive, .blob,
             .left:
             preconditionFailure("\(effect) is not an effect for a client")
         }

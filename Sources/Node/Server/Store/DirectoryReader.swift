@@ -212,6 +212,13 @@ final class DirectoryReader: DataDirectory {
 enum DirectoryNames {
     /// The names in a directory without `.` and `..`, in no order.
     static func list(_ directory: Int32, path: String) throws(StoreError) -> [String] {
+        var names: [String] = []
+        try visit(directory, path: path) { names.append($0) }
+        return names
+    }
+
+    /// Like `list`, for a directory whose names would take too much memory.
+    static func visit(_ directory: Int32, path: String, _ body: (String) -> Void) throws(StoreError) {
         func refused() -> StoreError { StoreError(.unreadable, "cannot list \(path): \(systemMessage(errno))") }
         // Open the directory again, so that listing it does not move the caller's read position.
         let descriptor = openat(directory, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC)
@@ -221,17 +228,16 @@ enum DirectoryNames {
             throw refused()
         }
         defer { closedir(stream) }
-        var names: [String] = []
         while true {
             errno = 0
             guard let entry = readdir(stream) else {
                 if errno != 0 { throw refused() }
-                return names
+                return
             }
             let name = withUnsafePointer(to: &entry.pointee.d_name) {
                 $0.withMemoryRebound(to: CChar.self, capacity: 256) { String(cString: $0) }
             }
-            if name != ".", name != ".." { names.append(name) }
+            if name != ".", name != ".." { body(name) }
         }
     }
 }
