@@ -346,6 +346,6 @@ extension Cluster {
 }
 
 extension Request {
-    /// Whether the request may be forwarded to a coordinator.
-    var mayBeForwarded: Bool { ["turns", "tasks"].contains(endpoint?.operation.tag.label) }
+    /// Whether the request may be forwarded to a coordinator, or may reserve an id there.
+    var mayAwaitCoordinator: Bool { ["turns", "tasks"].contains(endpoint?.operation.tag.label) || endpoint?.operation.tag.label == "workflows" && traits.kind == .write }
 }

@@ -114,6 +114,7 @@ struct StrictAtTheCut: Scenario {
             let step = #"{"id":"\#(name)","agent_id":"worker","strict":true,"timeout_ms":900000}"#
             cluster.send(
                 .post("/api/executions?wait_ms=0"), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
+            try cluster.run(milliseconds: 500)
             cluster.send(.post("/api/tasks/\("warm-\(round)")/claim"), #"{"agent_id":"other"}"#, to: first)
             try cluster.run(milliseconds: 2_000)
 

@@ -47,7 +47,7 @@ struct AgentProgramTests {
         arguments: [
             (
                 "# hypha: mod=serve",
-                "mod: unknown field; the known ones are capabilities, description, max, timeout, mode"
+                "mod: unknown field; the known ones are capabilities, description, max, cluster_max, timeout, mode"
             ),
             ("# hypha: serve", "serve: expected KEY=VALUE; the keys are capabilities,"),
             ("# hypha: max = 2", "max: expected KEY=VALUE"),

@@ -23,7 +23,7 @@ struct MissingDefinitionTests {
         define(version: 0)
         world.run(milliseconds: 100)
         world.silent = [1]
-        #expect(world.send(1, .post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"e"}"#).status == 202)
+        #expect(world.taskResponse(1, .post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"e"}"#).status == 202)
         for version in 1...100 { define(version: version) }
         world.silent = []
         world.run(milliseconds: 1_000)
@@ -38,7 +38,7 @@ struct MissingDefinitionTests {
         world.run(milliseconds: 100)
         world.silent = [1]
         define(version: 0, at: 1)
-        #expect(world.send(1, .post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"e"}"#).status == 202)
+        #expect(world.taskResponse(1, .post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"e"}"#).status == 202)
         world.run(milliseconds: 100)
         world.put("workflow/w", [.unset(field: first.name)], at: 0)
         world.silent = []
@@ -65,7 +65,7 @@ struct MissingDefinitionTests {
         define(version: 0)
         world.run(milliseconds: 100)
         world.silent = [1]
-        #expect(world.send(1, .post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"e"}"#).status == 202)
+        #expect(world.taskResponse(1, .post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"e"}"#).status == 202)
         // Node 0 loses the version before it receives the execution.
         world.put("workflow/w", versions.map { .unset(field: $0.name) }, at: 0)
         world.silent = []

@@ -19,9 +19,15 @@ extension TaskRecord {
     /// For a task that has ended: the attempt that was running at that time, until its agent reports that it has stopped.
     var interruptedAttempt: TaskAttempt? {
         guard let decision, stopped != decision.firstToken else { return nil }
-        if let claimed { return claimed.isGranted ? TaskAttempt(claimed) : nil }
-        let wasOvertaken = decision.state == .open && result?.atMs == decision.atMs
-        guard decision.state == .cancelled || decision.state == .expired || wasOvertaken else { return nil }
+        switch decision.state {
+        case .claimed:
+            let attempt = TaskAttempt(decision)
+            return decision.isGranted && !hasEnded(attempt) && !wasReturned(decision) ? attempt : nil
+        case .cancelled, .expired, .superseded: break
+        // The result of an earlier attempt has ended this one.
+        case .open where result?.atMs == decision.atMs: break
+        case .open, .waiting, .failed: return nil
+        }
         return attempts.last { $0.token == decision.firstToken && $0.error == decision.reason }
     }
 
