@@ -347,5 +347,8 @@ extension Cluster {
 
 extension Request {
     /// Whether the request may be forwarded to a coordinator, or may reserve an id there.
-    var mayAwaitCoordinator: Bool { ["turns", "tasks"].contains(endpoint?.operation.tag.label) || endpoint?.operation.tag.label == "workflows" && traits.kind == .write }
+    var mayAwaitCoordinator: Bool {
+        ["turns", "tasks"].contains(endpoint?.operation.tag.label)
+            || endpoint?.operation.tag.label == "workflows" && traits.kind == .write
+    }
 }

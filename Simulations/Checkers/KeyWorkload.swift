@@ -59,7 +59,9 @@ final class KeyWorkload {
 
     /// Checks that all work gets done, and leaves no permit behind.
     func settle() throws(Violation) {
-        for _ in 0..<180 where jobs.contains(where: { !$0.isFinished }) { try run(milliseconds: 1_000, isPosting: false) }
+        for _ in 0..<180 where jobs.contains(where: { !$0.isFinished }) {
+            try run(milliseconds: 1_000, isPosting: false)
+        }
         if let stuck = jobs.firstIndex(where: { !$0.isFinished }) {
             throw Violation("all work with a concurrency key gets done", "job \(stuck): \(jobs[stuck])")
         }
@@ -94,7 +96,8 @@ final class KeyWorkload {
         }
         let step = #"{"id":"s","agent_id":"\#(Self.agent)","input":"{{input}}",\#(settings),"retry":{"attempts":100}}"#
         return Call(
-            .post("/api/executions?wait_ms=0"), #"{\#(common),"name":"\#(ClientPool.idleWorkflow)","steps":[\#(step)]}"#)
+            .post("/api/executions?wait_ms=0"), #"{\#(common),"name":"\#(ClientPool.idleWorkflow)","steps":[\#(step)]}"#
+        )
     }
 
     private func send(_ call: Call, to node: Node) {
@@ -128,7 +131,8 @@ final class KeyWorkload {
                 throw Violation("the work of one key runs one at a time", "jobs \(last) and \(number)")
             }
         }
-        if let earlier = jobs[..<number].firstIndex(where: { $0.key == job.key && $0.node == job.node && !$0.hasBegun }) {
+        if let earlier = jobs[..<number].firstIndex(where: { $0.key == job.key && $0.node == job.node && !$0.hasBegun })
+        {
             throw Violation("the work of one key runs in order", "job \(number) before job \(earlier)")
         }
         (latest[job.key], jobs[number].hasBegun) = (number, true)

@@ -101,18 +101,24 @@ final class StrictWorkload: Workload {
 }
 
 extension Cluster {
-    /// Creates an agent, a task and a chat, all with this name. `done` is called when the last write is acknowledged.
+    /// Creates an agent, a task and a chat, all with this name. `done` is called when the task and the chat are acknowledged.
     func createTaskAndChat(
         _ name: String, isStrict: Bool, slotMs: Int, at node: Node, done: @escaping (Acknowledgement) -> Void
     ) {
         introduce(name, at: node)
+        var missing = 2
+        let count: (Response) -> Void = { response in
+            guard response.isSuccess else { return }
+            missing -= 1
+            if missing == 0 { done(response.source) }
+        }
         let common = #""id":"\#(name)","created_by":"\#(name)""#
         send(
-            .post("/api/tasks"), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node)
+            .post("/api/tasks"), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node
+        ) { count($0) }
         send(.post("/api/chats"), #"{\#(common),"chat_type":"group","participants":["\#(name)"]}"#, to: node)
         send(.patch("/api/chats/\(name)/speaker"), #"{"slot_ms":\#(slotMs),"strict":\#(isStrict)}"#, to: node) {
-            response in
-            if response.isSuccess { done(response.source) }
+            count($0)
         }
     }
 }

@@ -383,7 +383,8 @@ final class Cluster {
         feed(node, .request(RequestID(queries), request, by: caller, after: clock), body)
         if let violation { throw violation }
         let timeoutLimit = now + 2_000_000
-        let mayWait = node.disk != nil || clock != nil || request.mayAwaitCoordinator || node.core?.postponesClients == true
+        let mayWait =
+            node.disk != nil || clock != nil || request.mayAwaitCoordinator || node.core?.postponesClients == true
         while queryResponse == nil, node.isRunning, mayWait, now < timeoutLimit {
             try run(until: now + 500)
         }

@@ -33,7 +33,8 @@ struct KeysThroughRestarts: Scenario {
 /// A strict `KeyWorkload` runs while each node in turn is cut off or killed.
 struct StrictKeys: Scenario {
     static let name = "strict-keys"
-    static let invariant = "For strict work, concurrency keys and the limit of an agent hold through partitions and crashes."
+    static let invariant =
+        "For strict work, concurrency keys and the limit of an agent hold through partitions and crashes."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 3, hasDisks: true, &rng)

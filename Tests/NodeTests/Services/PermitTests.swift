@@ -92,7 +92,8 @@ struct PermitTests {
         for (node, id) in ["a", "b"].enumerated() { #expect(world.postTask(node, id: id, terms).status == 201) }
     }
 
-    @Test("A task keeps its key during a retry delay and a rebuild, and leaves nothing behind", arguments: [false, true])
+    @Test(
+        "A task keeps its key during a retry delay and a rebuild, and leaves nothing behind", arguments: [false, true])
     mutating func retry(isStrict: Bool) throws {
         postTwo(Self.key + #","strict":\#(isStrict)"#)
         act("fail", "a", try claim("a"))
@@ -128,7 +129,9 @@ struct PermitTests {
 
     @Test("One id that is posted at three nodes at once is created once")
     mutating func sameID() {
-        for node in 0..<3 { world.begin(.post("/api/tasks"), by: "boss", #"{"id":"t","description":"d"}"#, at: node, id: 9) }
+        for node in 0..<3 {
+            world.begin(.post("/api/tasks"), by: "boss", #"{"id":"t","description":"d"}"#, at: node, id: 9)
+        }
         world.run(milliseconds: 500)
         let statuses = (0..<3).flatMap { world.responses($0, to: 9).map(\.status) }
         #expect(statuses.sorted() == [200, 200, 201])

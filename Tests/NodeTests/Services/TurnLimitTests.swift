@@ -12,7 +12,7 @@ import Testing
 
 extension NodeWorld {
     fileprivate mutating func run(_ body: String, at i: Int = 0) -> TestResponse {
-        send(i, .post("/api/executions?wait_ms=0"), body)
+        taskResponse(i, .post("/api/executions?wait_ms=0"), body)
     }
     fileprivate mutating func execution(_ id: String, at i: Int = 0) -> TestResponse {
         send(i, .get("/api/executions/\(id)"))
