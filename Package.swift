@@ -58,6 +58,7 @@ let consoleModules = [
 let features: [Target] = [
     service("Access"),
     service("Quarantine"),
+    service("Blobs"),
     service("Events"),
     service("Queues", uses: ["Access", "Events"]),
     service("Graph"),
@@ -135,7 +136,7 @@ let package = Package(
         .executableTarget(
             name: "Server",
             dependencies: kit + [
-                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "ModelAPI",
+                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "Blobs", "ModelAPI",
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(

@@ -121,6 +121,7 @@ nav:
           - reference/limits.md
           - reference/usage.md
           - reference/api.md
+          - reference/blobs.md
           - reference/websocket.md
           - reference/topics.md
       - Core features:

@@ -136,7 +136,7 @@ enum Rules {
         ("Sources/Node/Commands/", system.union(programs)),
         (
             "Sources/Node/Server/",
-            kit.union(system).union(["NodeCore", "Access", "ModelAPI", "Console", "CLISupport", "Commands"])
+            kit.union(system).union(["NodeCore", "Access", "Blobs", "ModelAPI", "Console", "CLISupport", "Commands"])
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),

@@ -24,6 +24,22 @@ extension NodeCore {
         return .catchingUp
     }
 
+    /// Authorises an upload or a download again while it runs. `addedBytes` of an upload count against the rate limit
+    /// only if the caller's role sets one, because the default is meant for bodies that the core has to parse.
+    package mutating func checkTransfer(_ request: Request, by claim: Claim, addedBytes: Int, now: Instant)
+        throws(NodeError)
+    {
+        // During a merge, a valid token may be missing.
+        guard !engine.postponesClients else { return }
+        var none = Effects()
+        let silent = Reaction(now: now, taking: &none)
+        defer { engine.currentRequest.caller = .nobody }
+        try services.admit(claim, request, bodyBytes: nil, &engine, silent)
+        let rights = engine.currentRequest.caller.rights
+        guard addedBytes > 0, rights.limits.bytes != nil else { return }
+        try services.access.rates.charge(requests: 0, bytes: addedBytes, to: rights, now: now)
+    }
+
     /// The error for an owner who has used up its processor time, or that of its tenant.
     package mutating func rateRefusal(of owner: Owner, now: Instant) -> NodeError? {
         services.access.rates.timeRefusal(of: owner, now: now)

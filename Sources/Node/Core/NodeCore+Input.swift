@@ -66,8 +66,9 @@ extension NodeCore {
         indirect case removed(RemovedNode)
         /// For a tenant's core: the roster of the cluster has changed.
         indirect case hosts(HostRoster)
-        /// The memory for documents and signals that the other cores of this process use has changed.
-        case neighbours(bytes: Int)
+        /// The memory for documents and signals, or the space for blobs, that the other cores of this process use has
+        /// changed.
+        case neighbours(bytes: Int, blobBytes: Int)
         /// The fingerprints of the trusted keys from one source have changed. Open connections are authenticated again.
         case signers(SignerSource, Set<String>)
         /// The server has refused an invalid credential from this host.

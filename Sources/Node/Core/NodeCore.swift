@@ -181,7 +181,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .leave: engine.requestLeave(&reaction)
         case .removed(let node): engine.removeMembers(of: node, &reaction)
         case .hosts(let roster): engine.follow(roster)
-        case .neighbours(let bytes): engine.setNeighbourBytes(bytes)
+        case .neighbours(let bytes, let blobBytes): engine.setNeighbourBytes(bytes, ofBlobs: blobBytes)
         case .keys(let ring): engine.follow(ring, &reaction)
         case .seeds(let addresses):
             engine.settings.seeds = addresses

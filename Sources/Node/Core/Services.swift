@@ -32,6 +32,7 @@ enum Services {
         Models.self,
         Aethermind.self,
         Contexts.self,
+        Blobs.self,
         Graph.self,
         Batch.self,
         Retention.self,

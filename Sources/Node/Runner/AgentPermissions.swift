@@ -5,9 +5,10 @@ struct AgentPermissions: Hashable, Sendable {
     var roles: Set<String> = []
     var grants: Set<String> = []
 
-    /// Every agent may do the tasks that it is given, call models, and use its own namespace.
+    /// Every agent may do the tasks that it is given, call models, and use blobs and its own namespace.
     static let minimal = Self(grants: [
         "act agent {me}", "work task >", "use model >", "read context agent.{me}", "write context agent.{me}",
+        "read blob >", "write blob >",
     ])
 
     func union(_ other: Self) -> Self { Self(roles: roles.union(other.roles), grants: grants.union(other.grants)) }

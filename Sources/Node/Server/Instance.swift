@@ -27,7 +27,7 @@ final class Instance {
     var backgroundTurn: UInt64 = 0
     var hasLeft = false
     /// The last value of `NodeCore.Input.neighbours` that the core has received.
-    var neighbourBytes = 0
+    var neighbours = (bytes: 0, blobBytes: 0)
 
     init(
         tenant: String, realm: String, number: UInt32, store: DurableStore?, blobs: BlobExecutor,

@@ -82,17 +82,20 @@ extension Shell {
         for tenant in tenants.instances.values { feed(.hosts(hosts), to: tenant) }
     }
 
-    /// Notifies each core of the memory that the others use, if that has changed by a thousandth of the limit.
-    func announceMemory() {
-        guard !tenants.isEmpty || own.neighbourBytes > 0 else { return }
-        let total = instances.reduce(0) { $0 + $1.core.engine.documentsBytes }
+    /// Notifies each core of the memory and the space for blobs that the others use, if either has changed by a thousandth
+    /// of its limit.
+    func announceUsage() {
+        guard !tenants.isEmpty || own.neighbours != (0, 0) else { return }
+        let memory = instances.reduce(0) { $0 + $1.core.engine.documentsBytes }
+        let blobs = instances.reduce(0) { $0 + $1.core.engine.blobBytes }
         for instance in instances {
-            let others = total - instance.core.engine.documentsBytes
-            guard tenants.isEmpty || abs(others - instance.neighbourBytes) > settings.documentsBytes / 1_024 else {
-                continue
-            }
-            instance.neighbourBytes = others
-            feed(.neighbours(bytes: others), to: instance === own ? nil : instance)
+            let bytes = memory - instance.core.engine.documentsBytes
+            let blobBytes = blobs - instance.core.engine.blobBytes
+            let hasNewMemory = abs(bytes - instance.neighbours.bytes) > settings.documentsBytes / 1_024
+            let hasNewBlobs = abs(blobBytes - instance.neighbours.blobBytes) > settings.blobs.totalBytes / 1_024
+            guard tenants.isEmpty || hasNewMemory || hasNewBlobs else { continue }
+            instance.neighbours = (bytes, blobBytes)
+            feed(.neighbours(bytes: bytes, blobBytes: blobBytes), to: instance === own ? nil : instance)
         }
     }
 

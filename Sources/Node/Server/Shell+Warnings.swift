@@ -54,6 +54,7 @@ extension ClientSide {
             Level(
                 name: "client_output_bytes", used: server.counters.outputBytes, limit: server.settings.totalOutputBytes,
                 remedy: "stop the clients that do not read, or spread the clients over more nodes"),
+            transfers.level,
         ]
     }
 }

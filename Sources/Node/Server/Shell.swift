@@ -146,7 +146,7 @@ final class Shell {
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
             noteAdmission()
             announceRoster()
-            announceMemory()
+            announceUsage()
             clients.passPosts()
             guard isDurable else { return }
             feed(.turnEnded)
@@ -159,6 +159,7 @@ final class Shell {
         loop.onWake = { [unowned self] in
             blobResources.connections.startDials(links)
             for instance in instances { takeDiskResults(of: instance) }
+            clients.transfers.resume()
             takeSeeds()
         }
         loop.onDeadline = { [unowned self] now in
@@ -312,7 +313,7 @@ final class Shell {
             settings.connections = min(settings.connections, max(1, descriptors - kept))
         }
         settings.request.longBodies = Router.standard.endpoints.compactMap { endpoint in
-            endpoint.operation.maximumBodyBytes.map { (Array(endpoint.operation.path.utf8), $0) }
+            endpoint.operation.maximumBodyBytes.map { (Array(endpoint.operation.path.prefix { $0 != "{" }.utf8), $0) }
         }
         let node = ClientSide.NodeProperties(
             hasEcho: options.testEcho, descriptors: descriptors, gossip: datagrams.address, log: log)

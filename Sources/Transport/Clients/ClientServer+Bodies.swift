@@ -2,20 +2,34 @@
 package enum BodyPlan: Sendable {
     /// Buffer the body, within `ClientSettings.request`, and then call `ClientHandler.request`.
     case collect
-    /// Pass the body to `ClientHandler.body` piece by piece. `limit` is its maximum size, and must be below 4 GiB.
-    case stream(limit: Int)
+    /// Call `ClientHandler.request` at once, with an empty body. The handler reads the body through `ClientServer.lend`,
+    /// and limits its size. A response before the end of the body closes the connection.
+    case stream
     /// Send this JSON response without reading the body, and close the connection.
     case refuse(status: UInt16, headers: HTTPHeaderLines, body: [UInt8])
 }
 
-/// The progress of a request body that is passed to the handler in pieces.
-struct Upload {
-    /// Nil for a body with a `Content-Length`.
-    var chunks: ChunkReader?
-    /// The `Content-Length`, or the limit of a chunked body.
-    let length: Int
+/// A request body that the server leaves to its handler (`BodyPlan.stream`).
+package struct UnreadBody {
+    enum Framing {
+        /// This many bytes are left.
+        case length(Int)
+        case chunks(ChunkReader)
+    }
+
+    var framing: Framing
+    let awaitsContinue: Bool
     let keepsAlive: Bool
-    var received = 0
+
+    /// The `Content-Length`, clamped to 32 bits; nil for a chunked body.
+    package var length: Int? { if case .length(let count) = framing { count } else { nil } }
+}
+
+/// The state of `ClientServer.lend` for one connection.
+enum Loan {
+    /// The connection's earlier output is still being sent.
+    case requested((LentSocket) -> Void)
+    case active
 }
 
 /// Admits request bodies, and streams bodies in both directions. A streamed body takes no more memory than one read,
@@ -55,72 +69,83 @@ extension ClientServer {
             beginRefusal(connection)
             let lines = headers.bytes
             respond(connection.id, status: status, headers: lines.span.bytes, body: body.span.bytes)
-        case .stream(let limit)?:
-            beginUpload(connection, head, limit: limit)
+        case .stream?:
+            leaveBodyUnread(connection, head)
+            handler.request(connection.id, head, bytes, body: RawSpan())
             return Int(head.end)
         }
         return 0
     }
 
-    private func beginUpload(_ connection: ClientConnection, _ head: HTTPRequestHead, limit: Int) {
-        precondition(limit < UInt32.max, "the parser clamps a Content-Length to 32 bits")
-        let isChunked = connection.parser.isChunked
-        connection.upload = Upload(
-            chunks: isChunked ? ChunkReader() : nil, length: isChunked ? limit : Int(head.contentLength),
-            keepsAlive: head.keepsAlive)
+    private func leaveBodyUnread(_ connection: ClientConnection, _ head: HTTPRequestHead) {
+        connection.unreadBody = UnreadBody(
+            framing: connection.parser.isChunked ? .chunks(ChunkReader()) : .length(Int(head.contentLength)),
+            awaitsContinue: connection.parser.awaitsContinue, keepsAlive: head.keepsAlive)
+        connection.parser.reset()
+        (connection.requestStart, connection.isHeld) = (0, true)
         begin(connection, head)
         // After a response that comes before the end of the body, the start of the next request is unknown.
         connection.closesAfterResponse = true
-        guard head.contentLength <= limit else { return failUpload(connection, .bodyTooLong) }
-        sendContinue(connection)
     }
 
+    /// The body of the pending request, if the handler has to read it.
+    package func unreadBody(of id: ConnectionID) -> UnreadBody? { connection(id)?.unreadBody }
+
     func sendContinue(_ connection: ClientConnection) {
-        guard connection.parser.awaitsContinue else { return }
         connection.parser.sentContinue()
         connection.output.append("HTTP/1.1 100 Continue\r\n\r\n")
         markDirty(connection)
     }
 
-    /// Passes the next piece of a streamed body to the handler. Returns the number of bytes consumed.
-    func continueUpload(_ connection: ClientConnection, _ bytes: RawSpan) -> Int {
-        guard var upload = connection.upload, !connection.isHeld else { return 0 }
-        let left = upload.length - upload.received
-        var (used, decoded) = (min(left, bytes.byteCount), [UInt8]())
-        do throws(HTTPRequestError) {
-            if let end = try upload.chunks?.read(bytes, from: 0, limit: left, into: &decoded) { used = end }
-        } catch {
-            failUpload(connection, error)
-            return bytes.byteCount
-        }
-        upload.received += upload.chunks == nil ? used : decoded.count
-        let isLast = upload.chunks?.isDone ?? (used == left)
-        connection.upload = isLast ? nil : upload
-        if isLast {
-            connection.parser.reset()
-            connection.requestStart = 0
-            connection.closesAfterResponse = !upload.keepsAlive || isDraining || connection.isSpare
-        }
-        if upload.chunks == nil {
-            if used > 0 { handler.body(connection.id, bytes.extracting(0..<used), isLast: isLast) }
-        } else if isLast || !decoded.isEmpty {
-            handler.body(connection.id, decoded.span.bytes, isLast: isLast)
-        }
-        return used
+    // MARK: Other threads
+
+    /// Lets another thread read the `unreadBody`, or send the body after `beginResponse`.
+    ///
+    /// `borrow` is called at the end of a loop iteration, once the earlier output has been sent. The server then leaves
+    /// the socket alone until `takeBack`. If the connection ends before that, the handler gets `abandoned`.
+    package func lend(_ id: ConnectionID, to borrow: @escaping (LentSocket) -> Void) {
+        guard let connection = connection(id) else { return }
+        if connection.unreadBody?.awaitsContinue == true { sendContinue(connection) }
+        (connection.loan, connection.isHeld, connection.wantsNotice) = (.requested(borrow), true, true)
+        markDirty(connection)
     }
 
-    func failUpload(_ connection: ClientConnection, _ failure: HTTPRequestError) {
-        count { $0.badRequests += 1 }
-        connection.upload = nil
-        let tooLong: StaticString = "the body exceeds the limit of this route; send a smaller one"
-        refuse(connection, failure.status, failure == .bodyTooLong ? tooLong : failure.message)
-        handler.abandoned(connection.id)
+    func beginLoan(_ id: ConnectionID) {
+        guard let connection = connection(id), !connection.isDead, case .requested(let borrow)? = connection.loan
+        else { return }
+        connection.loan = .active
+        let socket = LentSocket(connection, settings)
+        chargeInput(connection)
+        borrow(socket)
+    }
+
+    /// Ends a loan, after the other thread has stopped using the socket. If a response is incomplete, this closes the
+    /// connection.
+    package func takeBack(_ socket: LentSocket) {
+        count {
+            $0.bytesIn += socket.receivedBytes
+            $0.bytesOut += socket.sentBytes
+            if socket.hasTimedOut { $0.timeouts += 1 }
+        }
+        let connection = socket.connection
+        guard !connection.isDead else { return }
+        (connection.loan, connection.lastActivity) = (nil, seconds)
+        guard !socket.hasUnreadBody else { return }
+        guard socket.sentBytes == connection.unwrittenBytes else { return abort(connection.id) }
+        connection.input.append(UnsafeRawBufferPointer(socket.input.readable))
+        release(connection.id)
+        if let body = connection.unreadBody.take() {
+            connection.closesAfterResponse = !body.keepsAlive || isDraining || connection.isSpare
+        } else {
+            (connection.waiting, connection.unwrittenBytes) = (0, 0)
+            didRespond(connection)
+        }
     }
 
     // MARK: Response bodies
 
-    /// Sends the head of a response whose body of `length` bytes follows through `write`. Returns false if no body is
-    /// to be written: it is empty, the method is `HEAD`, or the client is gone.
+    /// Sends the head of a response whose body of `length` bytes follows through `write` or `lend`. Returns false if
+    /// no body is to be written: it is empty, the method is `HEAD`, or the client is gone.
     ///
     /// The request stays pending until the last byte, so the handler gets `abandoned` if the client disconnects or
     /// stops reading for `ClientSettings.idleSeconds`. A handler that cannot finish the body calls `abort`.
@@ -142,7 +167,7 @@ extension ClientServer {
         return true
     }
 
-    /// Writes the next bytes of a body directly to the socket, and returns how many it has accepted. If those are not
+    /// Writes the next bytes of a body from memory directly to the socket, and returns how many it has accepted. If those are not
     /// all, `ClientHandler.writable` is called when it accepts more.
     package func write(_ id: ConnectionID, _ bytes: RawSpan) -> Int {
         guard let connection = connection(id), !connection.isDead, !connection.isFull, !bytes.isEmpty else { return 0 }

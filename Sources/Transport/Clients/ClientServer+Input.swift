@@ -106,7 +106,6 @@ extension ClientServer {
     private func ended(_ connection: ClientConnection) {
         guard !connection.isYielding else { return }
         switch connection.phase {
-        case .http where connection.upload != nil: if !connection.isHeld { markDead(connection) }
         case .http:
             if connection.isWaiting, !connection.isResuming { handler.closing(connection.id) }
             if connection.isWaiting || connection.isResuming { return }
@@ -120,6 +119,8 @@ extension ClientServer {
     /// Closes the connection once its pending output has been sent.
     func finish(_ connection: ClientConnection) {
         connection.phase = .finishing
+        // Discard the rest of the body, because many clients read the response only after they have sent it all.
+        if connection.unreadBody.take() != nil { connection.isHeld = false }
         connection.deadline = seconds + settings.closeSeconds
         markDirty(connection)
     }
@@ -154,10 +155,6 @@ extension ClientServer {
     ) -> Range<Int> {
         let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
-            if connection.upload != nil {
-                used += continueUpload(connection, UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes)
-                if connection.upload == nil { continue } else { break }
-            }
             if connection.output.count > connection.unsentLimit || connection.isHeld { break }
             // Defer the connection if this loop iteration has run too long. A request that is pipelined after an
             // unanswered one is exempt: the handler only queues it, which is cheap.
@@ -187,7 +184,7 @@ extension ClientServer {
                     connection.requestStart = max(1, seconds)
                     connection.creditedBytes = 0
                 }
-                sendContinue(connection)
+                if connection.parser.awaitsContinue { sendContinue(connection) }
                 return drop.isEmpty ? used..<used : used + drop.lowerBound..<used + drop.upperBound
             case .request where connection.isWaiting && !heads.contains(connection.parser.head.serial):
                 // Pipelining was allowed for a cached request head, but that head was evicted from the cache while the

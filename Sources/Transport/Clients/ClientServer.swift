@@ -382,7 +382,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         for notice in pending {
             switch notice {
             case .overran(let id, let mark): if isOpen(id) { handler.overran(id, mark: mark) }
-            case .emptied(let id): if isOpen(id) { handler.emptied(id) }
+            case .emptied(let id): if isOpen(id) { handler.emptied(id) } else { beginLoan(id) }
             case .writable(let id): if connection(id)?.unwrittenBytes ?? 0 > 0 { handler.writable(id) }
             }
         }
@@ -405,6 +405,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         connection.isDead = true
         leaveChannel(connection)
         releaseCharges(of: connection)
+        if case .active? = connection.loan.take() { shutdown(connection.descriptor, Int32(SHUT_RDWR)) }
         loop.deregister(connection.descriptor)
         connections[slot] = nil
         freeSlots.append(Int32(slot))
@@ -471,16 +472,10 @@ package final class ClientServer: EventHandler, LoopObserver {
             let silence = now &- connection.lastActivity
             switch connection.phase {
             case .http:
-                if connection.requestStart != 0, !connection.isWaiting || connection.upload != nil {
-                    // The time for which the handler pauses an upload does not count against the client.
-                    if connection.isHeld, connection.upload != nil { connection.requestStart = max(1, now) }
+                if connection.requestStart != 0, !connection.isWaiting {
                     if let failure = timeoutError(of: connection) {
                         counts.timeouts += 1
-                        if connection.upload == nil {
-                            refuse(connection, failure)
-                        } else {
-                            failUpload(connection, failure)
-                        }
+                        refuse(connection, failure)
                     }
                 } else if !connection.isWaiting || connection.isFull,
                     silence >= (connection.isSpare ? settings.closeSeconds : settings.idleSeconds)
@@ -528,7 +523,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         guard connection.parser.hasHead else {
             return seconds &- connection.requestStart >= settings.headSeconds ? .slowHead : nil
         }
-        let received = connection.upload?.received ?? connection.input.count + connection.parser.decoded.count
+        let received = connection.input.count + connection.parser.decoded.count
         let earned = max(0, received - connection.creditedBytes) / settings.bodyBytesPerSecond
         connection.creditedBytes += earned * settings.bodyBytesPerSecond
         connection.requestStart += min(UInt32(clamping: earned), seconds &- connection.requestStart)

@@ -27,10 +27,6 @@ package protocol ClientHandler: AnyObject {
     ///
     /// Return nil to `decide` later. Nothing is read from the connection until then.
     func admit(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> BodyPlan?
-    /// The next piece of a body with `BodyPlan.stream`, valid only during this call. Use `hold` and `release` for
-    /// backpressure. A response before the last piece closes the connection. If the body is cut off, malformed, too
-    /// long or too slow, `abandoned` is called instead of the last piece.
-    func body(_ connection: ConnectionID, _ piece: RawSpan, isLast: Bool)
     /// The socket accepts more of the body that `ClientServer.write` is sending.
     func writable(_ connection: ConnectionID)
     /// A complete request has arrived. Complete it with `respond` or `stream`, now or later, or with `upgrade` during
@@ -76,7 +72,6 @@ package protocol ClientHandler: AnyObject {
 }
 
 extension ClientHandler {
-    package func body(_ connection: ConnectionID, _ piece: RawSpan, isLast: Bool) {}
     package func writable(_ connection: ConnectionID) {}
     package func closing(_ connection: ConnectionID) {}
     package func passedWaitingRequests() {}
@@ -203,7 +198,8 @@ final class ClientConnection {
     var retainedBytes = 0
     /// The result of `ClientServer.decide`, until the request is processed again.
     var plan: BodyPlan?
-    var upload: Upload?
+    var unreadBody: UnreadBody?
+    var loan: Loan?
     /// The bytes of a streamed response that the handler has yet to write.
     var unwrittenBytes = 0
     /// The events currently registered with epoll.
@@ -237,7 +233,7 @@ final class ClientConnection {
     var isRelayed = false
     /// How messages are framed. Nil while the connection carries plain HTTP requests.
     var framing: Framing?
-    /// Whether the handler has requested a call of `emptied` once this connection's pending output has been written.
+    /// Whether `emptied` is to be called, or a `loan` is to begin, once this connection's pending output has been written.
     var wantsNotice = false
     /// Whether the messages queued for this connection alone, not counting broadcasts, have exceeded `subscriberBytes`.
     /// All further messages are then dropped.
@@ -245,7 +241,7 @@ final class ClientConnection {
     /// Set from the moment a slow subscriber is dropped until `resumeSending`. Messages are discarded meanwhile,
     /// because the handler does not know yet that the client has missed some.
     var isCutOff = false
-    /// Whether reading is paused by `ClientServer.hold`.
+    /// Whether reading is paused, by `ClientServer.hold` or because the handler transfers a body.
     var isHeld = false
     /// Whether the client speaks a line protocol such as NATS. Unframed output alone does not show that, because event
     /// streams over HTTP/1.0 are unframed too.
@@ -301,7 +297,7 @@ final class ClientConnection {
     func discardInput() {
         input.clear()
         parser.reset()
-        (receiver, upload, isHeld) = (nil, nil, false)
+        (receiver, unreadBody, isHeld) = (nil, nil, false)
     }
 
     /// Shifts all timers by the seconds for which the process was not running.

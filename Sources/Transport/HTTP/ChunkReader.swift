@@ -46,7 +46,7 @@ public struct ChunkReader: Sendable {
             case .bytes(let left):
                 let count = min(left, bytes.byteCount - at)
                 if count == 0 { return at }
-                bytes.withUnsafeBytes { body.append(contentsOf: $0[at..<at + count]) }
+                bytes.withUnsafeBytes { body.append(contentsOf: UnsafeRawBufferPointer(rebasing: $0[at..<at + count])) }
                 at += count
                 state = left == count ? .end : .bytes(left - count)
             case .end:

@@ -26,7 +26,7 @@ public struct HTTPParser: Sendable {
         public var head: Int
         /// The maximum size of the body after decoding. Must fit into 32 bits.
         public var body: Int
-        /// Higher body limits for requests to these exact paths.
+        /// Higher body limits for requests to these paths. One that ends with a slash covers all paths below it.
         package var longBodies: [(path: [UInt8], bytes: Int)] = []
 
         /// Creates limits, by default 16 KiB for the head and 1 MiB for the body.
@@ -39,7 +39,12 @@ public struct HTTPParser: Sendable {
         /// Returns the body limit for the request's path.
         func body(behind head: HTTPRequestHead, _ bytes: RawSpan) -> Int {
             let path = bytes.extracting(head.path.range)
-            return longBodies.first { long in path.withUnsafeBytes { $0.elementsEqual(long.path) } }?.bytes ?? body
+            let long = longBodies.first { long in
+                path.withUnsafeBytes {
+                    long.path.last == UInt8(ascii: "/") ? $0.starts(with: long.path) : $0.elementsEqual(long.path)
+                }
+            }
+            return long?.bytes ?? body
         }
     }
 

@@ -56,6 +56,7 @@ def fill(node):
         ok(node, "PUT", f"/api/model-limits/agent/a{n}", {"concurrency": 1})
         ok(node, "PUT", f"/api/workflows/w{n}", STEPS)
         ok(node, "PUT", f"/api/schedules/s{n}", {"workflow": "w0", "every_ms": 86_400_000})
+        ok(node, "POST", "/api/blobs", [n])
         ok(node, "POST", "/api/logs", {"message": "m"})
         ok(node, "POST", "/api/workflows/w0/execute?wait_ms=0", {"id": f"e{n}"})
         [step] = ok(node, "POST", "/api/tasks/claim", {"agent_id": "worker", "wait_ms": 10_000})
@@ -78,7 +79,7 @@ def lists(document: dict) -> list[str]:
 
 
 def identity(item: dict) -> str:
-    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model")
+    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model", "digest")
     return str(next(item[key] for key in keys if key in item))
 
 

@@ -62,6 +62,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     founding(walk, make_cluster)
     events(walk)
     retention(walk)
+    blobs(walk)
     graph(walk)
     groups(walk, ada)
     messages(walk, ada, bob)
@@ -112,6 +113,13 @@ def retention(walk):
     assert walk("GET", "/api/events/topic/{topic}", topic) == [purged]
     walk("POST", "/api/purges", body={"topic": topic})
     assert walk("GET", "/api/events/topic/{topic}", topic) == []
+
+
+def blobs(walk):
+    digest = walk("POST", "/api/blobs", body="walk", media_type="application/octet-stream")["$blob"]
+    assert walk("GET", "/api/blobs/{digest}", digest) == '"walk"'
+    assert digest in {blob["digest"] for blob in walk("GET", "/api/blobs")}
+    walk("DELETE", "/api/blobs/{digest}", digest)
 
 
 def quarantine(walk, make_cluster):

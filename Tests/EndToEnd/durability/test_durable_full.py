@@ -10,6 +10,7 @@ import pytest
 
 from programs.listeners import Listeners
 from support import oracle
+from support.blob_requests import MIB, blob_files, send, upload
 from support.cluster import poll
 from support.durable import Writers, check_kept, check_numbers, shown
 
@@ -174,3 +175,12 @@ def test_an_idle_node_warns_while_another_program_fills_its_disk(small_disk, mak
     assert node.alive()
     (small_disk / "other").unlink()
     node.wait_for_output("disk_low has ended")
+
+
+def test_an_upload_that_does_not_fit_leaves_the_disk_usable(small_disk, make_cluster):
+    (small_disk / "ballast").unlink()
+    node = make_cluster(1, data=lambda _: small_disk / "data", extra=("--blob-bytes", "1GiB")).start()[0]
+    for body in bytes(20 * MIB), iter([bytes(MIB)] * 20):
+        assert send(node, body).json()["code"] == "disk_full"
+        assert blob_files(node) == []
+    poll(lambda: upload(node, b"small"), 20, "a small blob fits")

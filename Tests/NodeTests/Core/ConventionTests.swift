@@ -51,8 +51,8 @@ struct ConventionTests {
         #expect(operations.count > 130)
         let otherNames = ["agent_name", "duration", "timeout", "interval", "delay", "ttl", "deadline", "timestamp"]
         for operation in operations where !Self.isFixedBySEMP(operation) {
-            // OpenTelemetry fixes the shape of a trace with `format=otlp`.
-            for (name, schema) in fields(of: operation) where name != "resourceSpans" {
+            // OpenTelemetry fixes the shape of a trace with `format=otlp`. `$blob` must not collide with users' fields.
+            for (name, schema) in fields(of: operation) where !["resourceSpans", "$blob"].contains(name) {
                 let place: Comment = "\(name) in \(operation.method.rawValue) \(operation.path)"
                 #expect(name.wholeMatch(of: /[a-z][a-z0-9]*(_[a-z0-9]+)*/) != nil, place)
                 #expect(isInstant(schema) == name.hasSuffix("_at"), place)
@@ -80,7 +80,7 @@ struct ConventionTests {
     func retries() {
         let secrets = ["/api/access/tokens", "/api/access/tickets", "/api/cluster/keys"]
         // These write the resource that their body names, as a `PUT` does. No id could stand for a key, so they refuse it.
-        let upserts = ["/api/workflows", "/api/graph/nodes/{id}/edges"]
+        let upserts = ["/api/workflows", "/api/graph/nodes/{id}/edges", "/api/blobs"]
         // A node belongs to one cluster for good, so a repetition gets 409.
         let once = ["/api/cluster"]
         for operation in operations where operation.method == .post {

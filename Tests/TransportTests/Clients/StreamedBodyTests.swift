@@ -35,67 +35,99 @@ struct StreamedBodyTests {
         #expect(world.receive(peer) { $0.hasSuffix(">") }.hasSuffix("</blob:abc>"))
     }
 
+    /// Sends the start of a request whose body the handler is to read, and returns its connection.
+    private func begin(_ request: String, _ world: ServerWorld, _ peer: Peer) throws -> ConnectionID {
+        (world.handler.plan, world.handler.holds) = (.stream, true)
+        peer.send(request)
+        world.world.turn { !world.handler.held.isEmpty }
+        world.handler.holds = false
+        return try #require(world.handler.held.first)
+    }
+
+    private func borrow(_ id: ConnectionID, _ world: ServerWorld) throws -> LentSocket {
+        var socket: LentSocket?
+        world.server.lend(id) { socket = $0 }
+        world.world.turn { socket != nil }
+        return try #require(socket)
+    }
+
     @Test(
         "An upload beyond the body limit pauses without a timeout, and the next request follows it",
         arguments: [false, true])
     func upload(isChunked: Bool) throws {
         let world = try ServerWorld()
-        (world.handler.plan, world.handler.holds) = (.stream(limit: content.count), true)
-        let head =
-            isChunked
-            ? put(Self.chunked) + String(content.count, radix: 16) + "\r\n" : put("Content-Length: \(content.count)")
-        let tail = (isChunked ? "\r\n0\r\n\r\n" : "") + "GET /next HTTP/1.1\r\nHost: a\r\n\r\n"
-        var rest = Array(head.utf8) + content + Array(tail.utf8)
-        let peer = world.connect()
-        func send(until isDone: () -> Bool) {
-            world.world.turn {
-                rest.removeFirst(max(0, peer.send(rest)))
-                #expect(world.server.counters.inputBytes < 1 << 10)
-                return isDone()
-            }
-        }
-        send { !world.handler.uploaded.isEmpty }
-        let before = world.handler.uploaded.count
+        let (peer, size) = (world.connect(), content.count + 1)
+        let head = isChunked ? put(Self.chunked) + String(size, radix: 16) + "\r\n" : put("Content-Length: \(size)")
+        let id = try begin(head + "a", world, peer)
         world.world.pass(seconds: 100)
-        #expect(world.handler.uploaded.count == before && before < content.count)
-        world.handler.holds = false
-        world.server.release(try #require(world.handler.admitted.first))
-        send { !world.handler.requests.isEmpty }
+        let socket = try borrow(id, world)
+        let tail = (isChunked ? "\r\n0\r\n\r\n" : "") + "GET /next HTTP/1.1\r\nHost: a\r\n\r\n"
+        var (rest, uploaded) = (content + Array(tail.utf8), [UInt8]())
+        while socket.hasUnreadBody || !rest.isEmpty {
+            rest.removeFirst(max(0, peer.send(rest)))
+            world.world.settle()
+            try socket.receive { $0.withUnsafeBytes { uploaded += $0 } }
+        }
+        #expect(world.server.counters.inputBytes == 0)
+        world.server.takeBack(socket)
+        world.handler.respond(id, "<stored>")
         #expect(world.receive(peer) { $0.hasSuffix("</next:>") }.contains("<stored>HTTP/1.1 200"))
-        let isIntact = world.handler.uploaded == content
+        let isIntact = uploaded == [UInt8(ascii: "a")] + content
         #expect(isIntact && world.handler.events.isEmpty)
     }
 
     @Test(
-        "An upload that is too long, malformed, too slow or cut off is abandoned once",
-        arguments: [
-            ("Content-Length: 9001", "", "413"), (chunked, "ffff\r\n", "413"), (chunked, "x\r\n", "400"),
-            ("Content-Length: 9000", "a", "408"), ("Content-Length: 9000", "a", ""),
-        ])
-    func failure(header: String, body: String, status: String) throws {
-        let world = try ServerWorld()
-        world.handler.plan = .stream(limit: 9_000)
+        "An upload that is malformed, too slow or cut off fails, and its response closes the connection",
+        arguments: [LentSocket.Failure.malformed(.badChunk), .tooSlow, .closed])
+    func failure(expected: LentSocket.Failure) throws {
+        let world = try ServerWorld { if expected == .tooSlow { $0.requestSeconds = 0 } }
         let peer = world.connect()
-        peer.send(put(header))
-        world.world.turn { !world.handler.admitted.isEmpty }
-        peer.send(body)
-        if status.isEmpty { peer.shutWriting() }
-        world.world.pass(seconds: 40)
-        #expect(world.receiveAll(peer).dropFirst(9).prefix(3) == status)
+        let id = try begin(put(Self.chunked), world, peer)
+        let socket = try borrow(id, world)
+        peer.send(expected == .malformed(.badChunk) ? "x\r\n" : "9\r\n")
+        if expected == .closed { peer.shutWriting() }
+        #expect(throws: expected) { try socket.receive { _ in } }
+        world.server.takeBack(socket)
+        world.handler.respond(id, "failed")
+        #expect(world.receiveAll(peer).hasSuffix("Connection: close\r\n\r\nfailed"))
+        world.world.pass(seconds: 10)
+        #expect(world.server.ledger.accounts.isEmpty)
+    }
+
+    @Test("Closing a connection stops the thread that has its socket")
+    func eviction() throws {
+        let world = try ServerWorld()
+        let peer = world.connect()
+        let id = try begin(put("Content-Length: 9000"), world, peer)
+        let socket = try borrow(id, world)
+        world.server.abort(id)
+        world.world.settle()
+        #expect(throws: LentSocket.Failure.closed) { try socket.receive { _ in } }
+        world.server.takeBack(socket)
         #expect(world.handler.events == ["abandoned"] && world.server.ledger.accounts.isEmpty)
     }
 
     @Test("A response in the middle of an upload closes the connection, so the rest is never read as a request")
     func earlyResponse() throws {
         let world = try ServerWorld()
-        world.handler.plan = .stream(limit: 9_000)
         let peer = world.connect()
-        peer.send(put("Content-Length: 9000"))
-        world.world.turn { !world.handler.admitted.isEmpty }
-        world.handler.respond(try #require(world.handler.admitted.first), "full")
+        world.handler.respond(try begin(put("Content-Length: 9000"), world, peer), "full")
         peer.send("GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
         #expect(world.receiveAll(peer).hasSuffix("Connection: close\r\n\r\nfull"))
-        #expect(world.handler.requests.isEmpty && world.handler.uploaded.isEmpty)
+        #expect(world.handler.requests == ["PUT /blob"])
+    }
+
+    @Test("The next request follows a body from another thread only if that is complete", arguments: ["abc", "ab"])
+    func lentResponse(body: String) throws {
+        let world = try ServerWorld()
+        let peer = world.connect()
+        let next = "GET /next HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+        let id = try begin("GET /blob HTTP/1.1\r\nHost: a\r\n\r\n" + next, world, peer)
+        #expect(world.server.beginResponse(id, status: 200, headers: HTTPHeaderLines(), length: 3))
+        let socket = try borrow(id, world)
+        try Array(body.utf8).withUnsafeBytes { try socket.send($0) }
+        world.server.takeBack(socket)
+        #expect(world.receiveAll(peer).hasSuffix(body == "abc" ? "</next:>" : "\r\n\r\nab"))
     }
 
     @Test(

@@ -128,8 +128,6 @@ final class RecordingHandler: ClientHandler {
     var plan: BodyPlan? = .collect
     /// The connections for which `admit` was called.
     var admitted: [ConnectionID] = []
-    /// The pieces of streamed bodies.
-    var uploaded: [UInt8] = []
     var onWritable: () -> Void = {}
 
     /// Charges a connection to the caller that `Host` names.
@@ -142,11 +140,6 @@ final class RecordingHandler: ClientHandler {
         assign(connection, head, bytes)
         admitted.append(connection)
         return plan
-    }
-
-    func body(_ connection: ConnectionID, _ piece: RawSpan, isLast: Bool) {
-        piece.withUnsafeBytes { uploaded += $0 }
-        if isLast { respond(connection, "<stored>") } else if holds { server.hold(connection) }
     }
 
     func writable(_ connection: ConnectionID) { onWritable() }

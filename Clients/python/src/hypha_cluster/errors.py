@@ -174,6 +174,12 @@ class UnsupportedMediaType(APIError):
     code = "unsupported_media_type"
 
 
+class RangeNotSatisfiable(APIError):
+    """The requested range is outside the blob."""
+
+    code = "range_not_satisfiable"
+
+
 class ExpectationFailed(APIError):
     """`Expect` has an unknown value."""
 

@@ -118,8 +118,8 @@ package final class Router: Sendable {
             {
                 throw NodeError(
                     .notImplemented,
-                    "\(name.lowercased()): conditional requests are supported only for keys of shared context; leave "
-                        + "it out",
+                    "\(name.lowercased()): conditional requests are supported only for keys of shared context and "
+                        + "downloads of blobs; leave it out",
                     field: name)
             }
         } catch {

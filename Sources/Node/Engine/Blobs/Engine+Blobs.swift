@@ -105,7 +105,8 @@ extension Engine {
     /// Accepts the references in the body of a client's write, whose acknowledgement level then covers their blobs.
     /// `fetchBlobs` has already looked for the missing ones.
     ///
-    /// - Throws: 400 for a malformed reference, 422 for an unknown blob, and 503 if this node cannot get one.
+    /// - Throws: 400 for a malformed reference, 403 without the grant, 422 for an unknown blob, and 503 if this node
+    ///   cannot get one.
     @inline(never) package mutating func admitReferences(in body: RawSpan, now: Instant) throws(NodeError) {
         guard BlobDigest.mayOccur(in: body) else { return }
         let candidates = BlobDigest.candidates(in: body)
@@ -116,6 +117,8 @@ extension Engine {
         }
         let digests = Set(candidates.compactMap { $0 }).sorted()
         meter.charge(steps: 20 * digests.count)
+        // Other readers follow the reference on the caller's behalf, and the response shows whether the blob exists.
+        for digest in digests { try check(.read, .blob, digest.description) }
         // Report a failed search before one that is still running.
         for digest in digests.filter({ blobs.demands.misses[$0] != nil }) + digests {
             do throws(NodeError) { _ = try blobs.require(digest, since: Instant(microseconds: 0)) } catch {

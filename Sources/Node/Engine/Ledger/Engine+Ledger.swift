@@ -8,6 +8,8 @@ struct LedgerState: Sendable {
     /// The memory for documents and signals that the other cores of this process use: those of tenants, and the node's
     /// own.
     var neighbourBytes = 0
+    /// Likewise, the size of their blobs.
+    var neighbourBlobBytes = 0
     /// The number of refusals since the start, by the name of the limit.
     var refusals: [String: Int] = [:]
     /// Likewise, for `Readings`: the writes of owners near their shares, and the refusals at a share.
@@ -98,7 +100,9 @@ extension Engine {
     /// The memory that this core's documents and signals use.
     package var documentsBytes: Int { documents.usedBytes + signals.byteCount }
 
-    package mutating func setNeighbourBytes(_ bytes: Int) { ledger.neighbourBytes = bytes }
+    package mutating func setNeighbourBytes(_ bytes: Int, ofBlobs blobBytes: Int) {
+        (ledger.neighbourBytes, ledger.neighbourBlobBytes) = (bytes, blobBytes)
+    }
 
     /// The memory that this core's callers share.
     var memory: (used: Int, limit: Int) {
@@ -120,7 +124,7 @@ extension Engine {
     }
 
     /// A write that completes earlier work may exceed the limit by a quarter, and use twice the caller's share.
-    private mutating func checkMemory(isEnding: Bool) throws(NodeError) {
+    mutating func checkMemory(isEnding: Bool) throws(NodeError) {
         let (rights, (used, limit)) = (currentRequest.caller.rights, memory)
         let granted = rights.limits.documentsBytes
         let quota =
@@ -215,14 +219,14 @@ extension Engine {
         return (live.count { documents.owner(of: $0) == stored }, live.count)
     }
 
-    private mutating func refusal(_ limit: String, _ message: String) -> NodeError {
+    mutating func refusal(_ limit: String, _ message: String) -> NodeError {
         ledger.refusals[limit, default: 0] += 1
         return NodeError(.limitReached, message)
     }
 
     // MARK: - Reports
 
-    /// The levels of the memory and of all counts of documents.
+    /// The levels of the memory, of all counts of documents, and of blobs.
     package var levels: [Level] {
         let counted = declarations.limits.filter { !$0.kinds.isEmpty }.map { limit in
             let all = counts(limit, of: .operator).total
@@ -230,12 +234,12 @@ extension Engine {
             return limit.level(used: isNear ? liveCounts(limit, of: .operator).total : all, settings)
         }
         return [Level(name: Self.memoryName, used: memory.used, limit: memory.limit, remedy: Self.memoryRemedy)]
-            + counted
+            + counted + blobLevels
     }
 
     func writeLedgerMetrics(into out: inout MetricsWriter) {
         out.family("limit_refused_total", .counter, "Writes refused at a limit, or at their owner's share of it.")
-        for name in [Self.memoryName] + declarations.limits.map(\.name) {
+        for name in [Self.memoryName, Self.blobBytesName] + declarations.limits.map(\.name) {
             out.sample(["limit": name], ledger.refusals[name] ?? 0)
         }
     }

@@ -46,16 +46,23 @@ package struct UsageReport: Sendable {
         for share in (engine.history.archive?.contents?.shares ?? []).joined() {
             add(Amount(count: share.count, diskBytes: share.bytes), "archived-event", share.owner)
         }
+        for (owner, used) in engine.blobs.table.liveByOwner {
+            add(Amount(count: used.count, diskBytes: used.bytes), "blob", owner.name)
+        }
+        let garbage = engine.blobs.table.garbage
+        add(Amount(count: garbage.count, diskBytes: garbage.bytes), "unreferenced-blob", Owner.operator.name)
     }
 
     /// The sum of a core's documents, signals, log and files, which takes constant time.
     package static func total(of engine: borrowing Engine, journalBytes: Int) -> Amount {
         let archive = engine.history.archive?.contents
+        let (live, garbage) = (engine.blobs.table.live, engine.blobs.table.garbage)
+        let blobs = Amount(count: live.count + garbage.count, diskBytes: live.bytes + garbage.bytes)
         return Amount(
             count: engine.documents.count + engine.signals.count + engine.cluster.log.heldEntries
                 + (archive?.events ?? 0),
             memoryBytes: engine.documentsBytes + engine.cluster.log.heldBytes,
-            diskBytes: journalBytes + (archive?.bytes ?? 0))
+            diskBytes: journalBytes + (archive?.bytes ?? 0)) + blobs
     }
 
     private mutating func add(_ amount: Amount, _ kind: String, _ owner: Name) {

@@ -40,7 +40,8 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case cluster
         /// Models, by the name in a request.
         case model
-
+        /// Blobs, by digest.
+        case blob
     }
 
     /// Whether this is a `not` grant, which overrides other grants.
@@ -206,12 +207,12 @@ package struct Grants: Sendable {
     }
 
     /// The grants that decide which events the caller sees; nil if it sees all. Subscribers with equal results can
-    /// share a delivery channel. Grants of the kinds `memory` and `model` affect no event, so they are left out.
+    /// share a delivery channel. Grants of the kinds `memory`, `model` and `blob` affect no event, so they are left out.
     package var reading: Grants? {
         let isOpen = Grant.Kind.allCases.allSatisfy {
-            $0 == .memory || $0 == .model || rules[Self.place(.read, $0)].isOpen
+            $0 == .memory || $0 == .model || $0 == .blob || rules[Self.place(.read, $0)].isOpen
         }
-        return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory })
+        return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory && $0.kind != .blob })
     }
 
     /// The same grants without those for agents' own namespaces, which differ for every agent of one role.

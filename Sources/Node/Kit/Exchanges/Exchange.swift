@@ -15,6 +15,11 @@ package struct APIRequest: Sendable {
     package var bytes: [UInt8]?
     /// Whether the response is wanted in `APIResponse.bytes` too.
     package var wantsBytes = false
+    /// Whether this is an `upload` or a `download`. An adapter that passes on JSON cannot use those routes.
+    package private(set) var carriesBlob = false
+
+    /// The size limit of `upload` and `download`, whose bytes are held in memory.
+    package static let maximumBlobBytes = 8 << 20
 
     package init(_ method: Method, _ url: URLText, _ body: JSONValue?) {
         (self.method, self.url, self.body) = (method, url, body)
@@ -25,6 +30,20 @@ package struct APIRequest: Sendable {
     package static func post(_ url: URLText, _ body: JSONValue? = nil) -> APIRequest { APIRequest(.post, url, body) }
     package static func put(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.put, url, body) }
     package static func patch(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.patch, url, body) }
+
+    /// Stores bytes as a blob. The response's `body` is the reference.
+    package static func upload(_ bytes: [UInt8], mediaType: String) -> APIRequest {
+        var request = post("/api/blobs")
+        (request.bytes, request.headers, request.carriesBlob) = (bytes, [("Content-Type", mediaType)], true)
+        return request
+    }
+
+    /// Reads a blob into the response's `bytes`. `digest` is the field `$blob` of a reference.
+    package static func download(_ digest: String) -> APIRequest {
+        var request = get("/api/blobs/\(digest)")
+        request.carriesBlob = true
+        return request
+    }
 }
 
 /// The node's response to an `APIRequest`.
@@ -32,7 +51,7 @@ package struct APIResponse: Sendable {
     package let status: Int
     /// Null if the response has no body.
     package let body: JSONValue
-    /// The unparsed body, if the request has `wantsBytes`.
+    /// The unparsed body, if the request has `wantsBytes` or is a `download`.
     package var bytes: [UInt8] = []
     /// The arrival time, in milliseconds of a monotonic clock.
     package let atMs: UInt64

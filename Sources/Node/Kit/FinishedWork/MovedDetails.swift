@@ -124,10 +124,10 @@ extension Transaction {
 
     /// Refuses new work with 507 if its owner has no room left for the details.
     package func checkCapacity(forDetailsOf owner: Owner) throws(NodeError) {
-        let (quota, held) = (Quota(settings.blobs.totalBytes), blobs.usage(of: owner).bytes)
+        let (quota, held) = (Quota(blobSpace.limit), blobs.usage(of: owner).bytes)
         guard
             let reason = refusal(
-                to: owner, held: held, total: blobs.table.live.bytes, under: quota, level: "blob_bytes")
+                to: owner, held: held, total: blobSpace.used, under: quota, level: "blob_bytes")
         else { return }
         throw NodeError(
             .limitReached,

@@ -14,6 +14,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case preconditionFailed = "precondition_failed"
     case tooLarge = "too_large"
     case unsupportedMediaType = "unsupported_media_type"
+    case rangeNotSatisfiable = "range_not_satisfiable"
     case expectationFailed = "expectation_failed"
     case misdirected
     case tooMuchWork = "too_much_work"
@@ -52,6 +53,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .preconditionFailed: 412
         case .tooLarge: 413
         case .unsupportedMediaType: 415
+        case .rangeNotSatisfiable: 416
         case .expectationFailed: 417
         case .misdirected: 421
         case .tooMuchWork, .unknownBlob: 422

@@ -19,7 +19,10 @@ extension APIReference {
         var line = "curl -s\(stream)\(method) 'http://127.0.0.1:5000\(target)'"
         let isForOperators = endpoint.needs.contains { $0.verb == .manage }
         if endpoint.tag.readsAgent, endpoint.method != .get, !isForOperators { line += " -H 'Hypha-Agent: ada'" }
-        if let body = endpoint.body, body.mediaType != Operation.json, case .object(let fields) = shown(body.schema, "")
+        if endpoint.transfer == .upload {
+            line += " \\\n  -H 'Content-Type: text/plain' --data-binary 'hello'"
+        } else if let body = endpoint.body, body.mediaType != Operation.json,
+            case .object(let fields) = shown(body.schema, "")
         {
             line += fields.map { " -F '\($0.key)=\($0.value.plain)'" }.joined()
         } else if let body = endpoint.body {
@@ -62,5 +65,6 @@ extension APIReference {
         "sender": "ada",
         "receiver": "bob", "source": "ada", "topic": "jobs.build", "type": "build", "name": "builders",
         "correlation_id": "job-1", "grant": "write topic jobs.build", "grants": "write topic jobs.build",
+        "digest": "sha256:2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824",
     ]
 }

@@ -109,6 +109,9 @@ package struct Operation: Sendable {
         case byID
     }
 
+    /// The direction in which the server streams a blob for a route. The handler decides, and never sees the bytes.
+    package enum Transfer: Sendable { case upload, download }
+
     package let method: Method
     /// The path template. `{name}` matches one non-empty segment, and `{name...}` one or more segments including their
     /// slashes.
@@ -132,6 +135,7 @@ package struct Operation: Sendable {
     package var maximumBodyBytes: Int?
     /// The type of the value that the server attaches to each request, such as measurements or random bytes.
     package var attachment: (any Sendable.Type)?
+    package var transfer: Transfer?
 
     /// The service whose index this list route reads, if that is not the route's own service. A request waits until
     /// that service has indexed all earlier writes.

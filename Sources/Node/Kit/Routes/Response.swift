@@ -174,6 +174,17 @@ package struct EventStream: TextBody {
     package init(bytes: [UInt8]) { self.bytes = bytes }
 }
 
+/// The bytes of a blob. A handler responds without them, and the server sends them (`Operation.Transfer`).
+package struct BlobContents: TextBody {
+    package static let mediaType = "application/octet-stream"
+    package static let jsonType = JSONType<String>.text(bytes: 0...Int.max, format: "binary")
+        .converting(read: { Self(bytes: Array($0.utf8)) }, write: { Name(bytes: $0.bytes).text })
+    package static let content = Reply.Content.json
+    package let bytes: [UInt8]
+
+    package init(bytes: [UInt8] = []) { self.bytes = bytes }
+}
+
 package struct HTMLPage: TextBody {
     package static let mediaType = "text/html"
     package static let content = Reply.Content.page

@@ -96,6 +96,21 @@ extension Operation {
     package mutating func accept<Shape: JSONRepresentable>(_ shape: Shape.Type, otherTypes: [String] = []) {
         body = Body(schema: Shape.jsonType.schema(.request), otherTypes: otherTypes)
     }
+
+    /// Declares a body of any media type and size, which the server stores as a blob.
+    package mutating func acceptUpload() {
+        let schema = BlobContents.jsonType.schema(.request)
+        body = Body(schema: schema, isRequired: false, mediaType: BlobContents.mediaType, acceptsAnyType: true)
+        transfer = .upload
+    }
+
+    /// Declares that the server sends a blob, of any media type, if the handler responds with 200.
+    package mutating func serveDownload() {
+        statuses += statuses.filter { $0.code < 300 }.map {
+            Status(code: $0.code, about: "It has the media type of its upload.", schema: $0.schema, mediaType: "*/*")
+        }
+        (transfer, headers) = (.download, ["ETag"])
+    }
 }
 
 /// One command of a service on `/ws`: a JSON object with `type`, an optional `ref`, and the fields of `Input`.

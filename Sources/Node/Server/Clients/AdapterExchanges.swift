@@ -158,6 +158,7 @@ final class AdapterExchanges: LoopObserver {
         forget(exchange)
         for id in exchange.open.sorted(by: { $0.rawValue < $1.rawValue }) {
             asked[id] = nil
+            side.transfers.abandoned(id)
             side.feed(.requestAbandoned(id), RawSpan())
         }
         pauses.removeAll { $0.exchange === exchange }
@@ -217,14 +218,16 @@ final class AdapterExchanges: LoopObserver {
         let body = request.bytes ?? request.body?.encoded() ?? []
         let headers = Dictionary(request.headers.map { ($0.name, $0.value) }) { $1 }
         let routed = router.request(request.method, request.url, headers: headers)
-        guard routed.traits.kind != .stream else {
+        let transfer = routed.endpoint?.operation.transfer
+        guard routed.traits.kind != .stream, transfer == nil || request.carriesBlob else {
             throw Refusal(.notImplemented, "\(request.url.text.prefix(64)) is available only over HTTP")
         }
         // Apply the size limits of the HTTP parser here, because an adapter's request does not pass through it.
         guard request.url.text.utf8.count <= 16 << 10 else {
             throw Refusal(.headersTooLarge, "the URL is too long")
         }
-        guard body.count <= 1 << 20 else { throw Refusal(.tooLarge, "the body is larger than 1 MiB") }
+        let limit = transfer == nil ? 1 << 20 : APIRequest.maximumBlobBytes
+        guard body.count <= limit else { throw Refusal(.tooLarge, "the body is larger than \(limit >> 20) MiB") }
         var claim = exchange.claim
         if routed.endpoint?.operation.tag.readsAgent != true {
             claim.agent = nil
@@ -232,6 +235,12 @@ final class AdapterExchanges: LoopObserver {
             guard (1...Name.maximumBytes).contains(agent.text.utf8.count), CombiningMarks.areFew(in: agent.text) else {
                 throw Refusal(.invalidRequest, "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
             }
+        }
+        if let transfer {
+            let call = ClientTransfer.Call(
+                id: id, client: .exchange, request: routed, claim: claim, clock: exchange.client.clock,
+                ack: exchange.ack)
+            return side.transfers.begin(transfer, call, body: body.span.bytes)
         }
         side.feed(.request(id, routed, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
     }
@@ -267,7 +276,7 @@ final class AdapterExchanges: LoopObserver {
         return commas > maximumValues
     }
 
-    private func answered(
+    func answered(
         _ request: RequestID, status: UInt16, _ body: JSONValue, _ head: Reply? = nil, bytes: [UInt8] = []
     ) {
         guard let (exchange, index) = asked.removeValue(forKey: request) else { return }

@@ -37,10 +37,39 @@ final class ClientAccounts {
 
     /// The error for an account that has used up its processor time.
     func rateRefusal(of account: ClientAccount) -> NodeError? {
-        instance(of: account)?.core.rateRefusal(of: Owner(key: Name(account.name)), now: now)
+        instance(of: account)?.core.rateRefusal(of: account.owner, now: now)
     }
 
-    private func instance(of account: ClientAccount) -> Instance? {
+    /// Throws if the caller of a running transfer has lost the right to it, or may not upload `addedBytes` more.
+    func checkAgain(_ transfer: ClientTransfer, addedBytes: Int = 0) throws(NodeError) {
+        var claim = transfer.call.claim
+        let (instance, plain) = shell.tenants.resolve(claim.credential) ?? (shell.own!, claim.credential)
+        guard instance.realm == transfer.account.tenant else {
+            throw NodeError(.unauthenticated, "the caller's tenant has been removed; ask an operator for a new token")
+        }
+        claim.credential = plain
+        try instance.core.checkTransfer(transfer.call.request, by: claim, addedBytes: addedBytes, now: now)
+    }
+
+    /// Throws unless a blob fits into the limits together with the blobs and the other uploads of all tenants.
+    func checkSpace(for size: Int, of account: ClientAccount, besides uploads: [Upload]) throws(NodeError) {
+        var pending = PendingBlobs()
+        for other in shell.instances where other.realm != account.tenant {
+            pending.neighbourBytes += other.core.engine.blobBytes
+        }
+        for upload in uploads {
+            guard let bytes = upload.reservedBytes, let instance = instance(of: upload.account) else { continue }
+            if let digest = upload.digest, instance.core.engine.isCharged(digest) { continue }
+            if instance.realm == account.tenant {
+                pending.add(bytes: bytes, for: upload.account.owner)
+            } else {
+                pending.neighbourBytes += bytes
+            }
+        }
+        try instance(of: account)?.core.engine.checkCapacity(forBlobOf: size, account.owner, pending)
+    }
+
+    func instance(of account: ClientAccount) -> Instance? {
         account.tenant.isEmpty ? shell.own : shell.tenants.instances[account.tenant]
     }
 
@@ -74,6 +103,10 @@ final class ClientAccounts {
     private func report() {
         let microseconds = exchange(&unreported.microseconds, with: 0)
         guard microseconds > 0, let instance = instance(of: unreported.account) else { return }
-        shell.feed(.processorTime(Owner(key: Name(unreported.account.name)), microseconds: microseconds), to: instance)
+        shell.feed(.processorTime(unreported.account.owner, microseconds: microseconds), to: instance)
     }
+}
+
+extension ClientAccount {
+    var owner: Owner { Owner(key: Name(name)) }
 }

@@ -14,7 +14,7 @@ extension ClientSide {
     }
 
     /// Refuses a request before its body is read, unless it has a route and a valid credential.
-    /// The core checks the credential again, and the grants, when the request is complete.
+    /// The core checks the credential again, and the grants, when the request is complete, or before the body of a blob.
     func admit(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> BodyPlan? {
         var dialect: Dialect?
         do throws(Refusal) {
@@ -35,7 +35,7 @@ extension ClientSide {
                 throw Refusal(error: error)
             }
             failures.abandoned(connection)
-            return .collect
+            return endpoint.operation.transfer == .upload ? .stream : .collect
         } catch var error {
             if error.status == 401 { recordResponse(connection, status: 401) } else { failures.abandoned(connection) }
             error.dialect = dialect ?? router.modelDialect(head, bytes) ?? error.dialect

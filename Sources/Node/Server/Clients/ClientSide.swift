@@ -51,6 +51,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private var gate: BrowserGate
 
     private(set) var exchanges: AdapterExchanges!
+    private(set) var transfers: ClientTransfers!
     private(set) var nats: NATSClients!
     private let node: NodeProperties
     let router: Router
@@ -60,7 +61,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
     /// The rest of each static file that is being sent. Clients need no credential for these, so they share one copy.
-    private var downloads: [ConnectionID: ArraySlice<UInt8>] = [:]
+    private var staticFiles: [ConnectionID: ArraySlice<UInt8>] = [:]
     /// The header lines of the response being written.
     private var lines = HTTPHeaderLines()
     private var http: HTTPMetrics
@@ -78,6 +79,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         loop.add(self)
         exchanges = AdapterExchanges(loop, router, self)
         nats = NATSClients(self)
+        transfers = ClientTransfers(self, connections: settings.connections)
         server = ClientServer(loop, handler: self, settings: settings)
         server.onResponses = { [unowned self] label, status, since, count in
             http.answered(Int(label), status: status, since: since, turn: loop.now, count: count)
@@ -187,7 +189,7 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     var metrics: ClientMetrics {
         server.reportResponses()
-        return ClientMetrics(counters: server.counters, http: http)
+        return ClientMetrics(counters: server.counters, http: http, transfers: transfers.counters)
     }
 
     // MARK: - In
@@ -297,6 +299,12 @@ final class ClientSide: ClientHandler, LoopObserver {
                         return passPosts()
                     }
                 }
+                if let direction = endpoint.operation.transfer {
+                    let call = ClientTransfer.Call(
+                        id: RequestID(connection.rawValue), client: .http(head.method), request: request, claim: claim,
+                        clock: token, ack: ack)
+                    return accounts.measure(for: account) { transfers.begin(direction, call, body: body) }
+                }
                 if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
                     companions[connection] = (exchange, claim.credential)
                 }
@@ -382,14 +390,14 @@ final class ClientSide: ClientHandler, LoopObserver {
         var lines = document.headers
         lines.add("Content-Type", "\(document.contentType)")
         guard server.beginResponse(connection, status: 200, headers: lines, length: document.body.count) else { return }
-        downloads[connection] = document.body[...]
+        staticFiles[connection] = document.body[...]
         writable(connection)
     }
 
     func writable(_ connection: ConnectionID) {
-        guard let rest = downloads[connection] else { return }
+        guard let rest = staticFiles[connection] else { return }
         let sent = server.write(connection, rest.span.bytes)
-        downloads[connection] = sent < rest.count ? rest.dropFirst(sent) : nil
+        staticFiles[connection] = sent < rest.count ? rest.dropFirst(sent) : nil
     }
 
     /// The error for a request on one of the few extra connections that are accepted beyond the connection limit. They
@@ -426,7 +434,8 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     func abandoned(_ connection: ConnectionID) {
-        downloads[connection] = nil
+        staticFiles[connection] = nil
+        transfers.abandoned(RequestID(connection.rawValue))
         failures.abandoned(connection)
         companions[connection] = nil
         guard !exchanges.has(connection) else { return exchanges.end(connection) }
@@ -547,7 +556,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     private func respond(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {
-        guard !exchanges.take(request, reply, bytes, body) else { return }
+        guard !transfers.take(request, reply, bytes), !exchanges.take(request, reply, bytes, body) else { return }
         let connection = ConnectionID(request.rawValue)
         // The request got a plain response instead of a stream, so its companion exchange will not start.
         if !companions.isEmpty { companions[connection] = nil }

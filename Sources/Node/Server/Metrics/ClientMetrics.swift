@@ -5,6 +5,7 @@ import Transport
 struct ClientMetrics: Sendable {
     var counters = TransportCounters()
     var http = HTTPMetrics()
+    var transfers = ClientTransfers.Counters()
 
     func writeMetrics(into out: inout MetricsWriter) {
         out.gauge("connections", "Open client connections.", counters.open)
@@ -25,6 +26,13 @@ struct ClientMetrics: Sendable {
         out.counter(
             "client_evictions_total", "Connections of the largest user that were closed at a shared limit.",
             counters.evictions)
+        out.counter("blob_uploaded_bytes_total", "Bytes of blobs received from clients.", transfers.uploadedBytes)
+        out.counter("blob_downloaded_bytes_total", "Bytes of blobs sent to clients.", transfers.downloadedBytes)
+        out.counter(
+            "blob_transfers_failed_total", "Uploads and downloads that began and then failed.", transfers.failed)
+        out.counter(
+            "blob_transfers_refused_total", "Uploads and downloads refused because too many were running.",
+            transfers.refused)
         http.writeMetrics(into: &out)
         out.counter(
             "http_bad_requests_total", "Requests that were malformed or arrived too slowly.", counters.badRequests)

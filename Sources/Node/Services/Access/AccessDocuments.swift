@@ -116,7 +116,7 @@ package enum AgentGrants {
     package static let shared: [String] =
         ["read cluster status", "read cluster registry", "write cluster registry", "use model >"]
         + readAndWrite([
-            "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >",
+            "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >", "blob >",
         ])
     /// Grants for the knowledge graph, for the memory of the user with the agent's name, and for the default memory,
     /// which serves requests that name no tenant and user.
@@ -138,7 +138,7 @@ struct Role: JSONView {
     /// The grants of `hypha llm`. It reads and writes tasks because it runs prompt-only agents.
     private static let gateway: [String] =
         ["act agent {me}", "read cluster status", "use model >"]
-        + AgentGrants.readAndWrite(["cluster gateway", "task >"])
+        + AgentGrants.readAndWrite(["cluster gateway", "task >", "blob >"])
     /// The built-in roles.
     static let standard: [(name: Name, grants: [String])] = [
         ("operator", []), ("agent", agent), ("reader", agent.filter { $0.hasPrefix("read ") }), ("gateway", gateway),

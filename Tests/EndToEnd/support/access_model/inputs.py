@@ -247,6 +247,9 @@ class Inputs:
             return self.pick(*self.names.workflows, *self.ids[resource])
         if resource in ("workflows", "schedules"):
             return self.workflow()
+        if resource == "blobs":
+            # An upload without a body stores this blob.
+            return "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
         if resource == "steps":
             return "ask"
         if known := self.ids.get("nodes" if resource == "edges" else resource):

@@ -3,7 +3,7 @@
 To cover a new row of docs/reference/limits.md, add a case under its section. If no caller can exhaust it, add it to exempt.py.
 """
 
-from support.exhaustion import connections, events, exempt, management, soorma, work
+from support.exhaustion import blobs, connections, events, exempt, management, soorma, work
 from support.exhaustion.table import CASES, EXEMPT, Caller, Steps
 
-__all__ = ["CASES", "EXEMPT", "Caller", "Steps", "connections", "events", "exempt", "management", "soorma", "work"]
+__all__ = ["CASES", "EXEMPT", "Caller", "Steps", "blobs", "connections", "events", "exempt", "management", "soorma", "work"]

@@ -1,0 +1,91 @@
+import CRDT
+import JSON
+
+/// The uploads in progress, which only the server knows. They count like blobs, so that concurrent ones cannot exceed a
+/// limit together.
+package struct PendingBlobs: Sendable {
+    fileprivate var counts = SharedPool(), bytes = SharedPool()
+    /// The blobs and the uploads of the other cores of this process.
+    package var neighbourBytes = 0
+
+    package init() {}
+
+    package mutating func add(bytes size: Int, for owner: Owner) {
+        counts.add(1, to: owner)
+        bytes.add(BlobInfo.chargedBytes(forSize: size), to: owner)
+    }
+}
+
+extension CountLimit {
+    package static let blobs = CountLimit("blobs", 2_000_000, remedy: Engine.blobRemedy)
+}
+
+/// The limits on blobs. A blob counts for its uploader while something refers to it. Like the memory, `--blob-bytes` is
+/// shared at two levels: a tenant is one owner of it, and its callers share the tenant's part.
+extension Engine {
+    static let blobBytesName = "blob_bytes"
+    fileprivate static let blobRemedy =
+        "delete unused uploads with DELETE /api/blobs/{digest}, or the values, events and finished work that refer to blobs"
+    private static let blobBytesRemedy = "\(blobRemedy), or start the nodes with a larger --blob-bytes"
+
+    package var blobBytes: Int { blobs.table.live.bytes }
+
+    /// Whether a blob is included in `blobBytes`.
+    package func isCharged(_ digest: BlobDigest) -> Bool {
+        blobs.table[digest].hasFile && blobs.table[digest].references > 0
+    }
+
+    fileprivate func blobSpace(_ pending: PendingBlobs) -> (used: Int, limit: Int) {
+        let (own, others) = (blobBytes + pending.bytes.total, max(pending.neighbourBytes, ledger.neighbourBlobBytes))
+        guard settings.tenant != nil else { return (own + others, settings.blobs.totalBytes) }
+        return (own, Quota(settings.blobs.totalBytes).maximumShare(besides: others))
+    }
+
+    /// Checks another blob against all limits.
+    ///
+    /// - Throws: 413 for its size, and 507 at a limit or a share.
+    package mutating func checkCapacity(forBlobOf size: Int, _ owner: Owner, _ pending: PendingBlobs) throws(NodeError)
+    {
+        guard size <= settings.blobs.maximumBytes else {
+            throw NodeError(
+                .tooLarge,
+                "a blob may have at most \(settings.blobs.maximumBytes) bytes; split the file, or start the nodes with a "
+                    + "larger --blob-size")
+        }
+        let stored = blobs.table.liveByOwner[owner] ?? BlobUsage()
+        try checkCapacity(
+            .blobs, for: owner, held: stored.count + pending.counts[owner],
+            total: blobs.table.live.count + pending.counts.total)
+        // One blob can be most of the limit, so it is the blob's last byte that has to be within the share.
+        let (used, limit) = blobSpace(pending)
+        let (quota, before) = (Quota(limit), BlobInfo.chargedBytes(forSize: size) - 1)
+        let held = stored.bytes + pending.bytes[owner] + before
+        guard let reason = ledger.check(quota, Self.blobBytesName, for: owner, held: held, total: used + before) else {
+            return
+        }
+        let unit = "bytes for blobs" + (settings.tenant.map { " of the tenant \($0)" } ?? "")
+        throw refusal(
+            Self.blobBytesName,
+            "with this blob, \(quota.describe(reason, to: owner, unit: unit)); \(Self.blobBytesRemedy)")
+    }
+
+    var blobLevels: [Level] {
+        let (used, limit) = blobSpace(PendingBlobs())
+        return [
+            Level(name: Self.blobBytesName, used: used, limit: limit, remedy: Self.blobBytesRemedy),
+            CountLimit.blobs.level(used: blobs.table.live.count, settings),
+        ]
+    }
+}
+
+extension Transaction {
+    /// The part of `--blob-bytes` that this core's callers share.
+    package var blobSpace: (used: Int, limit: Int) { engine.blobSpace(PendingBlobs()) }
+
+    /// Throws 413 or 507 unless the caller may upload a blob. An upload may be a worker's result, so its document has the
+    /// memory limit of writes that complete earlier work.
+    package func checkCapacity(forBlobOf size: Int) throws(NodeError) {
+        try engine.checkCapacity(forBlobOf: size, caller.owner, PendingBlobs())
+        try engine.checkMemory(isEnding: true)
+    }
+}
