@@ -13,6 +13,8 @@ final class TLSProxy: EventHandler, LoopObserver {
     private static let silenceMicroseconds: UInt64 = 30_000_000
     /// The limit on the buffers of all clients. Each has up to about 150 KiB, and only while one side is not reading.
     private static let maximumBytes = 64 << 20
+    /// How often one client's output is read in an iteration of the loop. This covers a full socket pair.
+    private static let readsPerTurn = 8
 
     private final class Client {
         let slot: Int
@@ -190,10 +192,10 @@ final class TLSProxy: EventHandler, LoopObserver {
     private func innerReady(_ client: Client, _ readiness: Readiness) {
         if readiness.contains(.write) { sendIn(client) }
         guard !readiness.isDisjoint(with: [.read, .failed]), clients[client.slot] === client else { return }
-        sendOut(client)
-        guard !readiness.isDisjoint(with: .failed), clients[client.slot] === client else { return }
+        guard !readiness.isDisjoint(with: .failed) else { return sendOut(client) }
         client.serverIsGone = true
         loop.deregister(client.inner)
+        sendOut(client)
         if !client.toClient.isEmpty { wait(Self.silenceMicroseconds, for: client) }
     }
 
@@ -252,6 +254,7 @@ final class TLSProxy: EventHandler, LoopObserver {
 
     /// Encrypts the server's data and forwards it until the client's socket is full.
     private func sendOut(_ client: Client) {
+        var reads = 0
         while true {
             while !client.toClient.isEmpty {
                 guard let sent = client.tls.write(UnsafeRawBufferPointer(client.toClient.readable)) else {
@@ -262,6 +265,9 @@ final class TLSProxy: EventHandler, LoopObserver {
                 if client.serverIsGone { wait(Self.silenceMicroseconds, for: client) }
             }
             guard client.inner >= 0, !client.serverHasEnded else { return }
+            // A thread with a `LentSocket` can refill the pair as fast as it is read. epoll reports the rest later.
+            reads += 1
+            guard reads <= Self.readsPerTurn || client.serverIsGone else { return }
             switch Socket.receive(client.inner, into: plain) {
             case .bytes(let count): client.toClient.append(UnsafeRawBufferPointer(rebasing: plain[..<count]))
             case .nothing: return
