@@ -71,7 +71,20 @@ extension Engine {
             return try checkMemory(isEnding: false)
         }
         let isTrusted = caller.isNode || caller.isOperator && settings.tenant == nil
-        if bytes > Self.smallWriteBytes, !isTrusted { try checkMemory(isEnding: true) }
+        guard bytes > Self.smallWriteBytes, !isTrusted else { return }
+        try checkMemory(isEnding: true)
+        if owner != caller.owner { try checkMemory(ofOther: owner) }
+    }
+
+    /// Limits the results that workers store for another owner. That owner's role is not known here, so this only keeps
+    /// the last quarter of the memory for the others. Its new work has been refused long before.
+    private mutating func checkMemory(ofOther owner: Owner) throws(NodeError) {
+        let share = memory.limit / 4 * 3
+        guard bytes(inShareOf: owner) >= share else { return }
+        throw refusal(
+            Self.memoryName,
+            "\(owner.name.shown), who owns this work, has filled \(share) bytes of --documents-bytes; retry when its "
+                + "finished work has moved to the disk, or has been deleted")
     }
 
     /// Whether a put only replaces an owner's own values, and makes them smaller in total.

@@ -43,7 +43,6 @@ struct TaskDecider: Sendable {
         case set(field: String, [UInt8])
         case count(Merit, Name, by: Name? = nil, note: String? = nil)
         case publish(TaskEvent)
-        case forget
     }
 
     /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers
@@ -422,8 +421,6 @@ struct TaskDecider: Sendable {
 
     private mutating func due(_ moment: UInt64, into effects: inout [Effect]) {
         guard cluster.decides, state.dueMs == moment else { return }
-        // A step is deleted with its execution.
-        if state.status.isFinal, state.offer == nil { return effects.append(.forget) }
         guard !lacksMajority else { return }
         let claimed = state.claimed
         if let deadline = state.terms.deadlineMs, deadline <= moment {

@@ -6,26 +6,13 @@ import Kit
 struct TaskIndex: Sendable {
     static let maximum = 1_000_000
 
-    struct Entry: DocumentEntry {
-        let created: HybridTimestamp
-        let status: TaskState.Status
-        /// Its current or last agent; empty for none.
-        let agent: Name
-        let skills: [Name]
-        /// The only agents that may do it; empty for any.
-        let reservedFor: [Name]
-        let conversation: Name?
-        /// The duration of the attempt that has completed it.
-        let completedInMs: UInt64?
+    /// A class, so that the free slots of the index's hash table are small.
+    final class Entry: DocumentEntry {
+        let created: HybridTimestamp, summary: TaskSummary
 
-        init(_ state: TaskState) {
-            (created, status) = (state.created, state.status)
-            agent = state.agent ?? ""
-            skills = state.terms.skills
-            reservedFor = state.terms.reservedFor
-            conversation = state.terms.input.conversation
-            completedInMs = state.result.map { $0.atMs - min($0.atMs, $0.startedMs) }
-        }
+        var status: TaskState.Status { summary.status }
+
+        init(_ summary: TaskSummary, created: HybridTimestamp) { (self.summary, self.created) = (summary, created) }
     }
 
     private(set) var all = DocumentsByAge<Entry>()
@@ -47,7 +34,7 @@ struct TaskIndex: Sendable {
 
     /// Updates a task's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
-        let before = all.note(key, entry)
+        let (before, entry) = (all.note(key, entry)?.summary, entry?.summary)
         if let before, let ms = before.completedInMs, let sum = completed[before.agent] {
             completed[before.agent] = sum.count > 1 ? (sum.count - 1, sum.ms - ms) : nil
         }

@@ -6,8 +6,6 @@ import Kit
 /// A task: its terms, the decisions about it, and for a step the conditions of its `WorkSource`.
 package struct TaskState: Equatable, Sendable {
     static let maximumBids = 1_000
-    /// How long a posted task is kept after it has ended, in milliseconds: a week.
-    static let keptMs: UInt64 = 7 * 86_400_000
 
     package enum Status: String, CaseIterable, Sendable {
         case open, claimed, waiting, completed, failed, expired, cancelled
@@ -118,13 +116,15 @@ package struct TaskState: Equatable, Sendable {
         }
     }
 
+    /// When a posted task has ended, in milliseconds since the Unix epoch. Nil for a step, which is kept with its
+    /// execution.
+    var endedMs: UInt64? { offer == nil && status.isFinal ? result?.atMs ?? highest?.atMs : nil }
+
     /// The coordinator's next deadline, in milliseconds since the Unix epoch.
     var dueMs: UInt64? {
         if case .cancelled(let untilMs) = demand { return claimed.map { min(untilMs, $0.lease.untilMs) } }
-        guard offer == nil || !status.isFinal else { return nil }
         switch status {
-        case .completed: return result.map { $0.atMs + Self.keptMs }
-        case .failed, .expired, .cancelled: return highest.map { $0.atMs + Self.keptMs }
+        case .completed, .failed, .expired, .cancelled: return nil
         case .open: return [terms.deadlineMs, bidsUntilMs].compactMap { $0 }.min()
         case .claimed, .waiting:
             guard let highest, !highest.isProposal else { return terms.deadlineMs }

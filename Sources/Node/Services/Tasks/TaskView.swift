@@ -14,6 +14,8 @@ package struct TaskView: JSONView {
     private let decidedBy: String
     private let waitingFor: String?
     private let attempts: [Attempt]
+    private var status: TaskState.Status
+    private var detailsError: String?
 
     private struct Attempt: JSONView {
         let attempt: TaskAttempt, cost: Double?
@@ -46,7 +48,7 @@ package struct TaskView: JSONView {
 
     package static let schemaName: String? = "Task"
     package static let fields: [JSONField<Self>] = [
-        .inline(computed: \.terms), .computed("status", \.state.status, .choice),
+        .inline(computed: \.terms), .computed("status", \.status, .choice),
         .computed("created_at", \.state.createdMs, .time),
         .computed("execution_id", \.state.offer?.execution, .optional(.anyName), "For a step.").omittingNull,
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
@@ -76,14 +78,30 @@ package struct TaskView: JSONView {
         .computed("question", { $0.state.question ?? .null }, .json, "The agent's pending question, or null."),
         .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
+        .computed(
+            "details_error", \.detailsError, .optional(.text),
+            "In a list: why the details of a finished task cannot be read. Its input, attempts and result are missing."
+        ).omittingNull,
     ]
 
     private var reason: String? {
         state.status == .cancelled && state.record.failure == nil ? "its execution no longer needs it" : ending?.reason
     }
 
+    /// Shows the summary of a task whose details cannot be read.
+    init(_ task: Name, _ entry: TaskIndex.Entry, withoutDetails error: NodeError, _ tx: borrowing Transaction) {
+        let summary = entry.summary
+        var terms = TaskTerms()
+        (terms.id, terms.createdBy, terms.description) = (task, summary.createdBy, "(details unavailable)")
+        (terms.skills, terms.input.conversation) = (summary.skills, summary.conversation)
+        terms.reservedFor = summary.agent.isEmpty ? summary.reservedFor : [summary.agent]
+        self.init(TaskState(terms, created: entry.created, atMs: tx.wallMs(of: entry.created)), tx)
+        (status, detailsError) = (summary.status, error.message)
+    }
+
     init(_ state: TaskState, input: TaskInput? = nil, _ tx: borrowing Transaction) {
         (self.state, terms, claimed, result) = (state, state.terms, state.active, state.result)
+        status = state.status
         ending = claimed == nil && result == nil ? state.highest : nil
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
         waitingFor = Tasks.reason(toWaitForPermit: state, tx)

@@ -14,9 +14,8 @@ extension Tasks {
     private static let othersPayMs: UInt64 = 10_000
 
     /// Whether some node still holds a part of a task's reward.
-    func hasPendingFrames(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        guard state.offer == nil else { return false }
-        return try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(state.terms.id), tx)?.value ?? 0 > 0
+    static func holdsReward(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(task), tx)?.value ?? 0 > 0
     }
 
     /// Pays this node's share of a finished task's reward to the worker, or refunds it to the poster. Each node spends

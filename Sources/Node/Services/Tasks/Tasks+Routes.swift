@@ -23,7 +23,7 @@ extension Tasks {
             tag: tag, needs: [.start()],
             statuses: [
                 201: "The task.", 200: "A task with this id and content already exists.", 404: "Unknown agent.",
-                409: "Another task has this id.", 507: "The limit of 1,000,000 tasks is reached.",
+                409: "Another task has this id.", 507: "The limit for tasks, memory or blobs is reached.",
             ],
             coordinated: .once { (new: NewTask) in new.terms.reward > 0 && !new.terms.id.isEmpty ? new.terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
@@ -31,6 +31,16 @@ extension Tasks {
             .get, "/api/tasks", "List the posted tasks, the newest first", tag: tag, needs: [.read(.task)],
             statuses: [200: "Tasks, at most 8 MiB of them."]
         ) { try $0.list($1, $2) },
+        Route(
+            .delete, "/api/tasks", "Delete finished tasks",
+            about: "One task by its `id`, or up to 1,000 that ended before `end_at`. Callers can delete the tasks that "
+                + "they have posted or may manage. A deleted id is no longer deduplicated.",
+            tag: tag, needs: asPoster, traits: .end,
+            statuses: [
+                200: "The number of deleted tasks.", 404: "No task has this `id`.",
+                409: "The task with this `id` has not ended, or its reward is not settled.",
+            ]
+        ) { try $0.delete($1, &$2) },
         Route(
             .get, "/api/tasks/{id}", "Read a task, or wait for its end",
             about:
@@ -47,7 +57,7 @@ extension Tasks {
         ) { try $0.follow($1, &$2) },
         Route(
             .delete, "/api/tasks/{id}", "Cancel a task",
-            about: "Only its poster, or a step's definer, may cancel it. It stays readable for a week.",
+            about: "Only its poster, or a step's definer, may cancel it. It stays readable until it is deleted.",
             tag: tag, needs: asPoster, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
                 try tasks.coordinator(of: target.task, needing: [.start, .read], tx)
@@ -114,9 +124,30 @@ extension Tasks {
     }
 
     struct Query: JSONRecord {
+        var filter = TaskFilter(), page = Page<HybridTimestamp>()
+
+        static let fields: [JSONField<Self>] = [.inline(\.filter), .inline(\.page)]
+    }
+
+    struct Deletion: JSONRecord {
+        var task: Name?, beforeMs: UInt64?, filter = TaskFilter()
+
+        static let fields: [JSONField<Self>] = [
+            .field("id", \.task, .optional(.name), "Only the task with this id."),
+            .field("end_at", \.beforeMs, .optional(.time), "Only tasks that ended before this time."),
+            .inline(\.filter),
+        ]
+
+        func validate() throws(NodeError) {
+            if task == nil, beforeMs == nil { throw .invalid(field: "end_at", "required, unless `id` names one task") }
+        }
+
+        func matches(_ task: TaskSummary) -> Bool { task.endedMs ?? .max < beforeMs ?? .max && filter.matches(task) }
+    }
+
+    struct TaskFilter: JSONRecord {
         var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?, conversation: Name?
         var concurrencyKey: Name?
-        var page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
             .field("status", \.status, .optional(.choice), "Only tasks with this status."),
@@ -127,10 +158,9 @@ extension Tasks {
                 "Only tasks that are reserved for this agent, or whose current or last worker it is."),
             .field("conversation_id", \.conversation, .optional(.anyName), "Only tasks of this conversation."),
             .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only tasks that hold this key or wait for it."),
-            .inline(\.page),
         ]
 
-        func matches(_ entry: TaskIndex.Entry) -> Bool {
+        func matches(_ entry: TaskSummary) -> Bool {
             if let status, status != entry.status { return false }
             if let skill, !entry.skills.contains(skill) { return false }
             if let agent, agent != entry.agent { return false }

@@ -16,6 +16,8 @@ package struct TaskWorker: Sendable {
     /// For a prompt, the `not use model` grants of the callers who started the execution. The gateway calls the model
     /// with its own token, so the node has to apply them.
     package let modelDenials: [Grant]
+    /// A call may end after the task's details have moved to the disk, and is then recorded without reading them.
+    let address: TaskAddress, workflow: Name?
 }
 
 /// The model calls that are recorded with the attempts that made them.
@@ -33,7 +35,7 @@ extension Tasks {
             // The call is recorded in its task.
             if let task = report.task, try tasks.find(task, tx) != nil { _ = try tasks.check([.write], task, tx) }
             let call = CountedCall(agent: report.agent, task: report.task, usage: try report.call.priced(tx))
-            try tasks.count(call, id: report.id, token: nil, &tx)
+            try tasks.count(call, id: report.id, for: nil, &tx)
             return .created(MessageView(message: "Counted"))
         }.idempotent(.byID).with { $0.body?.isRequired = true }
 
@@ -56,12 +58,12 @@ extension Tasks {
         }
         return TaskWorker(
             task: task, agent: payer, attempt: found.number, token: found.token, execution: state.offer?.owner,
-            modelDenials: denials)
+            modelDenials: denials, address: state.address, workflow: state.offer?.workflow)
     }
 
     /// Whether a task has ended or was deleted.
     package mutating func isOver(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        try find(task, tx)?.status.isFinal ?? true
+        try summary(of: task, tx)?.status.isFinal ?? true
     }
 
     /// Counts a model call that this node has relayed, and publishes it.
@@ -69,30 +71,42 @@ extension Tasks {
         _ usage: Usage, by agent: Name, for worker: TaskWorker?, isEstimated: Bool, _ tx: inout Transaction
     ) throws(NodeError) {
         let call = CountedCall(agent: agent, task: worker?.task, usage: usage, isEstimated: isEstimated)
-        try count(call, id: nil, token: worker?.token, &tx)
+        try count(call, id: nil, for: worker, &tx)
     }
 
-    private mutating func count(_ call: CountedCall, id: UUID?, token: FencingToken?, _ tx: inout Transaction)
+    private mutating func count(_ call: CountedCall, id: UUID?, for worker: TaskWorker?, _ tx: inout Transaction)
         throws(NodeError)
     {
         try tx.publish(
             topic: Spending.topic, "ModelCalled", source: call.agent ?? "gateway", correlation: call.task, id: id, call)
         var (isFirst, workflow) = (false, Name?.none)
-        if let task = call.task, let state = try find(task, tx) {
+        if let worker, try MovedDetails(of: worker.address.document, tx) != nil {
+            workflow = worker.workflow
+            try Self.record(call.usage, at: worker.address, worker.token, &tx)
+        } else if let task = call.task, let state = try find(task, tx) {
             (isFirst, workflow) = (state.offer?.isWithoutUsage ?? false, state.offer?.workflow)
-            let field = Self.usageField(token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest, tx)
-            let stored = Stored(state.address.kind, state.address.prefix + field.name, [Usage].jsonType)
-            var calls = try stored.value(of: state.address.key, tx) ?? []
-            // Beyond the limit, a call is added to an earlier one, so that the totals stay right.
-            if calls.count < ReportedCall.maximumCount {
-                calls.append(call.usage)
-            } else {
-                let at = calls.lastIndex { $0.model == call.usage.model } ?? calls.count - 1
-                calls[at] = calls[at] + call.usage
-            }
-            try put(field.set(calls), in: state, isLimited: false, &tx)
+            let token = worker?.token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest
+            try Self.record(call.usage, at: state.address, token, &tx)
         }
         try Spending.count([call.usage], by: call.agent ?? "", in: workflow, isFirst: isFirst, &tx)
+    }
+
+    /// Adds a call to this node's list for an attempt. After a move it begins a new list, which would otherwise replace
+    /// the one on the disk.
+    private static func record(
+        _ usage: Usage, at address: TaskAddress, _ token: FencingToken, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let suffix = try MovedDetails(of: address.document, tx).map { "/\($0.lastWrite)" } ?? ""
+        let field = Stored(address.kind, address.prefix + usageField(token, tx).name + suffix, [Usage].jsonType)
+        var calls = try field.value(of: address.key, tx) ?? []
+        // Beyond the limit, a call is added to an earlier one, so that the totals stay right.
+        if calls.count < ReportedCall.maximumCount {
+            calls.append(usage)
+        } else {
+            let at = calls.lastIndex { $0.model == usage.model } ?? calls.count - 1
+            calls[at] = calls[at] + usage
+        }
+        try tx.put(address.document, [field.set(calls)], for: Owner(tx.documents.owner(of: address.document)))
     }
 
     /// This node's field for the model calls of the attempt with a first token.

@@ -26,12 +26,12 @@ package struct Tasks: Service {
         ],
         limits: [
             CountLimit(
-                "tasks", TaskIndex.maximum, of: [.task], remedy: "tasks are deleted a week after they end, so wait")
-        ], lifetimes: [.task: "tasks and results, which count until a week after the task ends"])
+                "tasks", TaskIndex.maximum, of: [.task], remedy: "delete finished ones with DELETE /api/tasks")
+        ])
     package static let reconcilers = [
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) },
-            decide: { try $0.decide($1.task, $1.state, $2, &$3) }),
+            decide: { try $0.decide(loaded: $1, $2, &$3) }),
         permitReconciler,
     ]
     /// The topic of `TaskEvent`s.
@@ -41,14 +41,16 @@ package struct Tasks: Service {
     /// It also has the ids of offered tasks, which have no document of their own.
     var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
     var permitChecks = ReconcileQueue(.permit)
-    private(set) var index = TaskIndex()
-    private var decoded = DecodedDocuments<TaskState>()
+    var index = TaskIndex()
+    private var mover = DetailMover(.task)
+    /// Only tasks whose details are in memory. For the others, a request must wait for the disk before it writes.
+    var decoded = DecodedDocuments<TaskState>()
     /// The unfinished tasks that are offered in each document of the source, and the document of each.
-    private var offered: [Name: Set<Name>] = [:]
-    private var owners: [Name: Name] = [:]
-    private var claimedSteps = ClaimedSteps()
+    private(set) var offered: [Name: Set<Name>] = [:]
+    private(set) var owners: [Name: Name] = [:]
+    private(set) var claimedSteps = ClaimedSteps()
     /// The offered tasks whose claims wait for a majority.
-    private var proposals: Set<Name> = []
+    private(set) var proposals: Set<Name> = []
 
     package internal(set) var workers = Workers()
     /// The tasks whose agents have disconnected, with the time until which they may return.
@@ -135,8 +137,9 @@ package struct Tasks: Service {
                 field: "deadline_at", "has passed: the time at this node is \(ISOTime.text(milliseconds: tx.nowMs))")
         }
         try tx.checkCapacity(toCreate: terms.id, of: .task)
+        try tx.checkCapacity(forDetailsOf: tx.caller.owner)
         let name = DocumentKind.task.name(terms.id)
-        var changes = [.create, TaskField.terms.set(terms)]
+        var changes = [TaskField.terms.set(terms)]
         if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
         if terms.reward > 0 {
@@ -148,7 +151,7 @@ package struct Tasks: Service {
             changes += try reward.changes(TaskField.reward, in: name, tx)
             changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
         }
-        let stamp = try tx.put(name, changes)
+        let stamp = try tx.create(name, changes)
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
         }
@@ -159,12 +162,18 @@ package struct Tasks: Service {
     // MARK: - Reading
 
     func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TaskView]> {
-        let reader = tx.caller
-        return try query.page.response(of: index.all, tx.meter) { task, entry in
-            query.matches(entry) && (reader.isOperator || reader.may(.read, .task, task))
-                && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
-        } element: { task in
-            try Self.read(task, tx).map { TaskView($0.state, tx) }
+        let (reader, all) = (tx.caller, index.all)
+        let found = all.newest(query.page.lookahead, before: query.page.cursor) { task, entry in
+            query.filter.matches(entry.summary) && (reader.isOperator || reader.may(.read, .task, task))
+        }
+        let tasks = Array(found.prefix(try tx.prefetchDetails(of: found.map(DocumentKind.task.name))))
+        let stoppedAt = tasks.count < found.count ? tasks.last.flatMap { all[$0]?.created } : nil
+        return try query.page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
+            task -> TaskView? in
+            do throws(NodeError) { return try Self.read(task, tx).map { TaskView($0.state, tx) } } catch {
+                guard error.code == .unavailable, error != .blobIsSlow, let entry = all[task] else { throw error }
+                return TaskView(task, entry, withoutDetails: error, tx)
+            }
         }
     }
 
@@ -174,7 +183,7 @@ package struct Tasks: Service {
         return state
     }
 
-    /// Nil for an unknown task.
+    /// Nil for an unknown task. Throws like `MovedDetails.fields`.
     mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         guard !task.isOfferedTask else { return try source?.state(of: task, tx) }
         let name = DocumentKind.task.name(task)
@@ -211,20 +220,21 @@ package struct Tasks: Service {
 
     private mutating func cache(_ state: TaskState, bytes: Int, _ tx: borrowing Transaction) {
         let name = state.address.document
-        if let version = tx.documents.version(of: name) { decoded.note(name, version, state, bytes: bytes) }
+        guard let version = tx.documents.version(of: name), (try? MovedDetails(of: name, tx)) == nil else { return }
+        decoded.note(name, version, state, bytes: bytes)
     }
 
     private static func read(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (
         state: TaskState, bytes: Int
     )? {
         let name = DocumentKind.task.name(task)
-        let fields = tx.documents.fields(of: name)
+        let fields = try tx.details(of: name)
         tx.meter.charge(steps: fields.parseSteps)
         guard let created = tx.documents.created(name) else { return nil }
         return try TaskState(fields, created: created).map { ($0, fields.byteCount) }
     }
 
-    private static func unknown(_ task: Name) -> NodeError {
+    static func unknown(_ task: Name) -> NodeError {
         let hint =
             task.isOfferedTask
             ? "no execution has reached an agent step with this name" : "post it with POST /api/tasks"
@@ -367,10 +377,6 @@ package struct Tasks: Service {
     private mutating func write(
         _ effects: [TaskDecider.Effect], _ state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> (stamp: HybridTimestamp?, refusal: NodeError?) {
-        guard !effects.contains(.forget) else {
-            // An unreachable node may still hold a share of the reward.
-            return (try hasPendingFrames(state, tx) ? nil : tx.cluster.forgetFinished(state.address.document), nil)
-        }
         var fields = FieldChanges()
         for case .set(let field, let value) in effects { fields.set(field, value) }
         let stamp = try put(
@@ -396,7 +402,7 @@ package struct Tasks: Service {
                 countAttempt(endedBy: event, of: state, tx)
                 guard state.offer != nil else { break }
                 do throws(NodeError) { try source?.announce(event, of: state.id, &tx) } catch { refusal = error }
-            case .set, .forget: break
+            case .set: break
             }
         }
         return (stamp, refusal)
@@ -421,7 +427,11 @@ package struct Tasks: Service {
     private func put(
         _ changes: [DocumentMap.Change], in state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        guard let address = state.offer?.address else { return try tx.put(state.address.document, changes) }
+        guard let address = state.offer?.address else {
+            // A result is stored for the poster, and only the poster can delete it.
+            let document = state.address.document
+            return try tx.put(document, changes, for: Owner(tx.documents.owner(of: document)))
+        }
         let changes = changes.map { change -> DocumentMap.Change in
             if case .set(let field, let value) = change {
                 .set(field: address.prefix + field, value: value)
@@ -483,6 +493,7 @@ package struct Tasks: Service {
     private static let topicBytes = Array(topic.utf8)
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        mover.note(occurrence)
         switch occurrence {
         // A link may show that a peer has restarted, and has lost its agents.
         case .opened, .closed, .consumersChanged, .linked: workers.notePresenceChanged()
@@ -503,6 +514,7 @@ package struct Tasks: Service {
         .serve(wake: { $0.hasInputs ? Instant(microseconds: 0) : nil }) { $0.serveWorkers(&$1) },
         .decide(wake: { $0.workers.assignmentDue }) { $0.assignWaiting(&$1) },
         .record(wake: { $0.outputs.values.map(\.due).min() }) { if !$0.outputs.isEmpty { $0.flushOutputs(&$1) } },
+        DetailMover.work(\Self.mover) { try $0.summaryToMove($1, &$2) },
     ]
 
     /// Queues the tasks that are affected by their source or by their agents.
@@ -534,10 +546,23 @@ package struct Tasks: Service {
         for task in workers.refresh(tx) { documents.recheck(task) }
     }
 
+    private enum Loaded {
+        case whole(Name, TaskState)
+        case summarized(Summarized)
+    }
+
     private mutating func load(_ task: Name, _ tx: borrowing Transaction) throws(NodeError)
-        -> Reconciler<Self>.Finding<(task: Name, state: TaskState)>
+        -> Reconciler<Self>.Finding<Loaded>
     {
         refreshWorkers(tx)
+        if let summarized = try loadSummary(of: task, tx) {
+            // This node may have missed the task's end.
+            if deliveries[task] != nil { undelivered.insert(task) }
+            mover.note(task, isMovable: false, tx)
+            noteWorker(of: task, nil, tx)
+            queue(task, nil, isHere: false, tx)
+            return .undecided(.summarized(summarized))
+        }
         undelivered.insert(task)
         recheckPermits(of: .task(task), tx)
         let found = Result { () throws(NodeError) in try find(task, tx) }
@@ -548,7 +573,16 @@ package struct Tasks: Service {
             _ = try found.get()
             return .settled(.onChange)
         }
-        return .undecided((task, state))
+        return .undecided(.whole(task, state))
+    }
+
+    private mutating func decide(loaded: Loaded, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
+        -> NextCheck
+    {
+        switch loaded {
+        case .whole(let task, let state): try decide(task, state, timerMs, &tx)
+        case .summarized(let task): decide(task, timerMs, &tx)
+        }
     }
 
     /// Makes the decisions that are due, serves the task's agent and sets the next timer.
@@ -557,13 +591,9 @@ package struct Tasks: Service {
     {
         let decides = Self.decidingNode(of: state.address, tx) == tx.cluster.me
         var decider = Self.decider(of: state, decides: decides, &tx)
-        var (dueMs, keptUntilMs, superviseMs) = (timerMs, UInt64?.none, UInt64?.none)
-        if timerMs != nil, state.offer == nil, state.status.isFinal, let end = state.dueMs {
-            keptUntilMs = documents.keptUntilMs(task, dueMs: end, keptMs: TaskState.keptMs, tx)
-            dueMs = keptUntilMs == nil ? end : nil
-        }
+        var superviseMs: UInt64?
         do throws(NodeError) {
-            try settleClaims(&decider, dueMs: dueMs, &tx)
+            try settleClaims(&decider, dueMs: timerMs, &tx)
             if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
         } catch {
             if error.status != 503, error.code != .limitReached {
@@ -576,16 +606,17 @@ package struct Tasks: Service {
         let (new, status) = (decider.state, decider.state.status)
         if new.demand == .blocked { superviseMs = tx.nowMs + Self.retryMs }
         // The timer is set again when the majority is back.
-        let due = dueMs != nil && decider.lacksMajority && (new.offer != nil || !status.isFinal) ? nil : new.dueMs
+        let due = timerMs != nil && decider.lacksMajority ? nil : new.dueMs
         let owedMs = status.isFinal ? try settle(new, &tx) : nil
         workers.note(task, heldBy: new.active == nil ? nil : new.worker)
         queue(task, new, isHere: decides && new.mayStart(tx) && !decider.lacksMajority, tx)
         undelivered.remove(task)
         deliver(task, new, &tx)
-        // A posted task that has ended is removed by whichever node is its coordinator by then.
-        let next = [superviseMs, decides || status.isFinal && new.offer == nil ? due : nil].compactMap { $0 }.min()
+        if new.endedMs != nil { mover.note(task, isMovable: try isSettled(decider, tx), tx) }
+        let keptUntilMs = new.endedMs.map { expire(task, endedMs: $0, timerMs, &tx) }
+        let next = [superviseMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
         return NextCheck(
-            atMs: owedMs ?? keptUntilMs ?? next,
+            atMs: owedMs ?? next,
             isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil)
     }
 
@@ -624,8 +655,14 @@ package struct Tasks: Service {
             claimedSteps.note(task, claimedBy: state?.active?.agent)
             if state?.claimed?.isProposal == true { proposals.insert(task) } else { proposals.remove(task) }
         } else {
-            index.note(task, state.map(TaskIndex.Entry.init))
+            index.note(task, state.map { TaskIndex.Entry(TaskSummary($0), created: $0.created) })
+            if state?.endedMs == nil { mover.note(task, isMovable: false, tx) }
         }
+        noteWorker(of: task, state, tx)
+    }
+
+    /// Records the agent that works on a task, and wakes the requests that wait for its end. Nil means that it is over.
+    private mutating func noteWorker(of task: Name, _ state: TaskState?, _ tx: borrowing Transaction) {
         if state?.active == nil {
             absent[task] = nil
             unaffirmed.remove(task)
@@ -640,43 +677,6 @@ package struct Tasks: Service {
         let rival = state.flatMap { $0.mayStart(tx) && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
         workers.note(
             task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
-    }
-
-    // MARK: - Invariants
-
-    /// Traps if the indexes contradict each other, or if a cached task differs from its document. The costly checks take
-    /// one task per call.
-    package func checkInvariants(_ tx: borrowing Transaction) {
-        index.checkInvariants()
-        claimedSteps.checkInvariants()
-        let offeredCount = offered.values.reduce(0) { $0 + $1.count }
-        precondition(offeredCount == owners.count, "\(offeredCount) offered tasks, but \(owners.count) have an owner")
-        for task in proposals { precondition(owners[task] != nil, "the proposal for \(task.shown) has no owner") }
-        let turn = Int(truncatingIfNeeded: tx.now.milliseconds)
-        if let (task, owner) = owners.dropFirst(turn % max(owners.count, 1)).first {
-            precondition(offered[owner]?.contains(task) == true, "\(owner.shown) does not list its task \(task.shown)")
-        }
-        guard turn.isMultiple(of: Self.checkedTasks) else { return }
-        let recent = index.all.newest(Self.checkedTasks, before: nil) { _ in true }
-        if !recent.isEmpty { checkCache(of: recent[turn / Self.checkedTasks % recent.count], tx) }
-    }
-
-    /// The number of tasks, from the newest, among which `checkInvariants` chooses one every that many milliseconds.
-    private static let checkedTasks = 16
-
-    /// `write` caches the state that the decider has computed, without decoding the fields that it has written.
-    private func checkCache(of task: Name, _ tx: borrowing Transaction) {
-        let name = DocumentKind.task.name(task)
-        guard let version = tx.documents.version(of: name), let cached = decoded[name, version],
-            let created = tx.documents.created(name),
-            let stored = try? TaskState(tx.documents.fields(of: name), created: created)
-        else { return }
-        func summary(_ state: TaskState) -> String {
-            "\(state.status) by \(state.agent?.shown ?? "no agent") under the token \(state.highest?.token.rawValue ?? 0) "
-                + "until \(state.dueMs ?? 0), after \(state.record.attempts.count) attempts"
-        }
-        let (inCache, inDocument) = (summary(cached), summary(stored))
-        precondition(inCache == inDocument, "task \(task.shown) is cached as \(inCache), but stored as \(inDocument)")
     }
 
     // MARK: - Metrics
