@@ -164,6 +164,7 @@ nav:
           - internals/store.md
           - internals/archive.md
           - internals/blobs.md
+          - internals/finished-work.md
           - internals/models.md
           - internals/console.md
           - internals/large-clusters.md

@@ -21,7 +21,8 @@ package enum Commands {
         RetentionEraseCommand.self,
     ]
     package static let agents: [any Command.Type] = [
-        AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self, TasksDeleteCommand.self,
+        AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
+        TasksDeleteCommand.self,
         WorkflowCommand.self, ExecutionCommand.self, LogsCommand.self, CostsCommand.self,
     ]
     package static let blobs: [any Command.Type] = [

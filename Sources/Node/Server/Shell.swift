@@ -135,7 +135,7 @@ final class Shell {
             settings.archiveBytes = options.historyBytes ?? (warnings.diskCapacity ?? .max) / 2
         }
         settings.limits.forgetAfterMs = options.forgetAfterMs
-        settings.keepFinishedMs = options.keepFinishedMs
+        (settings.keepFinishedMs, clients.keepFinishedMs) = (options.keepFinishedMs, options.keepFinishedMs)
         settings.clusterSize = options.clusterSize
         settings.meshLimit = options.meshLimit
         (settings.mailboxSize, settings.mailboxHistory) = (options.mailboxSize, options.mailboxHistory)

@@ -424,6 +424,7 @@ def tasks(walk, ada, bob):
     walk("POST", "/api/tasks/{id}/rate", done, body={"rating": 1}, by=ada)
     walk("POST", "/api/tasks/{id}/fail", failed, body={**claimed(failed), "reason": "no"}, by=bob)
     walk("DELETE", "/api/tasks/{id}", dropped, by=ada)
+    walk("DELETE", "/api/tasks", query={"id": dropped}, by=ada)
     asking = posted()
     token = claimed(asking)
     walk("POST", "/api/tasks/{id}/ask", asking, body={**token, "question": "which?"}, by=bob)

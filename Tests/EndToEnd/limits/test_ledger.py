@@ -285,11 +285,15 @@ def test_one_execution_can_finish_beyond_a_full_share(secured):
     poll(lambda: "at_share" in cluster.operator.get("/health").text, 10, "the node warns")
 
 
-def test_the_error_at_a_share_of_results_says_how_long_they_stay(secured):
-    cluster = secured(flags=["--documents-bytes", "1MiB"])
+def test_a_result_is_charged_to_the_poster_of_its_task(secured):
+    cluster = secured()
     ann, bob = cluster.agent("ann"), cluster.agent("bob")
-    for number in range(6):
-        bob.ok("POST", "/api/tasks", {"id": f"t{number}", "description": "d"})
-        assert complete(ann, f"t{number}") == 200
-    _, error = fill(ann)
-    assert "a week after the task ends" in error and "delete some" not in error
+    bob.ok("POST", "/api/tasks", {"id": "t", "description": "d"})
+    assert complete(ann, "t") == 200
+    assert "task" not in kinds(cluster.operator, "ann") and kinds(cluster.operator, "bob")["task"]["memory_bytes"] > 50_000
+
+
+def test_the_error_at_a_share_says_how_long_votes_stay(secured):
+    ann = secured(flags=["--documents-bytes", "1MiB"]).agent("ann")
+    ann.ok("POST", "/api/votes", {"question": "q", "options": ["a", "b"]})
+    assert "a week after the vote ends" in fill(ann)[1]

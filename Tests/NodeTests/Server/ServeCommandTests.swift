@@ -90,6 +90,7 @@ struct ServeCommandTests {
         ("log-age", "36h", { $0.logAgeMs = 36 * 3_600_000 }),
         ("mailbox-size", "50", { $0.mailboxSize = 50 }), ("mailbox-history", "500", { $0.mailboxHistory = 500 }),
         ("forget-after", "30h", { $0.forgetAfterMs = 30 * 3_600_000 }),
+        ("keep-finished", "2d", { $0.keepFinishedMs = 2 * 86_400_000 }),
         ("log-format", "json", { $0.logFormat = .json }),
         ("log-level", "debug", { $0.logLevel = .debug }),
     ]
@@ -197,7 +198,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --limit --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -264,7 +265,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, limit, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

@@ -33,7 +33,6 @@ private struct Desk {
     var nowMs: UInt64 = 1_000_000
     private(set) var told: [String] = []
     private(set) var merits: [String] = []
-    private(set) var isForgotten = false
 
     init(_ body: String = "") {
         state = TaskState(terms(body), created: HybridTimestamp(milliseconds: 1_000_000, replica: ada))
@@ -63,7 +62,6 @@ private struct Desk {
                 }
             case .count(let merit, let agent, _, _): merits.append("\(merit.rawValue) \(agent)")
             case .publish(let one): told.append("\(one.kind.rawValue) \(one.agent ?? "-")\(one.isFinal ? "." : "")")
-            case .forget: isForgotten = true
             }
         }
         state = decider.state
@@ -216,7 +214,7 @@ struct TaskDeciderTests {
         }
     }
 
-    @Test("A cancellation is final, and a finished task is removed after a week")
+    @Test("A cancellation is final")
     func cancelled() {
         var desk = Desk()
         _ = desk.claim("x")
@@ -225,14 +223,7 @@ struct TaskDeciderTests {
         #expect(desk.feed(.cancel(by: "boss")) == nil, "asked again, it was done already")
         #expect(desk.complete("x", token)?.message.contains("was cancelled") == true)
         #expect(desk.claim("x")?.message.contains("was cancelled") == true)
-        let due = desk.state.dueMs!
-        #expect(due == desk.nowMs + 7 * 86_400_000)
-        var other = desk
-        other.decides = false
-        other.wait()
-        #expect(!other.isForgotten)
-        desk.wait()
-        #expect(desk.isForgotten)
+        #expect(desk.state.endedMs == desk.nowMs && desk.state.dueMs == nil)
     }
 
     @Test("Only an assignee may claim a task, and a strict task needs a majority of the cluster")

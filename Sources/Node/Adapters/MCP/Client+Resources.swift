@@ -109,7 +109,7 @@ extension MCP.Client {
             for (index, value) in found.enumerated() where !seen.isEmpty && value != seen[index] {
                 if index < uris.count {
                     changes.append(notification("notifications/resources/updated", [("uri", .string(uris[index]))]))
-                } else if answers[index].isGood, case .object(let members) = Self.shown(value) {
+                } else if answers[index].isGood, case .object(let members) = self.shown(value) {
                     changes.append(notification("notifications/tasks", members))
                 }
             }

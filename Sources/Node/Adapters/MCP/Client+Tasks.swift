@@ -5,11 +5,9 @@ import Kit
 /// can poll at any node.
 extension MCP.Client {
     private static let pollMs = 2_000
-    /// How long tasks are kept after their end.
-    private static let keptMs = 7 * 86_400_000
 
     /// A task as the extension shows it.
-    static func shown(_ task: JSONValue, asked: String? = nil) -> JSONValue {
+    func shown(_ task: JSONValue, asked: String? = nil) -> JSONValue {
         let question = task["question"].flatMap { $0 == .null ? nil : $0 }
         let status =
             switch task["status"]?.string {
@@ -21,16 +19,17 @@ extension MCP.Client {
         let form = question.map { JSONValue.object([(asked ?? "question", Self.form($0.plain))]) }
         return .members([
             "taskId": task["id"], "status": .string(status), "createdAt": task["created_at"],
-            "lastUpdatedAt": task["updated_at"], "ttlMs": .number(keptMs), "pollIntervalMs": .number(pollMs),
+            "lastUpdatedAt": task["updated_at"], "ttlMs": .number(Int(keepFinishedMs)),
+            "pollIntervalMs": .number(Self.pollMs),
             "statusMessage": status == "working" ? .string("\(task["status"]?.plain ?? "")") : nil,
-            "result": status == "completed" ? outcome(of: task) : nil,
+            "result": status == "completed" ? Self.outcome(of: task) : nil,
             "inputRequests": status == "input_required" ? form : nil,
         ])
     }
 
     /// The result of a tool call that continues as a task.
     func handle(of task: JSONValue, type: String, asked: String? = nil) -> ExchangeStep {
-        guard case .object(let members) = Self.shown(task, asked: asked) else {
+        guard case .object(let members) = shown(task, asked: asked) else {
             return refuse(-32_603, "the task has no form")
         }
         return .end(request.result(.object([("resultType", .string(type))] + members)))

@@ -55,6 +55,7 @@ package struct MCP: Service {
         var client = Client(request: request, isModern: isModern, version: call.version, atMs: call.atMs)
         let capabilities = meta?[prefix + "clientCapabilities"]
         client.hasTasks = capabilities?["extensions"]?[tasksExtension] != nil
+        client.keepFinishedMs = call.keepFinishedMs
         client.hasForms = capabilities?["elicitation"] != nil
         client.progressToken = call.acceptsStream ? meta?["progressToken"] : nil
         client.key = call.headers["idempotency-key"]
@@ -117,6 +118,8 @@ extension MCP {
         let version: String
         /// The arrival time, on the clock of `APIResponse.atMs`.
         let atMs: UInt64
+        /// How long tasks are kept after their end.
+        var keepFinishedMs: UInt64 = 0
         /// The agent that the client acts as.
         var agent = ""
         /// Whether the client supports the tasks extension.

@@ -37,6 +37,18 @@ extension ClientOptions {
         }
     }
 
+    /// Repeats a deletion of finished work until nothing more matches, and prints the total.
+    func deleteAll(_ path: Client.Path, _ noun: String) async throws {
+        let client = client
+        var (count, hasMore) = (0, true)
+        while hasMore {
+            let response = try await client.request(.delete, path)
+            count += response["deleted"]?.wholeNumber ?? 0
+            hasMore = response["has_more"] == .bool(true)
+        }
+        printOutput(json ? line(["deleted": JSONValue(count)]) : "deleted \(count) \(noun)\(count == 1 ? "" : "s")\n")
+    }
+
     /// Posts a value, and prints the id of the created resource, or the whole response with `--json`.
     func post(_ path: Client.Path, _ body: JSONValue) async throws {
         let stored = try await client.request(.post, path, body: body, retry: .withIdempotencyKey)

@@ -10,8 +10,8 @@ struct TasksDeleteCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "tasks delete", summary: "Delete finished tasks and their results.",
-        modes: ["TASK", "--before [--status]"],
         detail: "This cannot be undone. A task that is posted again under a deleted id runs again.",
+        modes: ["TASK", "--before [--status]"],
         examples: [("tasks delete --before 2026-01-01T00:00:00Z", "delete the tasks that ended before 2026")])
     static var operands: [Operand<Self>] { [Operand("TASK", \.task, "Delete the task with this id", isOptional: true)] }
     static var flags: [Flag<Self>] {
@@ -22,7 +22,9 @@ struct TasksDeleteCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        let path = Client.Path("/api/tasks").query(["id": task.isEmpty ? nil : task, "end_at": before, "status": status])
+        let path = Client.Path("/api/tasks").query([
+            "id": task.isEmpty ? nil : task, "end_at": before, "status": status,
+        ])
         try await options.deleteAll(path, "task")
     }
 }

@@ -164,6 +164,8 @@ package struct AdapterCall: Sendable {
     /// The arrival time, on the clock of `APIResponse.atMs`.
     package var atMs: UInt64 = 0
     package var version = ""
+    /// See `NodeSettings.keepFinishedMs`.
+    package var keepFinishedMs: UInt64 = 0
     /// A random UUID, for an adapter that must invent an id.
     package var uniqueID = ""
 

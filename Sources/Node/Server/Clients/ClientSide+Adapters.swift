@@ -26,6 +26,7 @@ extension ClientSide {
             }
         }
         call.version = Engine.version
+        call.keepFinishedMs = keepFinishedMs
         call.uniqueID = UUID(random: Entropy.next(), Entropy.next()).text
         return call
     }

@@ -34,6 +34,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     var members: [String] = []
     /// The value of `--public-url`.
     var publicURL = ""
+    var keepFinishedMs: UInt64 = 0
     /// By port: the prefix of the routes that are served at the root there, for clients whose paths are fixed.
     var mounts: [UInt16: String] = [:]
     /// Reads the credentials of requests.

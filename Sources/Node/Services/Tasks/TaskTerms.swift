@@ -51,7 +51,7 @@ package struct TaskTerms: Equatable, JSONRecord {
     var createdBy: Name = ""
     /// Only these agents may claim it; empty for any.
     package var reservedFor: [Name] = []
-    private(set) var description = ""
+    var description = ""
     package var skills: [Name] = []
     private(set) var deadlineMs: UInt64?
     private(set) var settings = AttemptSettings()

@@ -12,7 +12,7 @@ package struct TaskView: JSONView {
     /// The decision that counts, unless the task is claimed or completed.
     private let ending: TaskClaim?
     private let decidedBy: String
-    private let waitingFor: String?
+    private var waitingFor: String?
     private let attempts: [Attempt]
     private var status: TaskState.Status
     private var detailsError: String?
@@ -96,7 +96,7 @@ package struct TaskView: JSONView {
         (terms.skills, terms.input.conversation) = (summary.skills, summary.conversation)
         terms.reservedFor = summary.agent.isEmpty ? summary.reservedFor : [summary.agent]
         self.init(TaskState(terms, created: entry.created, atMs: tx.wallMs(of: entry.created)), tx)
-        (status, detailsError) = (summary.status, error.message)
+        (status, waitingFor, detailsError) = (summary.status, nil, error.message)
     }
 
     init(_ state: TaskState, input: TaskInput? = nil, _ tx: borrowing Transaction) {

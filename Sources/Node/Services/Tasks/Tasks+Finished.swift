@@ -20,7 +20,14 @@ extension Tasks {
     /// Whether a posted task has ended and needs no further decision.
     func isSettled(_ decider: TaskDecider, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         guard decider.state.endedMs != nil, !decider.awaitsRevocation else { return false }
-        return try !Self.holdsReward(decider.state.id, tx)
+        return try Self.reasonToKeep(decider.state.id, tx) == nil
+    }
+
+    /// Why a task that has ended can neither move nor be deleted yet; nil if it can.
+    private static func reasonToKeep(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
+        if try holdsReward(task, tx) { return "its reward is not settled; retry when all members are reachable" }
+        guard Permits.exist(for: DocumentKind.task.name(task), tx) else { return nil }
+        return "it holds a concurrency key or an agent's slot; retry when its agent has stopped"
     }
 
     /// The summary that replaces a task's details; nil if they must stay in memory.
@@ -64,7 +71,7 @@ extension Tasks {
         if let untilMs = documents.keptUntilMs(task, dueMs: dueMs, keptMs: keptMs, tx) { return untilMs }
         guard Self.decidingNode(of: name, tx) == tx.cluster.me else { return dueMs }
         do throws(NodeError) {
-            if try !Self.holdsReward(task, tx) { try tx.cluster.forgetFinished(name) }
+            if try Self.reasonToKeep(task, tx) == nil { try tx.cluster.forgetFinished(name) }
         } catch {
             tx.report(error, while: "deleting task \(task.shown)")
         }
@@ -78,7 +85,7 @@ extension Tasks {
         let caller = tx.caller
         func isWanted(_ task: Name, _ summary: TaskSummary, _ tx: borrowing Transaction) -> Bool {
             deletion.matches(summary) && Self.mayDelete(task, summary, caller)
-                && (try? Self.holdsReward(task, tx)) == false
+                && (try? (Self.reasonToKeep(task, tx) == nil)) ?? false
         }
         let found =
             deletion.task.map { [$0] }
@@ -125,8 +132,8 @@ extension Tasks {
             throw .conflict(
                 "task \(task.shown) is \(summary.status.rawValue); first cancel it with DELETE /api/tasks/{id}")
         }
-        guard try !Self.holdsReward(task, tx) else {
-            throw .conflict("the reward of task \(task.shown) is not settled yet; retry when all members are reachable")
+        if let reason = try Self.reasonToKeep(task, tx) {
+            throw .conflict("task \(task.shown) cannot be deleted yet: \(reason)")
         }
     }
 }

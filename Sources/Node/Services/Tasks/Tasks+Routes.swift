@@ -38,7 +38,7 @@ extension Tasks {
             tag: tag, needs: asPoster, traits: .end,
             statuses: [
                 200: "The number of deleted tasks.", 404: "No task has this `id`.",
-                409: "The task with this `id` has not ended, or its reward is not settled.",
+                409: "The task with this `id` has not ended, or still holds a reward or a concurrency key.",
             ]
         ) { try $0.delete($1, &$2) },
         Route(
@@ -124,9 +124,13 @@ extension Tasks {
     }
 
     struct Query: JSONRecord {
-        var filter = TaskFilter(), page = Page<HybridTimestamp>()
+        var filter = TaskFilter(), concurrencyKey: Name?, page = Page<HybridTimestamp>()
 
-        static let fields: [JSONField<Self>] = [.inline(\.filter), .inline(\.page)]
+        static let fields: [JSONField<Self>] = [
+            .inline(\.filter),
+            .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only tasks that hold this key or wait for it."),
+            .inline(\.page),
+        ]
     }
 
     struct Deletion: JSONRecord {
@@ -147,7 +151,6 @@ extension Tasks {
 
     struct TaskFilter: JSONRecord {
         var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?, conversation: Name?
-        var concurrencyKey: Name?
 
         static let fields: [JSONField<Self>] = [
             .field("status", \.status, .optional(.choice), "Only tasks with this status."),
@@ -157,7 +160,6 @@ extension Tasks {
                 "for", \.assignee, .optional(.anyName),
                 "Only tasks that are reserved for this agent, or whose current or last worker it is."),
             .field("conversation_id", \.conversation, .optional(.anyName), "Only tasks of this conversation."),
-            .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only tasks that hold this key or wait for it."),
         ]
 
         func matches(_ entry: TaskSummary) -> Bool {

@@ -17,7 +17,7 @@ package struct Tasks: Service {
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/",
-                TaskField.payments.prefix, TaskField.stopped.name,
+                TaskField.payments.prefix, TaskField.stopped.name, MovedDetails.prefix,
             ])
         ],
         reports: [
@@ -73,9 +73,9 @@ package struct Tasks: Service {
     /// The latest deadline of the requests that wait for task events.
     var followedUntil: Instant?
     /// How many events of each type this node has published.
-    private var published: [String: Int] = [:]
+    private(set) var published: [String: Int] = [:]
     var counters = (given: 0, lost: 0)
-    private var attemptMetrics = AttemptMetrics()
+    private(set) var attemptMetrics = AttemptMetrics()
 
     package init() {}
 
@@ -165,6 +165,7 @@ package struct Tasks: Service {
         let (reader, all) = (tx.caller, index.all)
         let found = all.newest(query.page.lookahead, before: query.page.cursor) { task, entry in
             query.filter.matches(entry.summary) && (reader.isOperator || reader.may(.read, .task, task))
+                && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
         }
         let tasks = Array(found.prefix(try tx.prefetchDetails(of: found.map(DocumentKind.task.name))))
         let stoppedAt = tasks.count < found.count ? tasks.last.flatMap { all[$0]?.created } : nil
@@ -555,6 +556,7 @@ package struct Tasks: Service {
         -> Reconciler<Self>.Finding<Loaded>
     {
         refreshWorkers(tx)
+        recheckPermits(of: .task(task), tx)
         if let summarized = try loadSummary(of: task, tx) {
             // This node may have missed the task's end.
             if deliveries[task] != nil { undelivered.insert(task) }
@@ -564,7 +566,6 @@ package struct Tasks: Service {
             return .undecided(.summarized(summarized))
         }
         undelivered.insert(task)
-        recheckPermits(of: .task(task), tx)
         let found = Result { () throws(NodeError) in try find(task, tx) }
         let state = (try? found.get()) ?? nil
         note(task, state, tx)
@@ -677,33 +678,5 @@ package struct Tasks: Service {
         let rival = state.flatMap { $0.mayStart(tx) && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
         workers.note(
             task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
-    }
-
-    // MARK: - Metrics
-
-    package func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
-        attemptMetrics.measure(into: &out, tx)
-    }
-
-    package func measure(into out: inout MetricsWriter) {
-        out.family("tasks", .gauge, "Posted tasks, by status.")
-        for status in TaskState.Status.allCases { out.sample(["status": status.rawValue], index.all.count(of: status)) }
-        out.gauge(
-            "tasks_timed", "Claims, pauses and deadlines whose timeout this node coordinates.", documents.timedCount)
-        out.gauge("workers", "Connections over which agents receive tasks.", workers.count)
-        out.gauge(
-            "tasks_waiting", "Tasks and steps for which this node waits for an agent with capacity.",
-            workers.waitingCount)
-        out.gauge(
-            "steps_waiting_since_seconds",
-            "The Unix time since which the oldest step has waited for an agent; 0 if none waits.",
-            Int((workers.stepWaitingSinceMs ?? 0) / 1_000))
-        out.counter("tasks_assigned_total", "Tasks and steps that this node has assigned to agents.", counters.given)
-        out.counter("tasks_lost_total", "Tasks and steps taken from agents that had disconnected.", counters.lost)
-        out.counter("tasks_posted_total", "Tasks accepted from clients.", published["TaskPosted"] ?? 0)
-        out.counter("tasks_claimed_total", "Claims granted by this node.", published["TaskClaimed"] ?? 0)
-        out.counter("tasks_completed_total", "Results accepted by this node.", published["TaskCompleted"] ?? 0)
-        out.counter("tasks_failed_total", "Failed attempts recorded by this node.", published["TaskFailed"] ?? 0)
-        out.counter("tasks_revoked_total", "Claims and results revoked by this node.", published["TaskRevoked"] ?? 0)
     }
 }

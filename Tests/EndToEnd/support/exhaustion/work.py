@@ -95,12 +95,14 @@ case("turn_queue", "agents that wait for a turn", share=501, status=409, slow=Tr
      take=request_turn, says="after a turn has ended", back=end_turn)
 
 
-def end_and_wait_a_week(kind: str):
-    def back(c):
-        c.must(DELETE(f"/api/{kind}/{c.item(0)}"))
-        c.t.advance(WEEK + HOUR)
+def cancel_and_delete_task(c) -> bytes:
+    c.must(DELETE(f"/api/tasks/{c.item(0)}"))
+    return DELETE(f"/api/tasks?id={c.item(0)}", by=c.name)
 
-    return back
+
+def end_vote_and_wait_a_week(c):
+    c.must(DELETE(f"/api/votes/{c.item(0)}"))
+    c.t.advance(WEEK + HOUR)
 
 
 def define(name: str, input=None) -> bytes:
@@ -116,9 +118,9 @@ def auction(id: str) -> bytes:
 
 
 case = Section("Tasks")
-case.count("tasks", "tasks", node={"shifted_clock": True},
+case.count("tasks", "tasks",
            take=lambda c, n: POST("/api/tasks", {"id": c.item(n), "description": "d"}, by=c.name),
-           says="a week after they end", back=end_and_wait_a_week("tasks"))
+           says="DELETE /api/tasks", back=cancel_and_delete_task)
 case.count("running_executions", "running executions of workflows", "running executions of one caller",
            take=lambda c, n: execute(c.item(n), [WORK]), says="cancel some", back=cancel_execution)
 case("execution_bytes", "memory for all executions", flags=("--documents-bytes", "16MiB"), share=range(19, 23),
@@ -145,7 +147,7 @@ BALLOTS = {"status": 409, "prepare": containers(vote), "says": "open another vot
 
 case = Section("Accounts and votes")
 case.count("votes", "votes", node={"shifted_clock": True}, prepare=register, take=lambda c, n: vote(c.item(n), c.name),
-           says="a week after they end", back=end_and_wait_a_week("votes"))
+           says="a week after they end", back=end_vote_and_wait_a_week)
 case("ballots", "options of a vote; agents that vote", share=5_000, slow=True, **BALLOTS,
      take=Steps(new_agent, lambda c, n: POST(f"/api/votes/{c.place}/ballots", {"option": "a"}, by=c.item(n))))
 case("ballot_bytes", "options of a vote; agents that vote", share=256, slow=True, **BALLOTS,

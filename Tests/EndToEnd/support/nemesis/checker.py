@@ -15,8 +15,8 @@ from support.nemesis.clients import BANK_CREDITS, STEPS, TRADER_CREDITS, TRADERS
 from support.nemesis.history import NO_RESPONSE, History, Operation
 from support.world import respond
 
-# Finished tasks and executions are deleted after a week, and the ids of payments after 30 days.
-FINISHED_WORK_DAYS, PAYMENT_ID_DAYS = 7, 30
+# Finished tasks and executions and the ids of payments are deleted after 30 days.
+FINISHED_WORK_DAYS, PAYMENT_ID_DAYS = 30, 30
 # A majority may have stored a grant before a partition, although a client that waited for it receives it afterwards.
 GRANT_IN_FLIGHT_S = 1.5
 

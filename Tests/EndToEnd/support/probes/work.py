@@ -43,7 +43,7 @@ def tasks(t):
 def task_retention(t):
     t.fill(1_000, lambda number: task(name(number)))
     t.fill(1_000, lambda number: DELETE(f"/api/tasks/{name(number)}", by="ada"))
-    t.await_expiry(f"/api/tasks/{name(999)}", WEEK)
+    t.await_expiry(f"/api/tasks/{name(999)}", 30 * DAY)
 
 
 @probe("running executions of workflows", flags=("--documents-bytes", "8GiB"), slow=True)
