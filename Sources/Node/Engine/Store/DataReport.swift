@@ -8,7 +8,7 @@ package struct DataReport: Sendable {
         package let name: String
         /// In bytes.
         package let size: UInt64
-        /// The number of intact records, or chunks in a file of the archive.
+        /// The number of intact records, chunks in a file of the archive, or blobs in their folder.
         package var records = 0
         /// The number of log entries, or events in a file of the archive.
         package var entries = 0
@@ -16,6 +16,10 @@ package struct DataReport: Sendable {
         package var problem: String?
         /// A harmless finding, such as a torn tail that was never acknowledged.
         package var note: String?
+
+        package init(name: String, size: UInt64, records: Int = 0, problem: String? = nil) {
+            (self.name, self.size, self.records, self.problem) = (name, size, records, problem)
+        }
     }
 
     package var files: [File] = []
@@ -42,6 +46,8 @@ package struct DataReport: Sendable {
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
     package var damage: [String] = []
+    /// The part of `blobReferences` that has no file. The server fills it in, because only it reads those files.
+    package var missingBlobs: Set<BlobDigest> = []
     /// The reports on the tenants' directories, by directory name. `DataReport.of` reads a single directory and leaves
     /// this empty.
     package var tenants: [(realm: String, report: DataReport)] = []

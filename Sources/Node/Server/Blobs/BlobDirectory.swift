@@ -16,7 +16,6 @@ final class BlobDirectory: Sendable {
         case temporary(TemporaryFolders)
     }
 
-    private static let draftSuffix = ".tmp"
     private static let reservedInodes = 1_024
 
     private struct State {
@@ -93,7 +92,7 @@ final class BlobDirectory: Sendable {
 
     /// Creates an empty file. The caller closes its descriptor.
     func makeDraft() throws(BlobError) -> (BlobDraft, Int32) {
-        let path = "\(folder.path)/\(draftPrefix)\(nextNumber())\(Self.draftSuffix)"
+        let path = "\(folder.path)/\(draftPrefix)\(nextNumber())\(BlobDraft.suffix)"
         let file = try lifetime.withLock { lifetime throws(BlobError) -> Int32 in
             guard !lifetime.isClosed else { throw .failed("the node is stopping") }
             if folder.isAbsent { lifetime.lock = try makeFolder() }
@@ -161,5 +160,5 @@ final class BlobDirectory: Sendable {
     }
 
     /// Whether a file in the folder is a draft of an earlier process.
-    func isLeftover(_ name: String) -> Bool { name.hasSuffix(Self.draftSuffix) && !name.hasPrefix(draftPrefix) }
+    func isLeftover(_ name: String) -> Bool { name.hasSuffix(BlobDraft.suffix) && !name.hasPrefix(draftPrefix) }
 }

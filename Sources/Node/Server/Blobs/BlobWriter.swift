@@ -6,6 +6,8 @@ import Transport
 
 /// A temporary file. It is deleted with this object, unless it has been renamed, so no failure can leave it behind.
 final class BlobDraft: Sendable {
+    static let suffix = ".tmp"
+
     let path: String
 
     init(path: String) { self.path = path }

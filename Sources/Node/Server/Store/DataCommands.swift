@@ -6,7 +6,7 @@ struct DataCheckCommand: Command {
     var directory = ""
 
     static let page = HelpPage(
-        name: "data check", summary: "Verify the records and the archive of a data directory.",
+        name: "data check", summary: "Verify the records, archive and blobs of a data directory.",
         detail:
             "Changes nothing, and may run while the node runs. Exits with 0 if the data is intact, and with 1 if it is "
             + "damaged.",
@@ -115,6 +115,7 @@ struct DataRestoreCommand: Command {
 
 extension DataReport {
     fileprivate func warnIfPartial(_ path: String) {
+        warnOfMissingBlobs(in: path)
         guard isPartial || tenants.contains(where: \.report.isPartial) else { return }
         printError("warning: \(path) lacks data, because its node was still joining; prefer a node that is healthy")
     }

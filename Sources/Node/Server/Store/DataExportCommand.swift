@@ -1,4 +1,5 @@
 import CLISupport
+import CRDT
 import Commands
 import Engine
 import Glibc
@@ -19,7 +20,8 @@ struct DataExportCommand: Command {
         detail: """
             Prints one JSON object per line: events from the oldest to the newest, and then context keys. Without --topic
             and --namespace, it prints all bus events outside `hypha.`, and all context. Changes nothing, and needs no
-            running node. If the data is damaged, it prints the readable part and exits with 1.
+            running node. If the data is damaged, it prints the readable part and exits with 1. The blobs that a line
+            refers to are printed before it.
             """,
         examples: [
             ("data export backups/monday --topic 'orders.>' > orders.ndjson", "the events of some topics"),
@@ -62,7 +64,7 @@ struct DataExportCommand: Command {
         let exportsAll = topics.isEmpty && namespaces.isEmpty
         var patterns = topics
         if exportsAll, let all = TopicPattern(Name(">")) { patterns = [all] }
-        var output = Output()
+        var output = Output(blobs: .inData(path), ring: secrets?.ring)
         let (documents, damage) = try DataExport.read(&reader, &archive, secrets, topics: patterns) { kind, json in
             // The event is nested, because a client may have given it a field `kind` of its own.
             var line = Array("{\"kind\":\"event\",\"event_kind\":\"\(kind)\",\"event\":".utf8)
@@ -73,8 +75,8 @@ struct DataExportCommand: Command {
         let wanted: [Name]? = exportsAll ? nil : namespaces.map { Name($0) }
         try DataExport.context(of: wanted, from: documents) { try output.add($0.encoded()) }
         try output.flush()
-        guard damage.isEmpty else {
-            for text in damage { printError("damaged: \(text)") }
+        guard damage.isEmpty, output.damage.isEmpty else {
+            for text in damage + output.damage { printError("damaged: \(text)") }
             throw Problem("the export may be incomplete; see \(programName) data check \(shellQuoted(directory))")
         }
     }
@@ -89,9 +91,39 @@ struct DataExportCommand: Command {
 
     /// Buffers lines for standard output. Unlike `printOutput`, it throws if a write fails, as on a full disk.
     private struct Output {
+        let blobs: BlobFolder
+        let ring: KeyRing?
         var buffer: [UInt8] = []
+        var seen: Set<BlobDigest> = []
+        var damage: [String] = []
 
+        /// Adds a line, after the blobs that it is the first to refer to.
         mutating func add(_ line: [UInt8]) throws {
+            for digest in BlobDigest.references(in: line.span.bytes) where seen.insert(digest).inserted {
+                do {
+                    try add(try BlobReader(path: blobs.path(of: digest), digest: digest, ring: ring))
+                } catch let error as BlobError {
+                    damage.append("\(blobs.path(of: digest)): \(error)")
+                }
+            }
+            try append(line)
+        }
+
+        /// Adds one line for each chunk, and one for an empty blob.
+        private mutating func add(_ reader: BlobReader) throws {
+            let info = reader.header.info
+            for index in 0..<max(1, reader.layout.chunkCount) {
+                let data = Base64URL.padded(Array(try reader.chunk(index)))
+                let line: JSONValue = [
+                    "kind": "blob", "digest": .string("\(info.digest)"), "size": .number("\(info.size)"),
+                    "media_type": .string(reader.header.mediaType),
+                    "offset": .number("\(index * BlobLayout.chunkBytes)"), "data": .string(data),
+                ]
+                try append(line.encoded())
+            }
+        }
+
+        private mutating func append(_ line: [UInt8]) throws {
             buffer += line
             buffer.append(UInt8(ascii: "\n"))
             if buffer.count >= 1 << 16 { try flush() }

@@ -16,6 +16,7 @@ extension DataReport {
             let (tenant, _) = try readOne(TenantDirectories.path(of: realm, in: path), keys)
             report.tenants.append((realm: realm, report: tenant))
         }
+        report.warnOfMissingBlobs(in: path)
         return (report, purpose)
     }
 
@@ -27,6 +28,7 @@ extension DataReport {
         var report = try DataReport.of(&reader, secrets)
         var archive = ArchiveDirectory(parent: path, isReadOnly: true)
         try report.addArchive(&archive)
+        try report.addBlobs(in: path, promised: BlobManifest(in: path).read(), secrets)
         if !report.missingHistory.isEmpty, access(path + "/history", F_OK) == 0 {
             printError(
                 "warning: \(path)/history lacks \(report.missingHistory.count) old entries; a file was removed, or the node has not copied them from a peer"

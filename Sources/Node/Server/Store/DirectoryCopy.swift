@@ -46,7 +46,7 @@ enum DirectoryCopy {
         }
     }
 
-    /// Copies the data files and the archive of one directory, and reports on the copy. It stays marked as unfinished.
+    /// Copies the data files, archive and blobs of one directory, and reports on the copy. It stays marked as unfinished.
     private static func copyFiles(
         of source: String, to target: String, as purpose: LockMark.State, _ secrets: Cluster.Secrets?,
         undo: inout [() -> Void]
@@ -56,13 +56,9 @@ enum DirectoryCopy {
         if DirectoryLock.state(from) == .copying {
             throw Problem("the copy into \(source) was never finished; create a new backup")
         }
-        var reader = try DirectoryReader(from, path: source)
-        let files = try reader.files()
-        guard !files.isEmpty else { throw Problem("\(source) is not a data directory") }
-        // A backup has no keys, and is redacted already.
-        var redaction =
-            purpose == .backup && DirectoryLock.state(from) != .backup
-            ? try Redaction(of: &reader, Router.standard.declarations, secrets) : nil
+        guard try DirectoryPath.names(from, source).contains(where: { DataFile(name: $0) != nil }) else {
+            throw Problem("\(source) is not a data directory")
+        }
 
         if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)
@@ -74,10 +70,20 @@ enum DirectoryCopy {
         // If this process dies half-way, the copy must not look complete.
         undo.append { unlink("\(target)/\(DirectoryLock.name)") }
         try DirectoryLock.mark(to, target, .copying)
-        for file in files {
+        undo.append { BlobFolder.inData(target).remove() }
+        var blobs = BlobCopy(from: source, to: target)
+        try blobs.copyNewFiles()
+        var reader = try DirectoryReader(from, path: source)
+        try blobs.copyNewFiles()
+        // A backup has no keys, and is redacted already.
+        var redaction =
+            purpose == .backup && DirectoryLock.state(from) != .backup
+            ? try Redaction(of: &reader, Router.standard.declarations, secrets) : nil
+        for file in try reader.files() {
             undo.append { unlink("\(target)/\(file.name)") }
             try copy(file, of: &reader, &redaction, to, target)
         }
+        try blobs.copyNewFiles()
         // The archive is copied last. A node archives an event before it evicts it, so the archive now has every event
         // that had left the files above.
         var archive = ArchiveDirectory(parent: target)
@@ -96,6 +102,12 @@ enum DirectoryCopy {
             try redaction.apply(to: &archive)
         }
         try report.addArchive(&archive)
+        // Only a redacted copy was certainly read with the keys, without which some references are hidden.
+        if redaction != nil { try blobs.keep(only: report.blobReferences) }
+        try blobs.sync()
+        try report.addBlobs(in: target, promised: BlobManifest(in: source).read(), secrets)
+        undo.append { unlink(BlobManifest(in: target).path) }
+        if purpose == .backup { try BlobManifest(in: target).write(blobs.copied) }
         return report
     }
 
