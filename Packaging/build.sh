@@ -66,8 +66,8 @@ Version: $version-1
 Architecture: $architecture
 Maintainer: $maintainer
 Installed-Size: $(du -k -s --apparent-size "$root" | cut -f 1)
-Depends: libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1
-Recommends: procps, libssl3, tzdata
+Depends: libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1, libssl3
+Recommends: procps, tzdata
 Section: net
 Priority: optional
 Description: peer node for clusters of AI agents

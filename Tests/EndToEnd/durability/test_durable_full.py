@@ -184,3 +184,18 @@ def test_an_upload_that_does_not_fit_leaves_the_disk_usable(small_disk, make_clu
         assert send(node, body).json()["code"] == "disk_full"
         assert blob_files(node) == []
     poll(lambda: upload(node, b"small"), 20, "a small blob fits")
+
+
+def test_blobs_leave_the_log_its_disk_space(small_disk, make_cluster):
+    node = make_cluster(1, data=lambda index: small_disk / "data", extra=("--blob-bytes", "1GiB")).start()[0]
+
+    def upload(number: int):
+        return node.request("POST", "/api/blobs", data=bytes([number]) * (512 << 10))
+
+    replies = [upload(number) for number in range(32)]
+    assert {reply.status_code for reply in replies} == {201, 507} and replies[-1].json()["code"] == "disk_full"
+    assert len(list((node.data / "blobs").iterdir())) == sum(reply.ok for reply in replies)
+    assert shutil.disk_usage(small_disk).free > 7 << 20 and node.alive()
+    for reply in replies[:2]:
+        assert node.request("DELETE", f"/api/blobs/{reply.json()['$blob']}").status_code == 204
+    poll(lambda: upload(32).status_code == 201, 10, "deleting blobs has made space")

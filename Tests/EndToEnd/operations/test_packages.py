@@ -69,7 +69,7 @@ def test_the_package_declares_all_dependencies_of_the_binary(packages, installed
     assert all(re.match(r"linux-vdso|lib(c|m|stdc\+\+|gcc_s)\.so|/lib64/ld-linux|/lib/ld-linux", name)
                for name in libraries), libraries
     needs = passed("dpkg-deb", "--field", next(packages.glob("*.deb")), "Depends")
-    assert needs.strip() == "libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1"
+    assert needs.strip() == "libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1, libssl3"
     newest = max(tuple(map(int, version.split("."))) for version in
                  re.findall(r"GLIBC_([\d.]+)", passed("objdump", "-T", program)))
     assert newest <= (2, 35)

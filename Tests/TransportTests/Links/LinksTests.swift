@@ -15,9 +15,12 @@ final class LinkRecorder: LinksHandler {
     var drained: [TransportLinkID] = []
     var closed: [TransportLinkID] = []
     var lengths: [Int] = []
+    /// The first frame to send on each link.
+    var greeting: String?
 
     func linkOpened(_ link: TransportLinkID, dialled: SocketAddress?, key: LinkKey?) {
         opened.append((link, dialled, key != nil))
+        if let greeting { write(link, greeting) }
     }
     func dialFailed(_ address: SocketAddress, realm: String, isRefused: Bool) {
         if isRefused { refused.append(address) } else { failed.append(address) }

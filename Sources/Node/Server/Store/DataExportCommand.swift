@@ -64,7 +64,7 @@ struct DataExportCommand: Command {
         let exportsAll = topics.isEmpty && namespaces.isEmpty
         var patterns = topics
         if exportsAll, let all = TopicPattern(Name(">")) { patterns = [all] }
-        var output = Output(blobs: .inData(path), ring: secrets?.ring)
+        var output = Output(blobs: .inData(path), promised: try BlobManifest(in: path).read(), ring: secrets?.ring)
         let (documents, damage) = try DataExport.read(&reader, &archive, secrets, topics: patterns) { kind, json in
             // The event is nested, because a client may have given it a field `kind` of its own.
             var line = Array("{\"kind\":\"event\",\"event_kind\":\"\(kind)\",\"event\":".utf8)
@@ -92,6 +92,7 @@ struct DataExportCommand: Command {
     /// Buffers lines for standard output. Unlike `printOutput`, it throws if a write fails, as on a full disk.
     private struct Output {
         let blobs: BlobFolder
+        let promised: Set<BlobDigest>
         let ring: KeyRing?
         var buffer: [UInt8] = []
         var seen: Set<BlobDigest> = []
@@ -102,6 +103,9 @@ struct DataExportCommand: Command {
             for digest in BlobDigest.references(in: line.span.bytes) where seen.insert(digest).inserted {
                 do {
                     try add(try BlobReader(path: blobs.path(of: digest), digest: digest, ring: ring))
+                } catch BlobError.missing where !promised.contains(digest) {
+                    printError(
+                        "warning: the export lacks the blob \(digest); its event has expired, or the node had no copy")
                 } catch let error as BlobError {
                     damage.append("\(blobs.path(of: digest)): \(error)")
                 }

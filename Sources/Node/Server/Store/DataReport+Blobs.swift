@@ -31,10 +31,11 @@ extension DataReport {
 
     /// Prints a warning if the node or a tenant lacks blobs.
     func warnOfMissingBlobs(in path: String) {
-let missing = tenants.reduce(missingBlobs) { $0.union($1.report.missingBlobs) }
-    guard let first = missing.min() else { return }
-    printError(
-        "warning: \(path) lacks \(missing.count) of the blobs that its data refers to, such as \(first); unless "
-            + "that data has expired or was deleted, a file was removed or not copied from a peer yet, so prefer another node")
-}
+        let missing = tenants.reduce(missingBlobs) { $0.union($1.report.missingBlobs) }
+        guard let first = missing.min() else { return }
+        printError(
+            "warning: \(path) lacks \(missing.count) of the blobs that its data refers to, such as \(first); unless "
+                + "that data has expired or was deleted, a file was removed or not copied from a peer yet, so prefer another node"
+        )
+    }
 }

@@ -1,0 +1,186 @@
+"""Blob files are replicated, repaired, encrypted and backed up, and leave the log its disk space."""
+
+import base64
+import contextlib
+import hashlib
+import json
+import random
+import shutil
+import socket
+from pathlib import Path
+
+import pytest
+
+from support.cluster import poll
+from support.commands import hypha, succeeded
+from support.durable import data_command, flip
+from support.tenants import in_acme, store
+
+WORD = b"rhododendron"
+
+
+def sample(seed: int, size: int = 300_000) -> bytes:
+    return WORD + random.Random(seed).randbytes(size)
+
+
+def upload(node, content: bytes, ack="local", headers=None) -> dict:
+    reply = node.request("POST", f"/api/blobs?ack={ack}", data=content, headers={"Content-Type": "image/png", **(headers or {})})
+    assert reply.status_code == 201, reply.text
+    return reply.json()
+
+
+def download(node, reference: dict, headers=None) -> bytes:
+    reply = node.get(f"/api/blobs/{reference['$blob']}", headers=headers)
+    assert (reply.status_code, reply.headers["Content-Type"]) == (200, "image/png"), reply.text[:300]
+    return reply.content
+
+
+def file_of(directory: Path, reference: dict) -> Path:
+    return directory / "blobs" / reference["$blob"].removeprefix("sha256:")
+
+
+def test_a_blob_survives_its_node_and_damaged_copies_are_repaired(make_cluster):
+    cluster = make_cluster(3, durable=True).start()
+    first, second, third = cluster
+    contents = [sample(seed) for seed in range(3)]
+    references = [upload(first, content, ack=3) for content in contents]
+    first.kill()
+    first.wipe()
+    third.kill()
+    paths = [file_of(third.data, reference) for reference in references]
+    flip(paths[0], 200_000, 0)
+    flip(paths[1], 10, 0)
+    paths[2].unlink()
+    checked = data_command("check", third.data)
+    assert checked.returncode == 1 and paths[0].name in checked.stdout and paths[1].name in checked.stdout
+    assert paths[2].name in checked.stderr
+    (third.data / "blobs" / "1-1.tmp").write_bytes(WORD)
+    third.start()
+    for reference, content in zip(references, contents):
+        # A download may fail until the repair, but the first complete one has the right bytes.
+        assert poll(lambda: download(third, reference), 20, "the blob is repaired") == content
+    second.kill()
+    assert sorted((third.data / "blobs").iterdir()) == sorted(paths)
+    succeeded(data_command("check", third.data))
+
+
+def test_blobs_are_encrypted_and_survive_key_rotation(acme_cluster, tmp_path):
+    cluster, node = acme_cluster, acme_cluster[2]
+    store(cluster, "ready")
+    own, tenants = upload(cluster[0], sample(1), 3), upload(cluster[0], sample(2), 3, in_acme(cluster[0]))
+    [acme] = (node.data / "tenants").iterdir()
+    assert sorted(node.data.rglob("blobs/*")) == [file_of(node.data, own), file_of(acme, tenants)]
+
+    old = cluster[0].get("/api/cluster/keys").json()[0]["id"]
+    cluster.operate("key", "rotate")
+    poll(lambda: not cluster[0].get("/api/cluster/keys").json()[0]["missing"], 10, "all have the new key")
+    cluster.operate("key", "drop", old)
+    operator = succeeded(hypha("key", "show", "--token", "--data", str(cluster[0].data))).strip()
+    for each in cluster:
+        each.session.headers["Authorization"] = f"Bearer {operator}"
+    later = poll(lambda: upload(cluster[0], sample(3), 3, in_acme(cluster[0])), 20, "blobs travel with the new key")
+    node.kill()
+    node.command = [part for part in node.command if part not in ("--key-file", cluster.key)]
+    node.start()
+    cluster.wait_ready()
+    assert download(node, own) == sample(1) and node.metric("hypha_blobs_fetched_total") == 0
+    assert [download(node, reference, in_acme(node)) for reference in (tenants, later)] == [sample(2), sample(3)]
+
+    backup = tmp_path / "backup"
+    succeeded(data_command("backup", node.data, backup))
+    assert [WORD in path.read_bytes() for path in backup.rglob("blobs/*")] == [False] * 3
+    # A backup has no keys, and can be checked without them.
+    succeeded(data_command("check", backup))
+    flip(file_of(backup / "tenants" / acme.name, tenants), 1_000, 0)
+    assert data_command("check", backup).returncode == 1
+
+
+def request_as_peer(node, content: bytes) -> bytes:
+    """Requests a blob at the gossip port without a key, and returns all that the node sends."""
+    received = b""
+    with socket.create_connection((node.host, node.gossip), timeout=2) as peer, contextlib.suppress(OSError):
+        peer.sendall(b"bulk")
+        with contextlib.suppress(TimeoutError):
+            while not received.endswith(b"bulk") and (more := peer.recv(65_536)):
+                received += more
+        peer.sendall(hashlib.sha256(content).digest())
+        peer.shutdown(socket.SHUT_WR)
+        while more := peer.recv(65_536):
+            received += more
+    return received
+
+
+def test_a_machine_without_the_key_cannot_fetch_a_blob(one, guarded):
+    for node, is_open in (one, True), (guarded[0], False):
+        upload(node, WORD)
+        assert (WORD in request_as_peer(node, WORD)) == is_open
+
+
+def test_backups_and_exports_have_the_blobs_that_are_in_use(make_cluster, tmp_path):
+    cluster = make_cluster(1, durable=True).start()
+    node, backup = cluster[0], tmp_path / "backup"
+    kept, empty, deleted = (upload(node, content) for content in (sample(1), b"", sample(2)))
+    assert node.request("PUT", "/api/context/files/a", json={"value": [kept, empty]}).ok
+    garbage = file_of(node.data, deleted)
+    stored = garbage.read_bytes()
+    assert node.request("DELETE", f"/api/blobs/{deleted['$blob']}").status_code == 204
+    poll(lambda: not garbage.exists(), 10, "the file is deleted")
+    # The backup must omit it even if the node has not deleted it yet.
+    garbage.write_bytes(stored)
+    succeeded(data_command("backup", node.data, backup))
+    assert set((backup / "blobs").iterdir()) == {file_of(backup, kept), file_of(backup, empty)}
+
+    lines = [json.loads(line) for line in succeeded(data_command("export", backup)).splitlines()]
+    assert [line["kind"] for line in lines] == ["blob"] * 4 + ["context"]
+    assert b"".join(base64.b64decode(line["data"]) for line in lines[:4]) == sample(1)
+
+    node.kill()
+    node.wipe()
+    succeeded(data_command("restore", backup, node.data))
+    cluster.start()
+    assert [download(node, kept), download(node, empty)] == [sample(1), b""]
+
+    shutil.rmtree(backup / "blobs")
+    for arguments in ("check", backup), ("export", backup), ("restore", backup, tmp_path / "other"):
+        refused = data_command(*arguments)
+        assert refused.returncode == 1 and file_of(backup, kept).name in refused.stdout + refused.stderr
+    assert not (tmp_path / "other").exists()
+    succeeded(data_command("restore", "--accept-loss", backup, tmp_path / "other"))
+
+
+def test_a_node_without_a_data_directory_leaves_no_files(make_cluster, tmp_path):
+    temporary = tmp_path / "temporary"
+    temporary.mkdir()
+    cluster = make_cluster(2, wrap=lambda index: ("env", f"TMPDIR={temporary}")).start()
+    assert list(temporary.iterdir()) == []
+    reference = upload(cluster[0], sample(1), "mem:2")
+    before = set(temporary.iterdir())
+    assert len(before) == 2
+    cluster[0].kill()
+    cluster[0].start()
+    poll(lambda: len(before & set(temporary.iterdir())) == 1, 10, "the killed node's folder is removed")
+    assert poll(lambda: download(cluster[0], reference), 20, "the blob is copied again") == sample(1)
+    for node in cluster:
+        node.end()
+    assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.soak
+def test_a_gibibyte_is_replicated_without_memory_or_suspicion(make_cluster):
+    def peak_bytes(node) -> int:
+        return int(Path(f"/proc/{node.pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
+
+    cluster = make_cluster(3, durable=True, profile="lan", extra=("--ack-timeout", "60s")).start(60)
+    before, piece = [peak_bytes(node) for node in cluster], random.randbytes(1 << 20)
+    reply = cluster[0].request("POST", "/api/blobs?ack=2", data=(piece for _ in range(1_024)), timeout=300)
+    assert reply.status_code == 201, reply.text
+    assert [node.metric("hypha_suspicions_total") for node in cluster] == [0, 0, 0]
+    assert peak_bytes(cluster[0]) - before[0] < 100e6
+    cluster[0].kill()
+    cluster[0].wipe()
+    copy = poll(lambda: cluster[2].get(f"/api/blobs/{reply.json()['$blob']}", stream=True, timeout=300), 300, "it is served")
+    assert [part == piece for part in copy.iter_content(1 << 20)] == [True] * 1_024
+    for index in 1, 2:
+        assert peak_bytes(cluster[index]) - before[index] < 100e6
+        cluster[index].kill()
+        cluster[index].wipe()
