@@ -13,6 +13,8 @@ struct DeliveryInvariants {
     /// With limited retention: the number of events that were posted before the last time jump. Nodes have forgotten
     /// their ids, so a second copy of one may be delivered.
     var expiredIDs = 0
+    /// The ledger indices of the events that `BlobClient` may have erased or purged.
+    var deletable: Set<Int> = []
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
     /// session. Each is a stored event of its own, so it has the sessions that have received it.
     private var repeats: [SessionID: [EntryName: Set<SessionID>]] = [:]
@@ -135,10 +137,11 @@ struct DeliveryInvariants {
     }
 
     /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,
-    /// when the session was already closed, and retention has dropped it since.
+    /// when the session was already closed, and retention has dropped it since. Or the node has read its deletion first.
     func wasDropped(_ place: Int, _ observer: Session) -> Bool {
-        observer.place[place] == nil
-            && copies[place]?.contains { $0.sequence <= observer.readBefore[$0.replica] ?? 0 } ?? false
+        guard observer.place[place] == nil else { return false }
+        return deletable.contains(place)
+            || copies[place]?.contains { $0.sequence <= observer.readBefore[$0.replica] ?? 0 } ?? false
     }
 
     /// Whether the node published an event during its start, before any client could subscribe.

@@ -290,6 +290,18 @@ extension Cluster {
         !removedByOperator.isEmpty || hadUnknownHolder || startedImages || statistics[.restoredDisks] > 0
     }
 
+    /// Whether a value may return after nodes have applied its deletion and collected its blobs: from a copy of a disk,
+    /// or because the deletion was lost from the middle of a log.
+    var mayUndoDeletions: Bool { startedImages || statistics[.restoredDisks] > 0 || hadHoles }
+
+    /// Whether a node may still have an event after the nodes that acknowledged it have evicted it and collected its
+    /// blobs, and a fault may have destroyed or prevented the node's own copy of those.
+    func mayOutliveCopies(_ given: Acknowledgement, at node: Node) -> Bool {
+        let keepsEvents = options.keptEntries == 0 || archiveFullAt == nil && nodes.allSatisfy { hasArchive($0) }
+        if keepsEvents || node.index == given.node && node.history == given.history { return false }
+        return node.fillings > 0 || losses.contains { $0.at >= given.at }
+    }
+
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
     var forgetsCopies: Bool { options.keptEntries > 0 && statistics[.twins] + statistics[.retries] > 0 }
 

@@ -204,6 +204,6 @@ extension Cluster {
 
     /// Reads from a node without changing its state; nil if it is not running.
     func look(_ node: Node, _ request: Request) -> [UInt8]? {
-        node.isRunning ? node.core!.look(request, now: node.clock(at: now)).body : nil
+        node.isRunning ? node.look(request, at: now).body : nil
     }
 }

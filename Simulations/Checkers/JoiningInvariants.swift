@@ -80,12 +80,13 @@ extension Cluster {
     private func has(_ source: Newcomer.Source, _ node: Node) -> Bool {
         let read = node.read
         guard source.delivered.allSatisfy({ read[ReplicaID($0.key)] >= $0.value }) else { return false }
-        guard let place = source.lastEvent, options.keptEntries == 0, !hadHoles else { return true }
+        guard let place = source.lastEvent, options.keptEntries == 0, !hadHoles, !deliveries.deletable.contains(place)
+        else { return true }
         return status(of: "/api/events/\(ledger[place].key.text)", at: node) != 404
     }
 
     private func status(of path: URLText, at node: Node) -> UInt16 {
-        node.core!.look(.get(path), now: node.clock(at: now)).status
+        node.look(.get(path), at: now).status
     }
 
     /// Waits until every running node is healthy, and all of them list the eligible ones as voters.

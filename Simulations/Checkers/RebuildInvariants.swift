@@ -138,7 +138,7 @@ extension Cluster {
 
     private func response(of node: Node, _ request: Request) -> [UInt8] {
         guard node.isRunning else { return [] }
-        let (status, body) = node.core!.look(request, now: node.clock(at: now))
+        let (status, body) = node.look(request, at: now)
         return Array("\(status) ".utf8) + body
     }
 }

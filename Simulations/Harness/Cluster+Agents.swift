@@ -393,23 +393,31 @@ extension Cluster {
 
     /// The durability that a successful response to a request guarantees. Call it at the time of the response.
     func acknowledgement(of call: Call) -> Acknowledgement {
-        Acknowledgement(node: call.node, history: call.history, copies: machinesWithCopy(call), at: call.requestedAt)
+        let copies = machinesWithCopy(call.level, at: call.node, requestedAt: call.requestedAt)
+        return Acknowledgement(node: call.node, history: call.history, copies: copies, at: call.requestedAt)
+    }
+
+    /// The same for the request of a workload.
+    func acknowledgement(of response: Response, at level: AckLevel) -> Acknowledgement {
+        var given = response.source
+        (given.copies, given.confirmedAt) = (machinesWithCopy(level, at: given.node, requestedAt: given.at), now)
+        return given
     }
 
     /// The least number of machines that have stored an acknowledged write. A level counts nodes, and one machine may
     /// confirm as two: before and after it has lost its state, or with and without its disk.
-    private func machinesWithCopy(_ call: Call) -> Int {
-        let needed = call.level.nodes(nodes.count)
+    private func machinesWithCopy(_ level: AckLevel, at responder: Int, requestedAt: UInt64) -> Int {
+        let needed = level.nodes(nodes.count)
         guard needed > 1 else { return needed }
-        let countsMemory = call.level == .memory(needed)
+        let countsMemory = level == .memory(needed)
         let successors = losses.count { loss in
-            loss.at >= call.requestedAt && loss.node != call.node && nodes[loss.node].life > loss.life
+            loss.at >= requestedAt && loss.node != responder && nodes[loss.node].life > loss.life
         }
         let unmounted = nodes.count { node in
-            countsMemory && node.index != call.node && node.unmounted != nil && node.startedAt >= call.requestedAt
+            countsMemory && node.index != responder && node.unmounted != nil && node.startedAt >= requestedAt
         }
         // At least one peer has confirmed, besides any copy at the responding node.
-        let least = countsMemory || nodes[call.node].disk != nil ? 2 : 1
+        let least = countsMemory || nodes[responder].disk != nil ? 2 : 1
         return max(least, needed - successors - unmounted)
     }
 

@@ -146,7 +146,7 @@ extension Cluster {
                 "request \(call + 1) at node \(node.index), which needs commit \(clientPool.calls[call].commit) of "
                     + "\(node.commitsRequested), \(node.commitsSynced) are synced")
         case .notify, .close, .setChannel, .closeChannel, .resolveSeeds, .hangUp, .wake, .keys, .tenants, .removed,
-            .log, .spans, .disk, .archive,
+            .log, .spans, .disk, .archive, .blob,
             .leaving,
             .left:
             return nil
@@ -218,7 +218,6 @@ extension Cluster {
     /// node does not serve reads yet. An event may be listed twice.
     func recoveredEvents(_ node: Node) -> [(place: Int, observed: ObservedEvent)]? {
         guard node.isRunning else { return nil }
-        let clock = node.clock(at: now)
         var recovered: [(place: Int, observed: ObservedEvent)] = []
         var before: String?
         var busLists = clientPool.usedTopics.map { Request.get("/api/events/topic/\($0)?limit=100000") }
@@ -227,7 +226,7 @@ extension Cluster {
         while true {
             let page = Request.get("/api/events?limit=500", query: ["before": before])
             let busList = busLists.isEmpty ? nil : busLists.removeFirst()
-            let response = node.core!.look(busList ?? page, now: clock)
+            let response = node.look(busList ?? page, at: now)
             guard response.status == 200 else { return nil }
             let events = (try? JSONReader.parse(response.body))?.array ?? []
             for event in events {
@@ -257,7 +256,7 @@ extension Cluster {
         if isComplete, options.keptEntries == 0, let recovered {
             let places = Set(recovered.map(\.place))
             let lost =
-                previous?.shown.first { !places.contains($0) }
+                previous?.shown.first { !places.contains($0) && !deliveries.deletable.contains($0) }
                 ?? ledger.postings.indices.first { place in
                     !places.contains(place)
                         && ledger[place].acknowledgements.contains {

@@ -23,6 +23,7 @@ extension Cluster {
                 recorder?.note(.killed(index), at: now)
             }
             interruptArchive(node)
+            interruptBlobJobs(node)
             node.disk?.losePower()
             guard node.isRunning else { continue }
             end(node, as: .down)
@@ -51,11 +52,13 @@ extension Cluster {
         case .rot(let bits, let downMs):
             guard takeDown(node, downMs), node.disk!.flipBits(Int(bits)) else { return }
             statistics.add(.rottenDisks)
+            for digest in drawUploads(at: node) { corruptBlob(digest, at: node) }
             noteDamage(node)
             markDamaged(node)
         case .lostFile(let downMs):
             guard takeDown(node, downMs), let gone = node.disk!.loseFile() else { return }
             statistics.add(.lostFiles)
+            for digest in drawUploads(at: node) { node.blobs.lose(digest) }
             noteDamage(node)
             trace.line(at: now, "n\(node.index) loses \(gone)")
             markDamaged(node)

@@ -123,6 +123,8 @@ extension Cluster {
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
         if hasArchive(node) { settings.archiveBytes = options.archiveBytes }
+        if options[runs: .blobs] { settings.blobs.graceMs = options.blobGraceMs }
+        if let bytes = options.blobBytes { settings.blobs.totalBytes = bytes }
         settings.clusterSize = operatorState.clusterSize
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings
@@ -197,6 +199,7 @@ extension Cluster {
         }
         node.readAtEnd = node.disk == nil ? VersionVector() : node.read
         pastApproximations += node.core?.engine.signals.approximations ?? 0
+        interruptBlobJobs(node)
         node.core = nil
         node.state = state
         node.isPaused = false

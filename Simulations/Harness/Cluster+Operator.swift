@@ -220,7 +220,7 @@ extension Cluster {
 
     /// Whether `/health` responds with 200.
     func isHealthy(_ node: Node) -> Bool {
-        node.takesClients && node.core!.look(.get("/health"), now: node.clock(at: now)).status == 200
+        node.takesClients && node.look(.get("/health"), at: now).status == 200
     }
 
     /// The machines that have been added and not removed.

@@ -31,6 +31,8 @@ struct UnmountedDisk {
     fileprivate let read: VersionVector
     fileprivate let contacts: Set<Address>
     fileprivate let lastObserver: Session?
+
+    var blobs: BlobFolder { disk.blobs }
 }
 
 /// Injects the faults that replace and remove machines.

@@ -34,6 +34,7 @@ final class Cluster {
     var collaboration: Collaboration
     var workerPool: WorkerPool
     var workloads = Workloads()
+    var blobs: BlobRecords
     var gateway = SimulatedGateway()
     var statistics = Statistics()
     /// Whether a node has left while it could not reach all peers. Its last entries may then be lost.
@@ -112,6 +113,7 @@ final class Cluster {
         collaboration = Collaboration(rng: rng(7), market: rng(17))
         workerPool = WorkerPool(rng: rng(8))
         operatorState = OperatorState(clusterSize: options.statesSize ? options.size : 1)
+        blobs = BlobRecords(rng: rng(18))
         faults = rng(4)
         starts = rng(5)
         var disks = rng(6)
@@ -157,6 +159,9 @@ final class Cluster {
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
         case .archiveIsDone(let node, let life): archiveIsDone(nodes[node], life)
+        case .blobJobIsDue(let node, let life, let job): blobJobIsDue(job, nodes[node], life)
+        case .blobResult(let node, let life, let result):
+            if nodes[node].life == life { feed(nodes[node], .blob(result)) }
         case .spaceFreed(let node, let filling): if filling == nodes[node].fillings { freeSpace(nodes[node]) }
         case .setBack(let node, let image, let downMs, let isReported):
             setBack(nodes[node], to: image, downMs: downMs, isReported: isReported)
@@ -349,6 +354,7 @@ final class Cluster {
             if level >= .warning, warnings.count < 1_000 { warnings.append("n\(node.index): \(text)") }
         case .disk(let job): takeJob(job, node)
         case .archive(let job): takeArchiveJob(job, node)
+        case .blob(let job): takeBlobJob(job, node)
         // Simulated seeds are addresses, so there are no host names to resolve.
         case .leaving, .resolveSeeds: break
         // Tenants are not simulated. Each would be a separate cluster like this one.
@@ -373,7 +379,7 @@ final class Cluster {
     }
 
     /// Sends a checker's request directly to a node, bypassing the network. The response is normally immediate. If it
-    /// has to wait for a disk, a clock or a coordinator, this advances time by up to two seconds.
+    /// has to wait for a disk, a blob, a clock or a coordinator, this advances time by up to two seconds.
     func ask(
         _ node: Node, _ request: Request, by caller: Claim = .local, after clock: CompactVector? = nil,
         _ body: [UInt8] = []
@@ -385,6 +391,7 @@ final class Cluster {
         let timeoutLimit = now + 2_000_000
         let mayWait =
             node.disk != nil || clock != nil || request.mayAwaitCoordinator || node.core?.postponesClients == true
+            || node.blobRunner.pendingCount > 0
         while queryResponse == nil, node.isRunning, mayWait, now < timeoutLimit {
             try run(until: now + 500)
         }

@@ -40,6 +40,7 @@ struct Disk: Sendable {
     private(set) var quarantined: Set<DataFile> = []
 
     var archive: ArchiveFolder
+    var blobs = BlobFolder()
 
     /// The queued jobs. The first one is running while `isBusy` is true.
     private var jobs: [DiskJob] = []
@@ -72,7 +73,7 @@ struct Disk: Sendable {
 
     /// The used space, including preallocated zeros.
     var usedBytes: Int {
-        held.values.reduce(0) { $0 + $1.length } + (draft?.bytes.count ?? 0) + archive.usedBytes
+        held.values.reduce(0) { $0 + $1.length } + (draft?.bytes.count ?? 0) + archive.usedBytes + blobs.usedBytes
     }
 
     var freeBytes: Int { capacity.map { max(0, $0 - usedBytes) } ?? .max / 2 }
@@ -268,6 +269,7 @@ struct Disk: Sendable {
         let gone = odds == 1 ? Int(rng.below(UInt64(removed.count + 1))) : odds == 2 ? removed.count : 0
         for (name, file) in removed[gone...] { held[name] = file }
         archive.losePower()
+        blobs.losePower()
         removed = []
         current = nil
     }
@@ -352,6 +354,7 @@ struct Disk: Sendable {
     mutating func wipe() {
         (held, removed, draft, current, quarantined) = ([:], [], nil, nil, [])
         archive.replace(with: [:])
+        blobs = BlobFolder()
     }
 
     /// Returns a crash-consistent copy: the state that a power failure at this moment would leave.
@@ -366,7 +369,7 @@ struct Disk: Sendable {
     /// Replaces all files with those of an image.
     mutating func adopt(_ image: Disk) {
         wipe()
-        held = image.held
+        (held, blobs) = (image.held, image.blobs)
         archive.replace(with: image.archive.segments)
         archive.flipped = image.archive.flipped
     }

@@ -25,6 +25,10 @@ enum SimulationEvent {
     case diskIsDone(node: Int, life: Int, turn: Int)
     /// The archive completes its running job.
     case archiveIsDone(node: Int, life: Int)
+    /// A blob job takes effect, unless its process is paused or its disk is stuck.
+    indirect case blobJobIsDue(node: Int, life: Int, BlobJob)
+    /// A node learns that a transfer has timed out, or has found a corrupt file.
+    indirect case blobResult(node: Int, life: Int, BlobResult)
     /// A full disk gets free space, unless it was filled again in the meantime.
     case spaceFreed(node: Int, filling: Int)
     /// The node is killed and restarts from `Cluster.images[image]` after `downMs`.

@@ -1,9 +1,13 @@
 /// Coverage requirements for a sweep. A sweep that passes proves little if its faults and recovery paths never
 /// occurred.
 enum Minimums {
+    typealias Row = (statistic: Statistic, least: Int)
+
     /// The minimum counts per 1,000 random runs. They are well below the usual counts, so that only a bug in the
     /// simulator or in the node falls short of them.
-    static let per1000Seeds: [(statistic: Statistic, least: Int)] = [
+    static let per1000Seeds = general + blobs
+
+    private static let general: [Row] = [
         (.partitions, 800), (.oneWayCuts, 300), (.bridges, 300), (.crashes, 800),
         (.restarts, 800), (.leaves, 200), (.pauses, 400), (.joins, 100),
         (.clockSteps, 400), (.rotations, 400), (.replays, 10_000), (.wrongStarts, 200),
@@ -28,13 +32,18 @@ enum Minimums {
         // are left to scenarios and unit tests.
         (.clones, 5),
     ]
+    /// These also apply to a sweep of `random-blobs`.
+    static let blobs: [Row] = [
+        (.blobUploads, 500), (.detailBlobs, 100), (.blobTransfers, 1_000), (.blobRepairs, 3), (.blobRemovals, 1_000),
+        (.replicatedReferences, 50), (.referencesAcrossCuts, 10), (.checkedBlobs, 200),
+    ]
     /// Sweeps with fewer seeds have no coverage requirements.
     static let fewestSeeds: UInt64 = 1_000
 
     /// Returns one message for each statistic that is below its minimum in a sweep of `seeds` random runs.
-    static func lacking(_ statistics: Statistics, seeds: UInt64) -> [String] {
+    static func lacking(_ statistics: Statistics, seeds: UInt64, rows: [Row] = per1000Seeds) -> [String] {
         guard seeds >= fewestSeeds else { return [] }
-        return per1000Seeds.compactMap { row in
+        return rows.compactMap { row in
             let least = row.least * Int(seeds) / 1_000
             guard statistics[row.statistic] < least else { return nil }
             return

@@ -134,6 +134,13 @@ struct Network {
         return delay
     }
 
+    /// The duration of a request and its response on a connection, drawn from another generator than the network's.
+    func roundTripUs(_ a: Int, _ b: Int, using other: inout SeededRandom) -> UInt64 {
+        var copy = self
+        copy.rng = SeededRandom(seed: other.next())
+        return copy.delay(a, b) + copy.delay(b, a) + copy.retransmissionDelay()
+    }
+
     /// The extra delay of a reordered datagram, in microseconds; nil if it is not reordered.
     mutating func detour() -> UInt64? {
         happens(reorderRate) ? 2_000 + rng.below(40_000) : nil

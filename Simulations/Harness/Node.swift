@@ -117,6 +117,7 @@ final class Node {
     /// The copy of the disk from which the machine's successor is restored.
     var backup: DiskImage?
     var archiveRunner = ArchiveRunner()
+    var blobRunner = BlobRunner()
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
     /// The number of evicted entries whose ids this node remembers, if it differs from the default.

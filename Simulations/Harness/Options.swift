@@ -60,6 +60,12 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var segmentBytes: Int = 32 << 10
     /// `--history-bytes` of the durable nodes; 0 for no archive.
     var archiveBytes = 0
+    /// `--blob-grace` in a run with the workload `blobs`.
+    var blobGraceMs: UInt64 = 8_000
+    /// `--blob-bytes`; nil for the default.
+    var blobBytes: Int?
+    /// Whether `BlobClient` is the only client, and may therefore delete its events at any time.
+    var hasOnlyBlobs = false
     /// Whether agents also use manifests, chats, turns, tasks, accounts, mailboxes and queue groups.
     var usesServices = true
     /// Above this cluster size, nodes link to a few neighbours instead of forming a full mesh.

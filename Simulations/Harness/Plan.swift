@@ -93,6 +93,9 @@ extension Plan {
         options[runs: .payments] = ledger.oneIn(2)
         var counters = SeededRandom(seed: (seed, 0x63_6f75_6e74, 0, 0))
         options[runs: .counters] = counters.oneIn(2)
+        var blobs = SeededRandom(seed: (seed, 0x62_6c6f_6273, 0, 0))
+        options[runs: .blobs] = blobs.oneIn(4)
+        if blobs.oneIn(2) { options.blobGraceMs = 4_000 }
         quietMs = 100 + rng.below(4_000)
         let strikes = 4 + Int(rng.below(14))
         var at: UInt64 = 0

@@ -49,6 +49,7 @@ struct PlanSetting {
             .init("segments", \.options.segmentBytes, 1_024...(1 << 30), "the size of a file of the log, in bytes"),
             .init("sized", \.options.statesSize, "the nodes are started with --cluster-size"),
             .init("archive", \.options.archiveBytes, 0...(1 << 40), "the size of the archive, in bytes; 0 for none"),
+            .init("grace", \.options.blobGraceMs, 1_000...60_000, "with blobs=true: how long an upload is kept, in ms"),
         ]
         let workloads = WorkloadKind.allCases.map { PlanSetting($0.rawValue, \.options[runs: $0], $0.about) }
         return options + workloads + [

@@ -73,7 +73,7 @@ struct Sweep: Sendable {
             }
         }
         print(Report.summary(statistics, virtualMs: virtualMs))
-        let lacking = Minimums.lacking(statistics, seeds: scenario == nil ? count : 0)
+        let lacking = missingCoverage(statistics)
         for line in lacking { print(line) }
         for why in ["pinned seeds", "scenarios", "random runs"] {
             let all = runs.count { $0.why == why }
@@ -84,6 +84,11 @@ struct Sweep: Sendable {
             print("again: \(run.again)")
         }
         return failed.isEmpty && lacking.isEmpty
+    }
+
+    func missingCoverage(_ statistics: Statistics) -> [String] {
+        guard let scenario else { return Minimums.lacking(statistics, seeds: count) }
+        return scenario.name == RandomBlobs.name ? Minimums.lacking(statistics, seeds: count, rows: Minimums.blobs) : []
     }
 
     func plan() throws(UsageError) -> [Run] {

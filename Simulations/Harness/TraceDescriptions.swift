@@ -39,6 +39,7 @@ extension NodeCore.Input {
         case .turnEnded: 14
         case .disk: 15
         case .archive(let result): 48 ^ result.ticket << 32
+        case .blob: 64
         case .sessionEmptied(let id): 16 ^ id.rawValue << 32
         case .sessionOverran(let id, let mark): 17 ^ id.rawValue << 32 ^ (mark ?? 0) << 8
         }
@@ -80,6 +81,7 @@ extension NodeCore.Input {
         case .turnEnded: "the turn ends"
         case .disk(let result): "disk: \(result)"
         case .archive(let result): "archive: \(result.summary)"
+        case .blob(let result): "blobs: \(result.summary)"
         }
     }
 }
@@ -108,6 +110,7 @@ extension Effect {
         case .tenants(let names): 40 ^ UInt64(names.count) << 8
         case .disk: 34
         case .archive(let job): 49 ^ job.ticket << 32
+        case .blob: 65
         case .stream(let id): 35 ^ id.rawValue << 32
         case .relay(let relayed): 61 ^ relayed.connection << 32 ^ UInt64(relayed.bytes.count) << 8
         case .notify(let id): 36 ^ id.rawValue << 32
@@ -127,7 +130,7 @@ extension Effect {
             .tenants, .removed,
             .log,
             .leaving,
-            .left, .disk, .archive:
+            .left, .disk, .archive, .blob:
             nil
         }
     }
@@ -172,6 +175,7 @@ extension Effect {
         case .notify(let id): "notify when session \(id.rawValue) has drained"
         case .disk(let job): "disk: \(job.summary)"
         case .archive(let job): "archive: \(job.summary)"
+        case .blob(let job): "blobs: \(job.summary)"
         }
     }
 }

@@ -26,6 +26,8 @@ extension Workload {
 enum WorkloadKind: String, CaseIterable, Sendable {
     case tokens, budgets, votes, strict, workflows, sagas
     case schedules, payments
+    /// Its check purges events.
+    case blobs
     /// Its check restarts a node.
     case counters
     /// Its check injects a fault, so it comes last.
@@ -42,6 +44,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .sagas: "clients also run workflows whose steps are undone after a failure"
         case .schedules: "clients also change a schedule and perform its runs"
         case .payments: "clients also repeat grants and transfers at other nodes"
+        case .blobs: "clients also upload blobs, and write and delete references to them"
         case .progress: "a client also checks that every node keeps accepting writes"
         }
     }
@@ -57,6 +60,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .workflows: WorkflowWorkload(cluster, random)
         case .schedules: ScheduleWorkload(cluster, random)
         case .payments: PaymentWorkload(cluster, random)
+        case .blobs: BlobWorkload(cluster, random)
         case .progress: ProgressWorkload(cluster, random)
         case .sagas: SagaWorkload(cluster, random)
         }

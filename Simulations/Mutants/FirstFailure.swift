@@ -64,7 +64,7 @@ extension Sweep {
         }
         guard let (place, outcome) = broken, let violation = outcome.violation else {
             // A mutant that disables a mechanism may violate no invariant, but it fails the coverage requirements.
-            guard let lacking = Minimums.lacking(statistics, seeds: scenario == nil ? count : 0).first else {
+            guard let lacking = missingCoverage(statistics).first else {
                 return true
             }
             Terminal.say(

@@ -49,7 +49,7 @@ enum Scenarios {
             ]),
         Group(
             "Random fault schedules",
-            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, SagasOnBothSides.self]),
+            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, RandomBlobs.self, SagasOnBothSides.self]),
         Group(
             "Membership and gossip",
             [
@@ -114,6 +114,12 @@ enum Scenarios {
                 ArchiveRepair.self, ErasedEverywhere.self, BacklogWithoutArchive.self, BacklogWithoutHistory.self,
                 LateGroup.self, LateGroupTakeover.self, LateGroupConsumer.self, ArchivedWait.self, ReusedEventID.self,
                 WaitWithoutArchive.self, EvictedOriginal.self, LateGroupOfEndedLog.self, LateGroupOfLeaver.self,
+            ]),
+        Group(
+            "Blobs",
+            [
+                BlobOfWipedNode.self, BlobsOnBothSides.self, BlobsReplacedInTurn.self, BlobRepair.self,
+                BlobsInHistory.self, BlobGrace.self, BlobOfLeaver.self,
             ]),
         Group(
             "Tasks, leases and coordinators",

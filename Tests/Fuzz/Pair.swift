@@ -11,6 +11,7 @@ struct Pair: ~Copyable {
         var wake: Instant?
         /// The requests that have received a response.
         var answered: Set<RequestID> = []
+        var blobs: [BlobDigest: (info: BlobInfo, bytes: [UInt8])] = [:]
 
         init(_ number: Int, now: Instant) {
             let settings = NodeSettings(
@@ -64,6 +65,33 @@ struct Pair: ~Copyable {
 
     mutating func feed(_ input: NodeCore.Input, _ bytes: [UInt8] = [], to node: Int) { run([(node, input, bytes)]) }
 
+    /// Runs a blob job in memory. An upload consists of zeros.
+    private func perform(_ job: BlobJob, at number: Int) -> BlobResult {
+        let node = nodes[number]
+        switch job {
+        case .list: return .listed([], isLast: true)
+        case .commit(let staged):
+            node.blobs[staged.info.digest] = (staged.info, [UInt8](repeating: 0, count: staged.info.size))
+            return .committed(staged, nil)
+        case .write(let bytes, let owner, let ticket):
+            var digest: [UInt8] = []
+            for seed in 0..<UInt64(4) { digest.append(littleEndian: XXH64.hash(bytes.span.bytes, seed: seed)) }
+            let info = BlobInfo(digest: BlobDigest(bytes: digest), size: bytes.count, owner: owner)
+            node.blobs[info.digest] = (info, bytes)
+            return .written(ticket, .success(info))
+        case .read(let digest): return node.blobs[digest].map { .read(digest, $0.bytes) } ?? .damaged(digest)
+        case .verify(let digest): return node.blobs[digest] == nil ? .damaged(digest) : .verified(digest)
+        case .fetch(let digest, _):
+            guard link != nil else { return .fetched(digest, .failure(.unreachable)) }
+            guard let file = nodes[1 - number].blobs[digest] else { return .fetched(digest, .failure(.notFound)) }
+            node.blobs[digest] = file
+            return .fetched(digest, .success(file.info))
+        case .remove(let digest):
+            node.blobs[digest] = nil
+            return .removed(digest)
+        }
+    }
+
     /// Handles inputs, and those that follow from their effects.
     private mutating func run(_ first: [(node: Int, input: NodeCore.Input, bytes: [UInt8])]) {
         var (inputs, next) = (first, 0)
@@ -102,6 +130,7 @@ struct Pair: ~Copyable {
                         record.errors.append(Array(effects.bytes[range]))
                     }
                 case .notify(let session): inputs.append((number, .sessionEmptied(session), []))
+                case .blob(let job): inputs.append((number, .blob(perform(job, at: number)), []))
                 case .wake(let at): node.wake = at
                 default: break
                 }

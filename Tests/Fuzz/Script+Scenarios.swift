@@ -79,6 +79,25 @@ extension Script {
         1a GET /api/context/n/history
         0o GET /metrics
         """,
+        """
+        0o upload file
+        1o PUT /api/context/n/f {"value":{"$blob":"sha256:6666666666666666666666666666666666666666666666666666666666666666","size":4}}
+        0o POST /api/events {"topic":"files","type":"t","source":"ada","data":{"file":{"$blob":"sha256:6666666666666666666666666666666666666666666666666666666666666666"}}}
+        0a POST /api/tasks {"id":"t","description":"d","created_by":"ada"}
+        0a DELETE /api/tasks/t
+        0o wait 7000
+        0o wait 7000
+        0o wait 7000
+        0o wait 7000
+        0o wait 7000
+        0o wait 1000
+        1o GET /api/tasks/t
+        1o GET /api/blobs/sha256:6666666666666666666666666666666666666666666666666666666666666666
+        1o DELETE /api/context/n/f
+        0o POST /api/purges {"topic":"files"}
+        0o wait 1000
+        1o GET /api/blobs
+        """,
     ]
 }
 

@@ -1,5 +1,6 @@
 import Kit
 import Access
+import Blobs
 import CRDT
 import Engine
 import Gossip
@@ -18,6 +19,7 @@ import Transport
 /// | `METHOD /path?query BODY` | a request to any route; `Name:value` in the query is a header |
 /// | `ws JSON` | a command on the caller's `/ws` |
 /// | `nats LINE` | operations of NATS, with `~` for a line break |
+/// | `upload TEXT` | a blob of that size, whose digest repeats the first byte of the text |
 /// | `wait MS`, `cut`, `heal`, `close` | time passes, the link breaks or returns, the caller's connections end |
 struct Script: ~Copyable {
     private var pair = Pair()
@@ -63,6 +65,13 @@ struct Script: ~Copyable {
             pair.feed(.subjects(.closed(nats)), to: node)
             pair.feed(.requestAbandoned(RequestID(requests)), to: node)
             sessions.subtract([[node, caller, 0], [node, caller, 1]])
+        case "upload":
+            let digest = BlobDigest(bytes: Array(repeating: rest.first ?? 0, count: 32))
+            let staged = StagedBlob(
+                number: requests, info: BlobInfo(digest: digest, size: rest.count, owner: .operator))
+            send(
+                Request.post("/api/blobs").attaching(BlobUpload.received(staged)), [], by: Claim(nil, credential),
+                to: node)
         case "ws":
             // The transport passes on only valid UTF-8.
             guard String(validating: rest, as: UTF8.self) != nil else { return }
