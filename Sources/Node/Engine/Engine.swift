@@ -210,7 +210,7 @@ package struct Engine: ~Copyable, Sendable {
         flushCluster(bytes, &reaction)
         if handover.seenMembers != cluster.memberChanges { followCoordinators(now: reaction.now) }
         applyNewEntries(&reaction)
-        if blobs.copies.awaitsEntries { blobs.schedule() }
+        noteEntriesForBlobs(now: reaction.now)
         if recovering != nil { advanceRecovery(&reaction) }
         if transfers.merge != nil, transfers.mergeTurn != reaction.now {
             transfers.mergeTurn = reaction.now
@@ -470,6 +470,7 @@ package struct Engine: ~Copyable, Sendable {
         } catch {
             counters.malformedPuts += 1
         }
+        blobs.lastPutMs = max(blobs.lastPutMs, stamp.milliseconds)
         countDocumentReferences()
         if exchange(&hasNewRemovals, with: false) { readRemovals() }
         if history.hasNewRules { readRetentionRules() }

@@ -88,7 +88,7 @@ struct BlobStoreTests {
         let node = Bench(hasFile: false)
         node.refer()
         _ = node.run() + node.miss() + node.miss()
-        node.store.noteLink(stampMs: 100)
+        node.store.noteLink(now: node.context.now)
         #expect(node.run() == ["fetch from 2"])
         #expect(node.store.lost == [digest])
         #expect(!node.store.isBehind)

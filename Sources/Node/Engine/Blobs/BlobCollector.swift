@@ -25,11 +25,17 @@ struct BlobCollector: Sendable {
         var settledMs: UInt64
         var awaitsAbsent = false
         var isShortOfSpace = false
+        /// When the latest link has opened.
+        var linkedAt: Instant?
 
         func allowDeleting(_ release: Release) -> Bool {
             // Like tombstones, garbage waits for a long-absent member only while there is space for it.
             guard release.stampMs < settledMs else { return awaitsAbsent && isShortOfSpace }
-            return isShortOfSpace || now.milliseconds(since: release.at) >= lingerMs
+            // Each node evicts events by itself, so a peer that returns may have an event that is gone here, without its
+            // blob. It gets time to fetch that, unless links have kept opening for an hour.
+            let isOverdue = now.milliseconds(since: release.at) >= lingerMs + 3_600_000
+            let since = isOverdue ? release.at : max(release.at, linkedAt ?? release.at)
+            return isShortOfSpace || now.milliseconds(since: since) >= lingerMs
         }
     }
 

@@ -50,7 +50,11 @@ package struct BlobStore: Sendable {
     private var backlog: Set<BlobDigest> = []
     /// The referenced blobs that no member has.
     private(set) var lost: Set<BlobDigest> = []
-    private var linkedAtMs = UInt64.max
+    /// The hybrid time at which this node had the entries that it lacked when its latest link opened; nil until then.
+    var caughtUpAtMs: UInt64?
+    private var linkedAt: Instant?
+    /// The highest hybrid time of a put, which may have removed a reference.
+    var lastPutMs: UInt64 = 0
     private var removals = 0
     /// Whether the last attempt to store a file has found the disk full.
     private var isDiskFull = false
@@ -76,7 +80,7 @@ package struct BlobStore: Sendable {
     }
 
     private func isBacklog(_ entry: BlobTable.Entry) -> Bool {
-        entry.isMissing && entry.file == .absent && entry.lastReference.milliseconds < linkedAtMs
+        entry.isMissing && entry.file == .absent && entry.lastReference.milliseconds <= caughtUpAtMs ?? .max
             && !lost.contains(entry.digest)
     }
 
@@ -122,8 +126,8 @@ package struct BlobStore: Sendable {
     }
 
     /// A new link may lead to the missing blobs.
-    mutating func noteLink(stampMs: UInt64) {
-        linkedAtMs = stampMs
+    mutating func noteLink(now: Instant) {
+        (caughtUpAtMs, linkedAt) = (nil, now)
         for digest in fetches.digests {
             fetches.retry(digest)
             update(digest)
@@ -180,6 +184,7 @@ package struct BlobStore: Sendable {
         guard case .success(let info) = result else { return result }
         guard table[info.digest].file != .removing else { return .failure(.failed("it was being deleted")) }
         isDiskFull = false
+        scrub.noteNewFile()
         update(info.digest) { ($0.file, $0.size, $0.owner) = (.intact, info.size, info.owner) }
         demands.misses[info.digest] = nil
         if demands.fetching.remove(info.digest) != nil { notices.append(.ready(info.digest)) }
@@ -246,6 +251,7 @@ package struct BlobStore: Sendable {
 
     private mutating func collect(_ context: Context) {
         var conditions = context.conditions
+        conditions.linkedAt = linkedAt
         while removals < Self.batch {
             conditions.isShortOfSpace = isDiskFull || table.garbage.bytes > context.totalBytes / 8
             guard let digest = collector.next(conditions) else { return }
@@ -262,19 +268,29 @@ package struct BlobStore: Sendable {
 
 /// Checks all files in turn, so that damage is found while a peer still has a copy.
 private struct BlobScrub: Sendable {
-    private static let pauseMs: UInt64 = 10_000
+    private static let pauseMs: UInt64 = 10_000, longestRestMs: UInt64 = 3_600_000
     private static let filesPerStep = 256
     /// The average rate is 4 MB/s, which covers a terabyte in three days.
     private static let bytesPerMs = 4_000
 
     private var cursor: BlobDigest?
     private var running: Set<BlobDigest> = []
-    private(set) var wake: Instant?
+    private var nextStep: Instant?
+    /// An extra pause that grows with each round, so that an idle node does not read the same few files all day.
+    private var restMs: UInt64 = 0
+    /// The files that were checked since the last one was added.
+    private var checked = 0
 
     /// Each run of a node starts at another file, so that restarts leave none unchecked.
     init(seed: UInt64) { cursor = BlobDigest(bytes: Array(repeating: UInt8(truncatingIfNeeded: seed), count: 32)) }
 
+    var wake: Instant? { nextStep?.advanced(milliseconds: restMs) }
+
     mutating func finish(_ digest: BlobDigest) { running.remove(digest) }
+
+    mutating func noteNewFile() {
+        (checked, restMs) = (0, 0)
+    }
 
     /// The files to check now.
     mutating func next(in table: BlobTable, now: Instant) -> [BlobDigest] {
@@ -290,8 +306,13 @@ private struct BlobScrub: Sendable {
                 bytes += entry.size
             }
             running = Set(due)
+            checked += due.count
+            let rounds = UInt64(checked / max(table.count, 1))
+            let isRoundOver = checked % max(table.count, 1) < due.count
+            restMs = isRoundOver ? min(rounds * rounds * 1_000, Self.longestRestMs) : 0
         }
-        wake = table.count == 0 ? nil : now.advanced(milliseconds: max(Self.pauseMs, UInt64(bytes / Self.bytesPerMs)))
+        nextStep =
+            table.count == 0 ? nil : now.advanced(milliseconds: max(Self.pauseMs, UInt64(bytes / Self.bytesPerMs)))
         return due
     }
 }

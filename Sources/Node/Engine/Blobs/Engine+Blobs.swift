@@ -17,11 +17,8 @@ extension Engine {
 
     private func blobContext(now: Instant) -> BlobStore.Context {
         let (log, sources) = (cluster.log, blobSources)
-        var stampMs = cluster.stampMs(now)
         // In a large cluster, stability advances only up to the last write.
-        if cluster.replication.isRelaying, log.end > 0, log.holds(log.end - 1) {
-            stampMs = max(log.stamp(at: log.end - 1).milliseconds, 1) - 1
-        }
+        let stampMs = cluster.replication.isRelaying ? max(blobs.lastPutMs, 1) - 1 : cluster.stampMs(now)
         let reached = Set(sources.map(\.node) + [replica])
         return BlobStore.Context(
             conditions: BlobCollector.Conditions(
@@ -74,9 +71,18 @@ extension Engine {
     }
 
     mutating func noteLinkForBlobs(now: Instant) {
-        blobs.noteLink(stampMs: cluster.stampMs(now))
+        blobs.noteLink(now: now)
         for ticket in blobs.copies.outgoing.keys { blobs.copies.outgoing[ticket]?.nextAttempt = now }
         if !blobs.copies.isIdle { blobs.schedule() }
+    }
+
+    /// Follows the entries that have arrived from peers.
+    @inline(__always) mutating func noteEntriesForBlobs(now: Instant) {
+        if blobs.copies.awaitsEntries { blobs.schedule() }
+        guard blobs.caughtUpAtMs == nil, transfers.merge == nil, cluster.replication.hasReadHandshakes != false else {
+            return
+        }
+        blobs.caughtUpAtMs = max(cluster.stampMs(now), cluster.hybrid.last >> 16)
     }
 
     // MARK: - Requests
