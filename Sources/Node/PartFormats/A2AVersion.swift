@@ -1,4 +1,3 @@
-import CRDT
 import JSON
 
 /// A version of the Agent2Agent protocol, and its JSON for messages and parts.
@@ -45,19 +44,38 @@ package enum A2AVersion: String, Sendable {
 
     // MARK: - Parts
 
+    /// The JSON of parts. A file in a blob has its reference in place of its bytes, until `replacingFiles` is applied.
     package func json(_ parts: [TaskPart]) -> JSONValue { .array(parts.map(json)) }
+
+    /// Gives each file part that still has a reference its bytes, or else its URL at the node `base`.
+    package func replacingFiles(in json: JSONValue, base: String, _ bytes: (BlobReference) -> [UInt8]?) -> JSONValue {
+        if let elements = json.elements { return .array(elements.map { replacingFiles(in: $0, base: base, bytes) }) }
+        guard case .object(let fields) = json else { return json }
+        let (bytesKey, urlKey) = self == .legacy ? ("bytes", "uri") : ("raw", "url")
+        return .object(
+            fields.map { key, value in
+                // These belong to the user, and have no parts inside.
+                if key == "data" || key == "metadata" { return (key, value) }
+                guard key == bytesKey, let blob = BlobReference(value) else {
+                    return (key, replacingFiles(in: value, base: base, bytes))
+                }
+                guard let content = bytes(blob) else { return (urlKey, .string(base + blob.path)) }
+                return (bytesKey, .string(content.base64))
+            })
+    }
 
     private func json(_ part: TaskPart) -> JSONValue {
         func text(_ value: String?) -> JSONValue? { value.map { .string($0) } }
+        let content = part.blob?.json ?? text(part.base64)
         guard self == .legacy else {
             return .members([
-                "text": text(part.text), "data": part.data, "raw": text(part.base64), "url": text(part.url),
+                "text": text(part.text), "data": part.data, "raw": content, "url": text(part.url),
                 "filename": text(part.filename), "mediaType": text(part.mediaType), "metadata": part.metadata,
             ])
         }
         if part.isFile {
             let file = JSONValue.members([
-                "bytes": text(part.base64), "uri": text(part.url), "name": text(part.filename),
+                "bytes": content, "uri": text(part.url), "name": text(part.filename),
                 "mimeType": text(part.mediaType),
             ])
             return object("file", ["file": file, "metadata": part.metadata])
@@ -69,7 +87,8 @@ package enum A2AVersion: String, Sendable {
         return object("text", ["text": text(part.text ?? part.data?.plain), "metadata": metadata])
     }
 
-    /// Reads the parts of a message or an artifact in either version.
+    /// Reads the parts of a message or an artifact in either version. The content of a file is checked only when it is
+    /// decoded (`TaskPart.inlineBytes`), because it may have megabytes.
     ///
     /// - Throws: An error that names a part whose content a task cannot hold.
     package static func parts(of container: JSONValue?) throws(NodeError) -> [TaskPart] {
@@ -85,17 +104,20 @@ package enum A2AVersion: String, Sendable {
             // ProtoJSON may write an unset string as "".
             for name in ["filename", "media_type"] where fields[name] == "" { fields = fields.removing(name) ?? [:] }
             do throws(NodeError) {
-                if let raw = json["raw"] ?? file?["bytes"], raw != .null {
-                    guard let bytes = raw.string.flatMap({ try? Base64URL.decode(any: $0) }) else {
-                        throw .invalid("expected the file's content in Base64")
-                    }
-                    fields = fields.overwritten(by: ["base64": .string(Base64URL.padded(bytes))])
-                }
-                parts.append(try TaskPart(json: fields))
+                let raw = content(ofFile: json)
+                guard raw == nil || raw?.string != nil else { throw .invalid("expected the file's content in Base64") }
+                var part = try TaskPart(json: fields.overwritten(by: raw == nil ? nil : ["base64": ""]))
+                part.base64 = raw?.string
+                parts.append(part)
             } catch {
                 throw error.located(at: "parts[\(index)]")
             }
         }
         return parts
+    }
+
+    /// The Base64 of a file part in either version.
+    package static func content(ofFile part: JSONValue) -> JSONValue? {
+        (part["raw"] ?? part["file"]?["bytes"]).flatMap { $0 == .null ? nil : $0 }
     }
 }

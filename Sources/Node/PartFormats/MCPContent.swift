@@ -30,6 +30,11 @@ package enum MCPContent {
         return (try? TaskPart(json: part.json)) ?? TaskPart(block)
     }
 
+    /// `image` or `audio` if the file has a block type of its own.
+    package static func mediaKind(of file: TaskPart) -> String? {
+        ["image", "audio"].first { file.mediaType?.hasPrefix($0 + "/") == true }
+    }
+
     /// The content block for a file. `uri` identifies it, unless it is a link.
     package static func block(_ file: TaskPart, uri: String, isEmbedded: Bool) -> JSONValue {
         let type = file.mediaType.map(JSONValue.string)
@@ -40,7 +45,7 @@ package enum MCPContent {
             ])
         }
         let details = file.filename.map { ["filename": .string($0)] as JSONValue }
-        guard let kind = ["image", "audio"].first(where: { file.mediaType?.hasPrefix($0 + "/") == true }) else {
+        guard let kind = mediaKind(of: file) else {
             return .members([
                 "type": "resource",
                 "resource": .members(["uri": .string(uri), "mimeType": type, "blob": .string(base64)]),

@@ -269,7 +269,7 @@ public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
         case .badChunk: "a chunk is malformed; write its length in hexadecimal digits, CR LF, its bytes, CR LF"
         case .headTooLong: "the request headers exceed 16 KiB; send shorter or fewer headers"
         case .bodyTooLong:
-            "the body exceeds the limit of 1 MiB (4 MiB for a batch, 32 MiB for a model call); send smaller requests"
+            "the body exceeds the limit of 1 MiB (4 MiB for a batch, 8 MiB for A2A, 32 MiB for a model call); send smaller requests"
         case .slowHead: "the request headers did not arrive within 10 s; send them without delay"
         case .slowBody: "the body fell 30 s behind a rate of 1 KiB/s; send it faster, or in several requests"
         case .unknownExpectation: "only Expect: 100-continue is supported; remove the Expect header"

@@ -29,15 +29,14 @@ extension A2A {
             Exchange(call.agent, AgentCard(call).list())
         },
         ExchangeRoute(
-            RemoteCall.operation(
-                "/a2a", "Agent2Agent, to any agent with a skill", about: "`metadata.skill` names the skill.", tag: tag,
+            endpoint(
+                "/a2a", "Agent2Agent, to any agent with a skill", about: "`metadata.skill` names the skill.",
                 input: NoInput.self), headers: headers
         ) { call, _ in begin(call, to: nil) },
         ExchangeRoute(
-            RemoteCall.operation(
+            endpoint(
                 "/a2a/{agent_id}", "Agent2Agent, to one agent",
                 about: "Versions 1.x and 0.3. The agent receives an ordinary task, so it does not need to support A2A.",
-                tag: tag,
                 input: Addressee.self), headers: headers
         ) { begin($0, to: $1.path["agent_id"]) },
         card("/a2a/{agent_id}" + cardPath, "An agent's card", Addressee.self, [404: "There is no such agent."]),
@@ -47,6 +46,14 @@ extension A2A {
         card(cardPath, "The cluster's card", NoInput.self),
         card("/a2a" + cardPath, "The cluster's card, below its endpoint", NoInput.self),
     ]
+
+    private static func endpoint(_ path: String, _ summary: String, about: String, input: (some JSONRecord).Type)
+        -> Operation
+    {
+        var operation = RemoteCall.operation(path, summary, about: about, tag: tag, input: input)
+        operation.maximumBodyBytes = maximumBodyBytes
+        return operation
+    }
 
     private struct Conditional<Input: JSONRecord>: JSONRecord {
         var input = Input(), tags = ""

@@ -11,17 +11,33 @@ package struct A2A: Service {
     package init() {}
 
     static let headers: [StaticString] = ["a2a-version", "idempotency-key"]
+    /// The size limit of a request, and of all in it that is not the content of a file.
+    static let maximumBodyBytes = 8 << 20, maximumBytesWithoutFiles = 1 << 20
+
+    private static var tooLarge: Exchange {
+        let message = "the body is larger than 1 MiB without its files; send large content as a file part"
+        return Exchange(nil, .end(NodeError(.tooLarge, message).json, status: 413))
+    }
 
     /// Handles `POST /a2a/{agent_id}`, or `POST /a2a` if `agent` is nil.
     static func begin(_ call: AdapterCall, to agent: String?) -> Exchange {
+        // Base64 is cheap to parse. A large body with many values is refused before that work.
+        let body = call.body
+        guard body.count <= maximumBytesWithoutFiles || Meter.steps(toParse: body.span.bytes) <= Meter.stepsPerUnit / 2
+        else { return tooLarge }
         let request: RemoteCall
-        do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
+        do throws(RemoteCall.Fault) { request = try RemoteCall(body) } catch {
             return Exchange(nil, .end(RemoteCall.refusal(error)))
+        }
+        let files = (request.params["message"]?["parts"]?.elements ?? []).compactMap(A2AVersion.content)
+        guard files.reduce(body.count, { $0 - ($1.string?.utf8.count ?? 0) }) <= maximumBytesWithoutFiles else {
+            return tooLarge
         }
         // A notification could not receive an error, and A2A defines none.
         guard request.id != nil else { return Exchange(nil, .end(RemoteCall.refusal(.request), status: 400)) }
         let key = call.headers["idempotency-key"].map { "a2a-\($0)" }
-        let known = A2ARequest(request: request, target: agent, atMs: call.atMs, newTaskID: key ?? call.uniqueID)
+        let known = A2ARequest(
+            request: request, target: agent, base: call.base, atMs: call.atMs, newTaskID: key ?? call.uniqueID)
         let version = (call.headers["a2a-version"] ?? "").split(separator: ".")
         guard version.isEmpty || version[0] == "1" || version.starts(with: ["0", "3"]) else {
             let message = "A2A-Version \(version.joined(separator: ".").prefix(16)) is not supported; use 1.0 or 0.3"

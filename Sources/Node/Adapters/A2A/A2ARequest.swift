@@ -8,10 +8,14 @@ struct A2ARequest: Sendable {
     private static let timeoutMs: UInt64 = 600_000
     /// `ListTasks` filters and sorts this many tasks at a time.
     private static let listWindow = 1_000
+    /// The fields of a task that may hold moved values.
+    private static let outputFields = ["result", "result_parts", "question"], inputFields = ["input", "parts"]
 
     let request: RemoteCall
     /// The addressed agent; nil for the cluster.
     let target: String?
+    /// The node's URL, for links to files.
+    let base: String
     let atMs: UInt64
     /// The id of the task, if the request creates one.
     let newTaskID: String
@@ -64,7 +68,7 @@ struct A2ARequest: Sendable {
         case "SendMessage", "message/send": return try send(isStream: false)
         case "SendStreamingMessage", "message/stream": return try send(isStream: true)
         case "GetTask", "tasks/get":
-            return find(id) { task, _ in .end(request.result(task.json(historyLength: historyLength))) }
+            return find(id) { task, _ in end(with: task) { $0.json(historyLength: historyLength) } }
         case "ListTasks": return try list()
         case "CancelTask", "tasks/cancel":
             guard params["metadata"]?.removing() == nil else {
@@ -76,6 +80,45 @@ struct A2ARequest: Sendable {
             return refuse(.extendedAgentCardNotConfigured, "there is no extended card; the public one is complete")
         default: return refuse(.methodNotFound, "there is no method \(request.method.shown)")
         }
+    }
+
+    // MARK: - Blobs
+
+    /// Loads the moved values in some fields of a task, and in its events.
+    private func resolve(
+        _ fields: [String], of task: A2ATask, within budget: Int = ExchangeStep.maximumEmbeddedBytes,
+        then: @escaping @Sendable (A2ATask) -> ExchangeStep
+    ) -> ExchangeStep {
+        .resolve(fields + ["events"], of: task.task.overwritten(by: ["events": .array(task.events)]), within: budget) {
+            then(A2ATask(version: version, task: $0, events: $0["events"]?.elements ?? []))
+        }
+    }
+
+    /// Gives the file parts of a response their bytes as far as they fit, and the others a URL.
+    private func embedFiles(
+        in json: JSONValue, within budget: Int = ExchangeStep.maximumEmbeddedBytes,
+        then: @escaping @Sendable (JSONValue) -> ExchangeStep
+    ) -> ExchangeStep {
+        var files: ArraySlice<BlobReference> = []
+        let linked = version.replacingFiles(in: json, base: base) { blob in
+            files.append(blob)
+            return nil
+        }
+        guard !files.isEmpty else { return then(json) }
+        return .read(files, within: budget - linked.encoded().count) { contents, _ in
+            var position = -1
+            let embedded = version.replacingFiles(in: json, base: base) { _ in
+                position += 1
+                return contents[position]
+            }
+            return then(embedded)
+        }
+    }
+
+    private func end(with result: JSONValue) -> ExchangeStep { embedFiles(in: result) { .end(request.result($0)) } }
+
+    private func end(with task: A2ATask, _ result: @escaping @Sendable (A2ATask) -> JSONValue) -> ExchangeStep {
+        resolve(Self.outputFields + Self.inputFields, of: task) { end(with: result($0)) }
     }
 
     // MARK: - Tasks
@@ -94,9 +137,9 @@ struct A2ARequest: Sendable {
         find(id) { known, _ in
             .ask(.delete("/api/tasks/\(id)")) { response in
                 guard response.isGood else { return refuse(response, conflict: .taskNotCancelable) }
-                return .end(
-                    request.result(
-                        A2ATask(version: version, task: response.body, events: known.events).json(historyLength: nil)))
+                return end(with: A2ATask(version: version, task: response.body, events: known.events)) {
+                    $0.json(historyLength: nil)
+                }
             }
         }
     }
@@ -132,17 +175,19 @@ struct A2ARequest: Sendable {
                 .map { (task: $0, atMs: ISOTime.milliseconds($0.task["updated_at"]?.plain ?? "") ?? 0) }
                 .filter { $0.atMs >= sinceMs && $0.task.state == state ?? $0.task.state }.sorted { $0.atMs > $1.atMs }
             let hasArtifacts = params.field("includeArtifacts") == .bool(true)
-            let page = found.dropFirst(offset).prefix(size).map {
-                $0.task.json(historyLength: historyLength, hasArtifacts: hasArtifacts)
-            }
+            let page = found.dropFirst(offset).prefix(size).map(\.task.task)
             let next =
                 offset + size < found.count
                 ? "\(earlier):\(offset + size):\(token[2])" : response.cursor.map { "\(earlier + found.count):0:\($0)" }
-            return .end(
-                request.result([
-                    "tasks": .array(page), "nextPageToken": .string(next ?? ""), "pageSize": .number(size),
+            return .resolve(.array(page)) { page in
+                let tasks = (page.elements ?? []).map {
+                    A2ATask(version: version, task: $0).json(historyLength: historyLength, hasArtifacts: hasArtifacts)
+                }
+                return end(with: [
+                    "tasks": .array(tasks), "nextPageToken": .string(next ?? ""), "pageSize": .number(size),
                     "totalSize": .number(earlier + found.count),
-                ]))
+                ])
+            }
         }
     }
 
@@ -169,9 +214,17 @@ struct A2ARequest: Sendable {
         let message = params["message"] ?? .null
         let (parts, metadata) = (try A2AVersion.parts(of: message), try metadata(of: message))
         guard !parts.isEmpty else { throw .invalid(field: "message.parts", "required, at least one part") }
+        guard parts.count <= TaskPart.maximumCount else {
+            throw .invalid(field: "message.parts", "expected at most \(TaskPart.maximumCount) parts")
+        }
         guard [nil, "user", "ROLE_USER"].contains(message.field("role")?.plain) else {
             throw .invalid(field: "message.role", "a client sends messages as the user")
         }
+        return .storeFiles(in: parts, refuse: { refuse($0) }, then: { send(message, $0, metadata, isStream: isStream) })
+    }
+
+    private func send(_ message: JSONValue, _ parts: [TaskPart], _ metadata: JSONValue, isStream: Bool) -> ExchangeStep
+    {
         if let id = message.field("taskId") {
             let answer = JSONValue.members([
                 parts.input.string == nil ? "data" : "text": parts.input, "parts": parts.taskFields["parts"],
@@ -243,7 +296,7 @@ struct A2ARequest: Sendable {
                 return wait(for: id, nowMs: response.atMs)
             }
             return find(id) { task, _ in
-                .end(request.result(task.directReply ?? task.response(historyLength: historyLength)))
+                end(with: task) { $0.directReply ?? $0.response(historyLength: historyLength) }
             }
         }
     }
@@ -259,9 +312,17 @@ struct A2ARequest: Sendable {
 
     /// Sends a task, and then its updates until it is over.
     private func stream(_ task: A2ATask, after cursor: String?, endsAtQuestion: Bool) -> ExchangeStep {
-        .send(request.result(task.response(historyLength: historyLength))) {
-            guard !task.state.isTerminal, !(endsAtQuestion && task.state.isResting) else { return .end(nil) }
-            return follow(task.id, after: cursor, task.state, task.output, endsAtQuestion: endsAtQuestion)
+        let isLast = task.state.isTerminal || endsAtQuestion && task.state.isResting
+        // The history must leave space for the result in the stream's buffer.
+        let budget = isLast ? ExchangeStep.maximumEmbeddedBytes : 512 << 10
+        return resolve(Self.outputFields + Self.inputFields, of: task, within: budget) { task in
+            embedFiles(in: task.response(historyLength: historyLength), within: budget) { first in
+                .send(request.result(first)) {
+                    isLast
+                        ? .end(nil)
+                        : follow(task.id, after: cursor, task.state, task.output, endsAtQuestion: endsAtQuestion)
+                }
+            }
         }
     }
 
@@ -270,22 +331,17 @@ struct A2ARequest: Sendable {
     ) -> ExchangeStep {
         .events(ofTask: id, after: cursor, waitMs: 60_000) { response in
             guard response.isGood else { return refuse(response) }
-            let task = task(in: response)
-            var (updates, all, new) = ([JSONValue](), sent, task.output)
-            if !new.parts.isEmpty {
-                updates.append(
-                    task.artifactUpdate(task.artifact("output", new.parts), isAppended: new.token == sent.token))
-                if new.token != sent.token { all = A2ATask.Output(token: new.token) }
-                for part in new.parts { all.add(part.data ?? .optional(part.text)) }
-            }
-            updates += task.resultArtifacts(after: all.parts).map { task.artifactUpdate($0, isAppended: false) }
-            if task.state != state || task.state == .inputRequired && task.lastQuestionID != nil {
-                updates.insert(task.statusUpdate, at: task.state.isResting ? updates.count : 0)
-            }
-            return .send(each: updates.map(request.result)[...]) { [all] in
-                guard !task.state.isTerminal, !(endsAtQuestion && task.state.isResting) else { return .end(nil) }
-                return follow(
-                    id, after: response.body["cursor"]?.string, task.state, all, endsAtQuestion: endsAtQuestion)
+            return resolve(Self.outputFields, of: task(in: response)) { task in
+                let (updates, all) = task.updates(since: state, sent)
+                return embedFiles(in: .array(updates)) { updates in
+                    .send(each: (updates.elements ?? []).map(request.result)[...]) {
+                        guard !task.state.isTerminal, !(endsAtQuestion && task.state.isResting) else {
+                            return .end(nil)
+                        }
+                        return follow(
+                            id, after: response.body["cursor"]?.string, task.state, all, endsAtQuestion: endsAtQuestion)
+                    }
+                }
             }
         }
     }

@@ -36,7 +36,8 @@ struct A2ATask: Sendable {
     {
         let envelope = JSONValue.members(["messageId": .string(messageID)]).overwritten(by: sent)
         return version.message(
-            parts, isFromUser: isFromUser, envelope.overwritten(by: ["taskId": .string(id), "contextId": contextID]))
+            parts.withNestedFiles, isFromUser: isFromUser,
+            envelope.overwritten(by: ["taskId": .string(id), "contextId": contextID]))
     }
 
     /// A message that a client has sent as a task or as an answer.
@@ -91,7 +92,7 @@ struct A2ATask: Sendable {
             "messageId": .string("\(id)/reply"), "contextId": contextID,
             "metadata": task["result_metadata"]?.removing(A2AVersion.metadataKey),
         ])
-        let reply = version.message(parts, isFromUser: false, envelope)
+        let reply = version.message(parts.withNestedFiles, isFromUser: false, envelope)
         return version == .legacy ? reply : ["message": reply]
     }
 
@@ -135,7 +136,7 @@ struct A2ATask: Sendable {
     }
 
     func artifact(_ id: String, _ parts: some Sequence<TaskPart>) -> JSONValue {
-        ["artifactId": .string(id), "parts": version.json(Array(parts))]
+        ["artifactId": .string(id), "parts": version.json(Array(parts).withNestedFiles)]
     }
 
     /// The artifacts of the result, unless it only repeats the streamed output. An agent can divide its parts into several
@@ -174,7 +175,22 @@ struct A2ATask: Sendable {
         version == .legacy ? json(historyLength: historyLength) : ["task": json(historyLength: historyLength)]
     }
 
-    var statusUpdate: JSONValue {
+    /// The next events of a stream that has shown `earlier` and `sent`, and the output that it has shown after them.
+    func updates(since earlier: A2AVersion.State, _ sent: Output) -> ([JSONValue], Output) {
+        var (updates, all, new) = ([JSONValue](), sent, output)
+        if !new.parts.isEmpty {
+            updates.append(artifactUpdate(artifact("output", new.parts), isAppended: new.token == sent.token))
+            if new.token != sent.token { all = Output(token: new.token) }
+            for part in new.parts { all.add(part.data ?? part.blob?.json ?? .optional(part.text)) }
+        }
+        updates += resultArtifacts(after: all.parts).map { artifactUpdate($0, isAppended: false) }
+        if state != earlier || state == .inputRequired && lastQuestionID != nil {
+            updates.insert(statusUpdate, at: state.isResting ? updates.count : 0)
+        }
+        return (updates, all)
+    }
+
+    private var statusUpdate: JSONValue {
         let update = version.object(
             "status-update",
             [
@@ -185,7 +201,7 @@ struct A2ATask: Sendable {
         return version == .legacy ? update : ["statusUpdate": update]
     }
 
-    func artifactUpdate(_ artifact: JSONValue, isAppended: Bool) -> JSONValue {
+    private func artifactUpdate(_ artifact: JSONValue, isAppended: Bool) -> JSONValue {
         let update = version.object(
             "artifact-update",
             [

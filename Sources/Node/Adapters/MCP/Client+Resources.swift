@@ -46,15 +46,18 @@ extension MCP.Client {
         return .ask(.get(first.url.adding("cursor", page.dropFirst().first))) { answer in
             guard answer.status != 404 else { return unknown(uri) }
             guard answer.isGood else { return refuse(-32_603, answer.message) }
-            var contents: [JSONValue] = [
-                ["uri": .string(uri), "mimeType": "application/json", "text": .string(answer.body.plain)]
-            ]
-            if let next = answer.cursor.map({ "\(page[0])?cursor=\($0)" }) {
-                contents.append([
-                    "uri": .string(next), "mimeType": "text/plain", "text": .string("The list continues at \(next)"),
-                ])
+            return .resolve(answer.body) { body in
+                var contents: [JSONValue] = [
+                    ["uri": .string(uri), "mimeType": "application/json", "text": .string(body.plain)]
+                ]
+                if let next = answer.cursor.map({ "\(page[0])?cursor=\($0)" }) {
+                    contents.append([
+                        "uri": .string(next), "mimeType": "text/plain",
+                        "text": .string("The list continues at \(next)"),
+                    ])
+                }
+                return result(["contents": .array(contents)], isCacheable: true)
             }
-            return result(["contents": .array(contents)], isCacheable: true)
         }
     }
 
@@ -62,12 +65,22 @@ extension MCP.Client {
     private func readFile(_ uri: String, task: String, _ source: Excerpt.Source, _ index: Int) -> ExchangeStep {
         .ask(.get("/api/tasks/\(task)")) { answer in
             guard answer.isGood || answer.status == 404 else { return refuse(-32_603, answer.message) }
-            let parts = TaskContent.parts(of: answer.body, source)
-            guard parts.indices.contains(index), let base64 = parts[index].base64 else { return unknown(uri) }
-            let file = JSONValue.members([
-                "uri": .string(uri), "mimeType": parts[index].mediaType.map { .string($0) }, "blob": .string(base64),
+            return TaskContent.loadParts(of: answer.body, source) { parts in
+                parts.indices.contains(index) ? show(parts[index], at: uri) : unknown(uri)
+            }
+        }
+    }
+
+    private func show(_ file: TaskPart, at uri: String) -> ExchangeStep {
+        @Sendable func respond(_ base64: String) -> ExchangeStep {
+            let content = JSONValue.members([
+                "uri": .string(uri), "mimeType": file.mediaType.map { .string($0) }, "blob": .string(base64),
             ])
-            return result(["contents": [file]], isCacheable: true)
+            return result(["contents": [content]], isCacheable: true)
+        }
+        guard let blob = file.blob else { return file.base64.map(respond) ?? unknown(uri) }
+        return .ask(.download(blob.digest)) {
+            $0.isGood ? respond($0.bytes.base64) : refuse(-32_603, "GET \(blob.path): \($0.message)")
         }
     }
 
@@ -105,15 +118,27 @@ extension MCP.Client {
     private func watch(_ uris: [String], _ tasks: [String], seen: [JSONValue]) -> ExchangeStep {
         .ask(uris.compactMap(Self.request) + tasks.map { .get("/api/tasks/\($0)") }) { answers in
             let found = answers.map(\.body)
-            var changes: [JSONValue] = []
+            var (changes, changedTasks) = ([JSONValue](), [JSONValue]())
             for (index, value) in found.enumerated() where !seen.isEmpty && value != seen[index] {
                 if index < uris.count {
                     changes.append(notification("notifications/resources/updated", [("uri", .string(uris[index]))]))
-                } else if answers[index].isGood, case .object(let members) = self.shown(value) {
-                    changes.append(notification("notifications/tasks", members))
+                } else if answers[index].isGood {
+                    changedTasks.append(value)
                 }
             }
-            return .send(each: changes[...]) { .pause(milliseconds: Self.watchMs) { watch(uris, tasks, seen: found) } }
+            return .send(each: changes[...]) { [changedTasks] in
+                notify(of: changedTasks[...]) { .pause(milliseconds: Self.watchMs) { watch(uris, tasks, seen: found) } }
+            }
+        }
+    }
+
+    private func notify(of tasks: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
+        guard let task = tasks.first else { return then() }
+        return TaskContent.load(task, .result) { content in
+            guard case .object(let members) = shown(task, content) else {
+                preconditionFailure("a task is an object")
+            }
+            return .send(notification("notifications/tasks", members)) { notify(of: tasks.dropFirst(), then: then) }
         }
     }
 

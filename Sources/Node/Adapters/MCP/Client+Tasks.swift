@@ -7,7 +7,7 @@ extension MCP.Client {
     private static let pollMs = 2_000
 
     /// A task as the extension shows it.
-    func shown(_ task: JSONValue, asked: String? = nil) -> JSONValue {
+    func shown(_ task: JSONValue, _ result: TaskContent, asked: String? = nil) -> JSONValue {
         let question = task["question"].flatMap { $0 == .null ? nil : $0 }
         let status =
             switch task["status"]?.string {
@@ -22,17 +22,19 @@ extension MCP.Client {
             "lastUpdatedAt": task["updated_at"], "ttlMs": .number(Int(keepFinishedMs)),
             "pollIntervalMs": .number(Self.pollMs),
             "statusMessage": status == "working" ? .string("\(task["status"]?.plain ?? "")") : nil,
-            "result": status == "completed" ? Self.outcome(of: task) : nil,
+            "result": status == "completed" ? Self.outcome(of: task, result) : nil,
             "inputRequests": status == "input_required" ? form : nil,
         ])
     }
 
     /// The result of a tool call that continues as a task.
     func handle(of task: JSONValue, type: String, asked: String? = nil) -> ExchangeStep {
-        guard case .object(let members) = shown(task, asked: asked) else {
-            return refuse(-32_603, "the task has no form")
+        TaskContent.load(task, .result) { content in
+            guard case .object(let members) = shown(task, content, asked: asked) else {
+                return refuse(-32_603, "the task has no form")
+            }
+            return .end(request.result(.object([("resultType", .string(type))] + members)))
         }
-        return .end(request.result(.object([("resultType", .string(type))] + members)))
     }
 
     private func find(then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {

@@ -54,6 +54,13 @@ extension MCP.Client {
         .ask(request) { answer in answer.isGood ? then(answer) : fail(answer.message) }
     }
 
+    /// Like `ask`, and replaces the moved values in the response by their contents.
+    private func askResolving(_ request: APIRequest, then: @escaping @Sendable (JSONValue) -> ExchangeStep)
+        -> ExchangeStep
+    {
+        ask(request) { .resolve($0.body, then: then) }
+    }
+
     // MARK: - Overview
 
     /// The filter `about` searches this many bytes of each agent, task and signal.
@@ -145,8 +152,10 @@ extension MCP.Client {
             guard let text = arguments.task else { return resume(answer) }
             // Models often repeat their arguments, which is harmless unless they describe other work.
             return ask(.get("/api/tasks/\(id)")) { [answer] known in
-                TaskContent(known.body, .input).text == text
-                    ? resume(answer) : fail("task: differs from that of task_id; leave one of them out")
+                TaskContent.loadParts(of: known.body, .input) { parts in
+                    TaskContent.text(of: parts) == text
+                        ? resume(answer) : fail("task: differs from that of task_id; leave one of them out")
+                }
             }
         }
         guard let task = arguments.task else { throw .invalid(field: "task", "required, a string") }
@@ -174,8 +183,12 @@ extension MCP.Client {
             let said = (answer.body["events"]?.elements ?? []).filter { $0["type"]?.string == "chunk" }.compactMap {
                 $0["data"]?["text"]?.string
             }
-            if task["question"] ?? .null != .null { return passOnQuestion(of: task) }
-            if let outcome = Self.outcome(of: task) { return result(outcome) }
+            if task["question"] ?? .null != .null {
+                return TaskContent.load(task, .question) { passOn(question: $0, of: task) }
+            }
+            guard ["open", "claimed", "waiting"].contains(task["status"]?.string) else {
+                return TaskContent.load(task, .result) { result(Self.outcome(of: task, $0)) }
+            }
             let by = task["status"]?.string == "claimed" ? task["assigned_to"]?.elements?.first?.string : nil
             guard answer.atMs < until else {
                 guard !hasTasks else { return handle(of: task, type: "task") }
@@ -194,12 +207,10 @@ extension MCP.Client {
     /// The answer that an agent receives if the user dismisses its question.
     static let declined = "(the user has declined to answer)"
 
-    /// The result of `delegate` for a task that has ended; nil for any other.
-    static func outcome(of task: JSONValue) -> JSONValue? {
+    /// The result of `delegate` for a task that has ended.
+    static func outcome(of task: JSONValue, _ content: TaskContent) -> JSONValue {
         let (id, status) = (task["id"]?.plain ?? "", task["status"]?.plain ?? "")
-        guard !["open", "claimed", "waiting"].contains(status) else { return nil }
         guard status == "completed" else { return failure("Task \(id) is \(status): \(task["reason"]?.string ?? "")") }
-        let content = TaskContent(task, .result)
         let result = Excerpt(content.text, of: .result, id)
         let output = TaskProgress(
             id: id, status: status, result: result, metadata: abridged(task["result_metadata"], of: id))
@@ -216,9 +227,8 @@ extension MCP.Client {
     }
 
     /// Passes an agent's question to the client's user if the client supports that, and otherwise to the model.
-    private func passOnQuestion(of task: JSONValue) -> ExchangeStep {
+    private func passOn(question content: TaskContent, of task: JSONValue) -> ExchangeStep {
         let (id, by) = (task["id"]?.plain ?? "", task["assigned_to"]?.elements?.first?.string ?? "The agent")
-        let content = TaskContent(task, .question)
         let question = Excerpt(content.text, of: .question, id)
         guard hasForms, isModern, content.files.isEmpty else {
             let text = "\(by) asks: \(question.shown)\nCall delegate again with task_id \"\(id)\" and your answer."
@@ -264,24 +274,28 @@ extension MCP.Client {
             guard let task = answer.body.elements?.first else {
                 return succeed("There is no task for you now. Call take_task again to wait for one.", TakenTask())
             }
-            let (id, content) = (task["id"]?.plain ?? "", TaskContent(task, .input))
-            let (input, deadline) = (Excerpt(content.text, of: .input, id), task["deadline_at"]?.plain ?? "")
-            let description = task["description"].flatMap {
-                [TaskPart](inputOf: task).input.plain.hasPrefix($0.plain) ? nil : $0
-            }
-            let details = JSONValue.members([
-                "description": description, "conversation_id": task["conversation_id"], "metadata": task["metadata"],
-                "checkpoint": task["checkpoint"] == .null ? nil : task["checkpoint"],
-            ])
-            let output = TakenTask(
-                id: "\(id)#\(task["token"]?.plain ?? "")", input: input, deadline: deadline,
-                details: Self.abridged(details, of: id))
-            let lines = [
-                "task_id: \(output.id ?? "")", "task: \(input.shown)", output.details.map { "details: \($0.plain)" },
-                "Do it before \(deadline), then call finish_task with this task_id.",
-            ]
-            return succeed(lines.compactMap(\.self).joined(separator: "\n"), output, files: content.files)
+            return TaskContent.load(task, .input) { show(taken: task, $0) }
         }
+    }
+
+    private func show(taken task: JSONValue, _ content: TaskContent) -> ExchangeStep {
+        let id = task["id"]?.plain ?? ""
+        let (input, deadline) = (Excerpt(content.text, of: .input, id), task["deadline_at"]?.plain ?? "")
+        let description = task["description"].flatMap {
+            [TaskPart](inputOf: task).input.plain.hasPrefix($0.plain) ? nil : $0
+        }
+        let details = JSONValue.members([
+            "description": description, "conversation_id": task["conversation_id"], "metadata": task["metadata"],
+            "checkpoint": task["checkpoint"] == .null ? nil : task["checkpoint"],
+        ])
+        let output = TakenTask(
+            id: "\(id)#\(task["token"]?.plain ?? "")", input: input, deadline: deadline,
+            details: Self.abridged(details, of: id))
+        let lines = [
+            "task_id: \(output.id ?? "")", "task: \(input.shown)", output.details.map { "details: \($0.plain)" },
+            "Do it before \(deadline), then call finish_task with this task_id.",
+        ]
+        return succeed(lines.compactMap(\.self).joined(separator: "\n"), output, files: content.files)
     }
 
     private func finishTask(_ arguments: FinishTask) throws(NodeError) -> ExchangeStep {
@@ -334,16 +348,17 @@ extension MCP.Client {
 
     /// Takes only as many messages as fit into one result. The others stay in the mailbox.
     private func checkInbox(_ arguments: CheckInbox) -> ExchangeStep {
-        ask(.get("/api/bus/peek?agent_id=\(agent)&limit=100")) { waiting in
+        askResolving(.get("/api/bus/peek?agent_id=\(agent)&limit=100")) { waiting in
             var remainingBytes = Excerpt.maximumBytes
-            let fitting = (waiting.body.elements ?? []).prefix { message in
+            let fitting = (waiting.elements ?? []).prefix { message in
                 remainingBytes -= Self.text(of: message).utf8.count + (message["sender"]?.plain.utf8.count ?? 0) + 40
                 return remainingBytes >= 0
             }
-            return ask(.post("/api/bus/mailbox/\(agent)/take?max=\(max(fitting.count, 1))&wait_ms=\(arguments.waitMs)"))
-            { taken in
+            return askResolving(
+                .post("/api/bus/mailbox/\(agent)/take?max=\(max(fitting.count, 1))&wait_ms=\(arguments.waitMs)")
+            ) { taken in
                 .ask([.get("/api/agents/\(agent)/unread"), .get("/api/bus/count?agent_id=\(agent)")]) {
-                    show(taken.body, $0[0].body, $0[1].body)
+                    show(taken, $0[0].body, $0[1].body)
                 }
             }
         }
@@ -390,15 +405,22 @@ extension MCP.Client {
         }
         switch source {
         case .result, .input, .question:
-            return ask(.get("/api/tasks/\(id)")) { respond(TaskContent($0.body, source).text) }
+            return ask(.get("/api/tasks/\(id)")) { task in
+                TaskContent.loadParts(of: task.body, source) { respond(TaskContent.text(of: $0)) }
+            }
         case .value:
             let path = id.split(separator: "/").map { String(percentEncoded: $0.utf8) ?? "" }
-            return ask(.get("/api/context/\(path.first ?? "")/\(path.last ?? "")")) { respond($0.body["value"]?.plain) }
+            return askResolving(.get("/api/context/\(path.first ?? "")/\(path.last ?? "")")) {
+                respond($0["value"]?.plain)
+            }
         case .message:
             // The id is the message's stamp, `TIME-REPLICA`. No replica is 0, so this is just before it.
             let before = "\(id.prefix { $0 != "-" })-0000000000000000"
             return ask(.get("/api/bus/history?agent_id=\(agent)&after=\(before)&limit=4")) { history in
-                respond(history.body.elements?.first { $0["stamp"]?.string == id }.map(Self.text))
+                guard let message = history.body.elements?.first(where: { $0["stamp"]?.string == id }) else {
+                    return respond(nil)
+                }
+                return .resolve(message) { respond(Self.text(of: $0)) }
             }
         }
     }
@@ -419,18 +441,22 @@ extension MCP.Client {
             answers in
             guard answers[0].isGood || answers[1].isGood else { return fail(answers[1].message) }
             let found = answers[0].isGood ? [answers[0].body] : answers[1].body.elements ?? []
-            let entries = found.map { entry in
-                let key = entry["key"]?.plain ?? ""
-                let value = Excerpt(
-                    entry["value"]?.plain ?? "", of: .value, "\(space.percentEncoded)/\(key.percentEncoded)",
-                    atMost: Excerpt.maximumBytes / found.count)
-                return Recalled.Entry(key: key, agent: entry["agent_id"]?.string, value: value)
-            }
-            let lines = entries.map { "\($0.key): \($0.value.shown)" + ($0.agent.map { " (from \($0))" } ?? "") }
-            return succeed(
-                lines.isEmpty ? "Nothing in \(space) has these words." : lines.joined(separator: "\n"),
-                Recalled(entries: entries))
+            return .resolve(.array(found)) { show(recalled: $0.elements ?? [], in: space) }
         }
+    }
+
+    private func show(recalled found: [JSONValue], in space: String) -> ExchangeStep {
+        let entries = found.map { entry in
+            let key = entry["key"]?.plain ?? ""
+            let value = Excerpt(
+                entry["value"]?.plain ?? "", of: .value, "\(space.percentEncoded)/\(key.percentEncoded)",
+                atMost: Excerpt.maximumBytes / found.count)
+            return Recalled.Entry(key: key, agent: entry["agent_id"]?.string, value: value)
+        }
+        let lines = entries.map { "\($0.key): \($0.value.shown)" + ($0.agent.map { " (from \($0))" } ?? "") }
+        return succeed(
+            lines.isEmpty ? "Nothing in \(space) has these words." : lines.joined(separator: "\n"),
+            Recalled(entries: entries))
     }
 
     private func emit(_ arguments: EmitSignal) -> ExchangeStep {

@@ -44,21 +44,48 @@ struct Excerpt: ToolOutput {
 
 /// The texts and files of a task's input or result.
 struct TaskContent {
-    /// The size limit of the files that one result embeds, in bytes of Base64. The others are linked as resources.
+    /// The size limit of the images and sounds that one result embeds. In Base64 this is 5 MB, the most that Anthropic's
+    /// models accept for an image. Further files are linked as resources.
+    private static let maximumMediaBytes = 3_750_000
+    /// The same for other files, in bytes of Base64. Clients count these as text.
     private static let maximumEmbeddedBytes = 40_000
     private static let maximumLinkBytes = 20_000
 
     let text: String
     let files: [JSONValue]
 
-    init(_ task: JSONValue, _ source: Excerpt.Source) {
-        let parts = Self.parts(of: task, source)
+    /// Continues with the content, after reading the blobs that fit into a result.
+    static func load(_ task: JSONValue, _ source: Excerpt.Source, then: @escaping @Sendable (Self) -> ExchangeStep)
+        -> ExchangeStep
+    {
+        loadParts(of: task, source) { parts in
+            .embedFiles(in: parts, within: maximumMediaBytes, where: mayEmbed) { then(Self($0, of: task, source)) }
+        }
+    }
+
+    /// Continues with the parts, after reading only their moved values.
+    static func loadParts(
+        of task: JSONValue, _ source: Excerpt.Source, then: @escaping @Sendable ([TaskPart]) -> ExchangeStep
+    ) -> ExchangeStep {
+        let fields =
+            source == .question ? ["question"] : source == .input ? ["input", "parts"] : ["result", "result_parts"]
+        return .resolve(fields, of: task) { then(parts(of: $0, source).withNestedFiles) }
+    }
+
+    static func text(of parts: [TaskPart]) -> String { parts.filter { !$0.isFile }.input.plain }
+
+    private static func mayEmbed(_ file: TaskPart) -> Bool {
+        MCPContent.mediaKind(of: file) != nil || file.blob?.size ?? 0 <= maximumEmbeddedBytes
+    }
+
+    private init(_ parts: [TaskPart], of task: JSONValue, _ source: Excerpt.Source) {
         var remainingBytes = Self.maximumEmbeddedBytes
-        text = parts.filter { !$0.isFile }.input.plain
+        text = Self.text(of: parts)
         let blocks = parts.enumerated().filter(\.element.isFile).map { index, file in
-            remainingBytes -= file.base64?.utf8.count ?? 0
+            let isMedia = MCPContent.mediaKind(of: file) != nil
+            if !isMedia { remainingBytes -= file.base64?.utf8.count ?? 0 }
             let uri = "task://\((task["id"]?.plain ?? "").percentEncoded)/\(source)/\(index)"
-            return MCPContent.block(file, uri: uri, isEmbedded: remainingBytes >= 0)
+            return MCPContent.block(file, uri: uri, isEmbedded: isMedia || remainingBytes >= 0)
         }
         var linkBytes = 0
         let listed = blocks.prefix {
@@ -70,7 +97,7 @@ struct TaskContent {
         files = listed + (listed.count < blocks.count ? [["type": "text", "text": .string(rest)]] : [])
     }
 
-    static func parts(of task: JSONValue, _ source: Excerpt.Source) -> [TaskPart] {
+    private static func parts(of task: JSONValue, _ source: Excerpt.Source) -> [TaskPart] {
         guard source == .question else {
             return source == .input ? [TaskPart](inputOf: task) : [TaskPart](resultOf: task)
         }

@@ -8,6 +8,8 @@ import Kit
 enum AgentPrompts {
     static let subject = "agents.prompt.hypha.cluster."
     static let status = "agents.status.hypha.cluster."
+    /// The most bytes of blobs in one message, which has at most 1 MiB with its files in Base64.
+    static let maximumBlobBytes = 700 << 10
 
     // MARK: - Names
 
@@ -89,6 +91,18 @@ enum AgentPrompts {
         }
     }
 
+    /// Gives file parts their bytes as far as they fit into a message. The others get the path of their blob as a URL.
+    static func embedFiles(in parts: [TaskPart], then: @escaping @Sendable ([TaskPart]) -> ExchangeStep) -> ExchangeStep
+    {
+        .embedFiles(in: parts.withNestedFiles, within: maximumBlobBytes - parts.json.encoded().count) { parts in
+            var parts = parts
+            for (index, part) in parts.enumerated() {
+                (parts[index].url, parts[index].blob) = (part.url ?? part.blob?.path, nil)
+            }
+            return then(parts)
+        }
+    }
+
     /// The parts with a file's content as attachments; nil if there are none.
     static func attachments(of parts: [TaskPart]) -> JSONValue? {
         let files = parts.compactMap { part in
@@ -126,17 +140,7 @@ enum AgentPrompts {
             let (task, all) = (response.body["task"] ?? .null, streamed)
             switch task["status"]?.string {
             case "completed":
-                let parts = [TaskPart](resultOf: task)
-                let (text, files) = (parts.filter { $0.base64 == nil }.input.plain, attachments(of: parts))
-                // The result may only repeat the streamed output.
-                let rest = text == streamed ? "" : text
-                if files != nil || !rest.isEmpty {
-                    chunks.append([
-                        "type": "response",
-                        "data": files.map { ["text": .string(rest), "attachments": $0] } ?? .string(rest),
-                    ])
-                }
-                return .send(each: chunks[...]) { .end(nil) }
+                return .send(each: chunks[...]) { finish(task, streamed: all) }
             case "open", "claimed", "waiting":
                 // Clients time out after a long silence.
                 if response.body["events"]?.elements?.isEmpty ?? true {
@@ -149,6 +153,19 @@ enum AgentPrompts {
                 return .send(each: chunks[...]) {
                     fail(500, task["reason"]?.string ?? "the task is \(task["status"]?.plain ?? "over")", to: reply)
                 }
+            }
+        }
+    }
+
+    private static func finish(_ task: JSONValue, streamed: String) -> ExchangeStep {
+        .resolve(["result", "result_parts"], of: task, within: maximumBlobBytes) { task in
+            embedFiles(in: [TaskPart](resultOf: task)) { parts in
+                let (text, files) = (parts.filter { $0.base64 == nil }.input.plain, attachments(of: parts))
+                // The result may only repeat the streamed output.
+                let rest = text == streamed ? "" : text
+                guard files != nil || !rest.isEmpty else { return .end(nil) }
+                let data: JSONValue = files.map { ["text": .string(rest), "attachments": $0] } ?? .string(rest)
+                return .send(["type": "response", "data": data]) { .end(nil) }
             }
         }
     }

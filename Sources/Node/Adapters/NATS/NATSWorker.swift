@@ -27,16 +27,24 @@ enum NATSWorker {
     private static func claim(_ agent: String) -> ExchangeStep {
         .claimTask(for: agent) { task in
             guard let id = task["id"]?.string else { return claim(agent) }
-            let words = [agent, id, task["token"]?.plain ?? ""].map { Base64URL.encode(Array($0.utf8)) }
-            let (description, parts) = (task["description"]?.string ?? "", [TaskPart](inputOf: task))
-            let text = parts.filter { $0.base64 == nil }.input.plain
-            // The description is missing from the parts if the task has a separate input.
-            let prompt = parts.input.plain.hasPrefix(description) ? text : description + "\n\n" + text
-            let reply = "$HYPHA.task.\(words.joined(separator: "."))"
-            return .publish(
-                message(prompt, to: "agents.prompt.\(agent)", reply: reply, files: AgentPrompts.attachments(of: parts))
-            ) { wait(for: id, agent) }
+            return .resolve(["input", "parts"], of: task, within: AgentPrompts.maximumBlobBytes) { task in
+                AgentPrompts.embedFiles(in: [TaskPart](inputOf: task)) { prompt(agent, with: $0, for: task, id) }
+            }
         }
+    }
+
+    private static func prompt(_ agent: String, with parts: [TaskPart], for task: JSONValue, _ id: String)
+        -> ExchangeStep
+    {
+        let words = [agent, id, task["token"]?.plain ?? ""].map { Base64URL.encode(Array($0.utf8)) }
+        let description = task["description"]?.string ?? ""
+        let text = parts.filter { $0.base64 == nil }.input.plain
+        // The description is missing from the parts if the task has a separate input.
+        let prompt = [TaskPart](inputOf: task).input.plain.hasPrefix(description) ? text : description + "\n\n" + text
+        let reply = "$HYPHA.task.\(words.joined(separator: "."))"
+        return .publish(
+            message(prompt, to: "agents.prompt.\(agent)", reply: reply, files: AgentPrompts.attachments(of: parts))
+        ) { wait(for: id, agent) }
     }
 
     private static func message(_ prompt: String, to subject: String, reply: String = "", files: JSONValue? = nil)
@@ -114,9 +122,16 @@ enum NATSWorker {
                 let isRunning = response.isGood && response.body["task"]?["status"]?.string == "claimed"
                 return isRunning ? relayAnswer(response.body["cursor"]?.string, of: id, to: subject) : .silence
             }
-            let text = data["text"]?.plain ?? data["data"]?.plain ?? data.plain
-            let files = AgentPrompts.attachments(of: TaskPart.all(in: data["parts"]))
-            return .publish(message(text, to: subject, files: files)) { .silence }
+            return .resolve(data, within: AgentPrompts.maximumBlobBytes) { data in
+                AgentPrompts.embedFiles(in: TaskPart.all(in: data["parts"])) { parts in
+                    let text = data["text"]?.plain ?? data["data"]?.plain ?? data.plain
+                    let links = parts.compactMap(\.url).filter { $0.hasPrefix("/api/blobs/") }
+                    let answer = ([text] + links).joined(separator: "\n")
+                    return .publish(message(answer, to: subject, files: AgentPrompts.attachments(of: parts))) {
+                        .silence
+                    }
+                }
+            }
         }
     }
 }
