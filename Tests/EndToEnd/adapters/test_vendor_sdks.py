@@ -10,6 +10,7 @@ from hypha_cluster.models import Part
 from hypha_cluster.testing import serving
 
 from support import environments
+from support.blob_requests import digest_of
 from support.cluster import PROGRAMS, Cluster, Process, clean_environment, free_ports, hypha_binary, poll
 from support.folders import Folder
 from support.nats_wire import Wire, with_nats
@@ -104,13 +105,39 @@ def outcome(node, id: str) -> dict:
     return node.get(f"/api/tasks/{id}?wait_ms=25000", timeout=30).json()
 
 
+def file_part(content: bytes, **fields) -> dict:
+    reference = {"$blob": digest_of(content), "size": len(content)}
+    return {"blob": reference | {name.removeprefix("file"): value for name, value in fields.items()}} | fields
+
+
+def test_files_and_values_of_megabytes_reach_a2a_and_mcp_clients(cluster, tmp_path):
+    folder = Folder(tmp_path / "agents", cluster, files={
+        "painter": "#!/bin/sh\nprintf '\\211PNG\\r\\n'; head -c $(jq -r .input) /dev/zero",
+        "copier": """#!/bin/sh\nhypha blob get "$(jq -c '.parts[0].blob')" """,
+        "novelist": "#!/bin/sh\nhead -c 2000000 /dev/zero | tr '\\0' x"})
+    try:
+        poll(lambda: all(cluster[1].get(f"/api/agents/{name}").ok for name in ("painter", "copier", "novelist")), 30, "the agents are known")
+        play("newer", "large_files", cluster[1].url)
+    finally:
+        folder.stop()
+
+
+def test_an_a2a_request_may_be_large_only_because_of_valid_files(cluster):
+    def send(part: dict):
+        return cluster[0].post("/a2a/studio", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": {"parts": [part]}}})
+
+    for part in ({"text": "x" * 2_000_000}, {"data": [0] * 1_000_000}):
+        assert "without its files" in send(part).json()["message"]
+    assert "parts[0]" in send({"raw": "?" * 2_000_000}).json()["error"]["message"]
+
+
 def test_a_task_gets_every_type_of_content_from_an_mcp_server(cluster, tmp_path):
     server = {"command": environments.require("older"), "args": ["-P", SCENARIOS, "mcp_server"]}
     folder = Folder(tmp_path / "agents", cluster, files={"media.mcp.json": json.dumps(server)})
     try:
         assert outcome(cluster[0], post(cluster[0], "media", "show", input={}, skills_required=["media.show"]))["result_parts"] == [
-            {"text": "look"}, {"base64": "/wA=", "media_type": "image/png"}, {"base64": "AAE=", "media_type": "audio/wav"},
-            {"url": "file:///a", "filename": "a"}, {"base64": "AAI=", "metadata": {"uri": "file:///b"}}]
+            {"text": "look"}, file_part(b"\xff\0", media_type="image/png"), file_part(b"\0\1", media_type="audio/wav"),
+            {"url": "file:///a", "filename": "a"}, file_part(b"\0\2") | {"metadata": {"uri": "file:///b"}}]
 
         def search(*parts) -> dict:
             message = {"messageId": "m", "parts": parts, "metadata": {"skill": "media.search"}}
@@ -143,7 +170,7 @@ def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
     try:
         assert outcome(node, post(node, "far", "reply"))["result"] == "at once"
         done = outcome(node, post(node, "far", "files", conversation_id="talk"))
-        assert done["result_parts"] == [{"data": {"n": "1"}}, {"base64": "/w==", "filename": "a.png", "media_type": "image/png"}]
+        assert done["result_parts"] == [{"data": {"n": "1"}}, file_part(b"\xff", filename="a.png", media_type="image/png")]
         assert done["result_metadata"]["a2a"]["context_id"] == "talk"
         assert outcome(node, post(node, "far", "ship", input={"order": 43}))["result"] == "SHIP"
         assert "HTTP 401" in outcome(node, post(node, "locked", "hello"))["reason"]

@@ -27,6 +27,7 @@ COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", 
             "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show",
             "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
             "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
+            "blob put", "blob get", "blob list", "blob delete",
             "bench post", "bench fanout", "bench executions", "completions", "man"]
 
 

@@ -171,3 +171,21 @@ def test_a_bridge_uses_tls_and_its_own_grants(edge, make_cluster, tmp_path):
     time.sleep(1)
     output = narrow.stop()
     assert "skipped an event" in output and "write topic pay.in" in output, output
+
+
+def test_blobs_cross_before_their_event_and_a_refused_one_is_marked(make_cluster):
+    here = make_cluster(1, extra=("--cluster", "here")).start()
+    there = make_cluster(1, extra=("--cluster", "there", "--blob-size", "2MiB")).start()
+    contents = [os.urandom(size) for size in (1_500_000, 0, 3_000_000)]
+    outer, inner, large = (here[0].request("POST", "/api/blobs", data=content).json() for content in contents)
+    outer["contains"] = [{"$blob": inner["$blob"]}]
+    sent = [here[0].post("/api/events", {"topic": "jobs.build", "type": "t", "source": "ada", "data": data}).json()["id"] for data in (large, outer)]
+    bridge = Bridge(here, there, "--topic", "jobs.>", "--all")
+    try:
+        poll(lambda: len(jobs(there[0])) == 2, 30, "both events have crossed")
+    finally:
+        log = bridge.stop()
+    refused, copied = (there[0].get(f"/api/events/{id}").json()["data"] for id in sent)
+    assert refused["missing_blob"] == large["$blob"] and "--blob-size" in refused["reason"] and large["$blob"] in log
+    assert copied == outer
+    assert [there[0].get(f"/api/blobs/{blob['$blob']}").content for blob in (outer, inner)] == contents[:2]

@@ -1,6 +1,7 @@
 """Scenarios for the makers' published SDKs: `python vendor_sdks.py NAME ARGUMENT…`. test_vendor_sdks.py starts the nodes."""
 
 import asyncio
+import base64
 import contextlib
 import os
 import signal
@@ -247,6 +248,41 @@ async def mcp_client(url):
         await call("finish_task", task_id=taken["task_id"], result="done")
         await call("emit_signal", scope="a", pattern="b", value=1)
         await call("overview")
+
+
+async def large_files(url):
+    """`a2a-sdk` and `mcp` as clients of scripts that return a PNG of a given size, a copy of a file, and a long text."""
+    import httpx
+    from a2a.client import A2ACardResolver, ClientConfig, ClientFactory
+    from a2a.types import Message, Part, Role, SendMessageRequest
+    from mcp import Client
+
+    def png(size):
+        return b"\x89PNG\r\n" + bytes(size)
+
+    async with httpx.AsyncClient(timeout=60) as http:
+        async def send(agent, part, streaming=False):
+            card = await A2ACardResolver(http, f"{url}/a2a/{agent}").get_agent_card()
+            client = ClientFactory(ClientConfig(streaming=streaming, httpx_client=http)).create(card)
+            message = Message(message_id=str(uuid4()), role=Role.ROLE_USER, parts=[part])
+            events = [event async for event in client.send_message(SendMessageRequest(message=message))]
+            [result] = [part for event in events for artifact in (*event.task.artifacts, event.artifact_update.artifact) for part in artifact.parts]
+            return result
+
+        picture = Part(raw=png(3_000_000), media_type="image/png")
+        assert await send("copier", picture) == picture
+        assert await send("copier", picture, streaming=True) == picture
+        assert (await http.get((await send("painter", Part(text="6000000"))).url)).content == png(6_000_000)
+        assert (await send("novelist", Part(text="write"))).text == "x" * 2_000_000
+
+    async with Client(f"{url}/mcp?agent=desk") as client:
+        _, image = (await client.call_tool("delegate", {"task": "2000000", "to": "painter"})).content
+        assert image.type == "image" and base64.b64decode(image.data) == png(2_000_000)
+        _, link = (await client.call_tool("delegate", {"task": "4000000", "to": "painter"})).content
+        assert base64.b64decode((await client.read_resource(link.uri)).contents[0].blob) == png(4_000_000)
+        first = (await client.call_tool("delegate", {"task": "write", "to": "novelist"})).structured_content["result"]
+        second = (await client.call_tool("read_more", {"cursor": first["cursor"]})).structured_content
+        assert first["text"] + second["text"] == "x" * 60_000
 
 
 async def mcp_server():

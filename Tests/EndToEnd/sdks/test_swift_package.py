@@ -217,4 +217,4 @@ def test_the_tour_uses_the_remaining_methods(example, cluster):
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == [
         'signals: ["passkeys"]', 'message: "How far are you?"', 'chat: "We ship on Friday."', "error: 400 unknown_field colour",
-        "delivery attempt: 2", 'task: {"page":7} in attempt 1']
+        "delivery attempt: 2", "file: 1,2,3", "large value: true", 'task: {"page":7} in attempt 1']

@@ -22,6 +22,18 @@ struct BridgedEventTests {
         #expect(BridgedEvent.make(of: stored, from: "b", to: "a") == nil)
     }
 
+    @Test("mark the blobs that could not be copied, also inside a moved value")
+    func missingBlobs() {
+        let (kept, lost) = (
+            "sha256:" + String(repeating: "a", count: 64), "sha256:" + String(repeating: "b", count: 64)
+        )
+        let event: JSONValue = ["data": ["$blob": .string(kept), "contains": [["$blob": .string(lost), "name": "a"]]]]
+        #expect(event.referencedBlobs.map(\.digest) == [kept, lost])
+        let marker: JSONValue = ["missing_blob": .string(lost), "reason": "gone", "name": "a"]
+        let wanted: JSONValue = ["data": ["$blob": .string(kept), "contains": [marker]]]
+        #expect(BridgedEvent.markingMissing([lost: "gone"], in: event) == wanted)
+    }
+
     @Test("must match the bridge's own filter")
     func filtering() throws {
         let filter = BridgeFilter(topics: ["jobs.>", "a.*.c"], scopes: ["ui"])

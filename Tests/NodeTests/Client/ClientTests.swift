@@ -237,3 +237,50 @@ struct ClientTests {
         #expect(path.query(["p": nil]).description == "/a/b%2Fc")
     }
 }
+
+@Suite("Blobs in the Swift client")
+struct ClientBlobTests {
+    private let text = "[1,2,3]"
+    private let blob = BlobReference(digest: "sha256:a615eeaee21de5179de080de8c3052c8da901138406ba71c38c032845f7d54f4")!
+
+    @Test("A download that is cut off resumes at the next node")
+    func resume() async throws {
+        let first = try ScriptedServer { _ in [raw("HTTP/1.1 200 OK\nContent-Length: 7", "[1,")] }
+        let second = try ScriptedServer { _ in [response(206, "2,3]")] }
+        #expect(try await makeClient(first, second).download(blob) == Array(text.utf8))
+        #expect(second.requests.map { header("Range", in: $0) } == ["bytes=3-6"])
+    }
+
+    @Test("Wrong bytes are an error, and so is a response that ignores the range")
+    func wrongBytes() async throws {
+        let client = makeClient(try ScriptedServer(connections: 2) { _ in [response(200, "[1,2,4]")] })
+        await #expect(throws: TransferError.self) { try await client.download(blob) }
+        await #expect(throws: ConnectionError.self) { try await client.download(blob, range: 1..<2) }
+    }
+
+    @Test("An upload moves on from an unavailable node, and reports a refusal that arrives before its end")
+    func refusedUpload() async throws {
+        let (first, second) = (try ScriptedServer { _ in [response(503)] }, try ScriptedServer { _ in [response(413)] })
+        let error = await #expect(throws: APIError.self) {
+            try await makeClient(first, second).upload([UInt8](repeating: 65, count: 8 << 20))
+        }
+        #expect(error?.status == 413 && second.requests.first?.hasPrefix("POST /api/blobs?ack=peer ") == true)
+    }
+
+    @Test("Only the large field of an object is moved, and its reference keeps nested blobs alive")
+    func moving() async throws {
+        let client = makeClient(try ScriptedServer { _ in [response(201, blob.json.plain)] })
+        let pages: JSONValue = [.string(String(repeating: "x", count: 70_000)), blob.json]
+        let stored = try await client.storeIfLarge(["title": "a", "pages": pages])
+        #expect(stored["title"]?.string == "a" && stored["pages"]?.isMovedValue == true)
+        #expect(stored["pages"]?["contains"]?.elements == [blob.json])
+    }
+
+    @Test("Moved values are loaded and files are not, and each repetition counts toward the limit")
+    func resolving() async throws {
+        let client = makeClient(try ScriptedServer(connections: 3) { _ in [response(200, text)] })
+        let moved = blob.asMoved(.null).json
+        #expect(try await client.resolve([blob.json, moved]).plain == "[\(blob.json),\(text)]")
+        await #expect(throws: TransferError.self) { try await client.resolve([moved, moved], maximumBytes: 10) }
+    }
+}

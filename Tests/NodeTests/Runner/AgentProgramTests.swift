@@ -97,12 +97,15 @@ struct AgentProgramTests {
 
     @Test("end with a result, or with a reason")
     func ends() throws {
-        func result(_ code: Int32, _ output: [UInt8]) throws(TaskFailure) -> JSONValue {
+        func result(_ code: Int32, _ output: [UInt8]) throws(TaskFailure) -> TaskProcess.Output {
             try TaskProcess.result(of: Subprocess.Exit(status: .exited(code), lastError: "no"), output: output)
         }
-        #expect(try result(0, Array("{\"a\":1}\n".utf8)) == json(#"{"a":1}"#))
-        #expect(try result(0, Array("two words\n".utf8)) == "two words")
-        for (code, output, isRetryable) in [(75, [], true), (65, [], false), (0, [0xff], false)]
+        #expect(try result(0, Array("{\"a\":1}\n".utf8)) == .value(json(#"{"a":1}"#)))
+        #expect(try result(0, Array("two words\n".utf8)) == .value("two words"))
+        #expect(try result(0, [0xff]) == .file([0xff], mediaType: "application/octet-stream"))
+        let pdf = Array("%PDF-1.4\n".utf8)
+        #expect(try result(0, pdf) == .file(pdf, mediaType: "application/pdf"))
+        for (code, output, isRetryable) in [(75, [], true), (65, [], false), (64, [0xff], false)]
             as [(Int32, [UInt8], Bool)]
         {
             let failure = #expect(throws: TaskFailure.self) { try result(code, output) }

@@ -35,6 +35,16 @@ import HyphaClient
             try await delivery.ack()
         }
 
+        let file = try await ada.upload(Array("1,2,3".utf8), .init(mediaType: "text/csv", name: "ledger.csv"))
+        let event = try await ada.publish("ledgers", type: "closed", data: ["ledger": file.json])
+        for blob in event.data.blobReferences {
+            print("file:", String(decoding: try await bob.download(blob), as: UTF8.self))
+        }
+
+        let book = JSONValue.string(String(repeating: "word ", count: 400_000))
+        let published = try await ada.publish("books", type: "written", data: ada.storeIfLarge(book))
+        print("large value:", try await bob.resolve(published.data) == book)
+
         try await handOverTask(from: ada, to: bob)
     }
 
