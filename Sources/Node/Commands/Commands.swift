@@ -23,7 +23,7 @@ package enum Commands {
     package static let agents: [any Command.Type] = [
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
         TasksDeleteCommand.self,
-        WorkflowCommand.self, ExecutionCommand.self, LogsCommand.self, CostsCommand.self,
+        WorkflowCommand.self, ExecutionCommand.self, ExecutionDeleteCommand.self, LogsCommand.self, CostsCommand.self,
     ]
     package static let blobs: [any Command.Type] = [
         BlobPutCommand.self, BlobGetCommand.self, BlobListCommand.self, BlobDeleteCommand.self,

@@ -269,11 +269,13 @@ struct RestartedWorkerTests {
 
 @Suite("Retention of executions")
 struct KeptExecutionTests {
-    @Test("When executions take too much memory, finished ones are removed, oldest first")
+    @Test("When executions take too much memory, finished ones move to the disk and running ones are refused")
     func memory() {
         var world = NodeWorld(clocksAheadMs: [])
+        world.hasNetwork = true
         let unit = Soak.share(1 << 17, of: 1 << 20)
-        world.add(documentsBytes: 8 * unit)
+        world.add(profile: .fast, documentsBytes: 8 * unit)
+        world.run(milliseconds: 5_000)
         let text = String(repeating: "x", count: (600_000 * unit) >> 20)
         func run(_ id: String, _ step: String) -> TestResponse {
             world.send(
@@ -283,11 +285,10 @@ struct KeptExecutionTests {
         #expect(run("stays", #""agent_id":"nobody""#).status == 202)
         for number in 0..<20 {
             #expect(run("x\(number)", #""wait":{"for_ms":1}"#).status == 202)
-            world.run(milliseconds: 20)
+            world.run(milliseconds: 200)
         }
-        #expect(world.metric(0, "executions_bytes")! <= 2 * unit && world.metric(0, "executions_dropped_total")! > 10)
-        let list = world.send(0, .get("/api/executions?limit=1000"))
-        #expect(list.text.contains(#""stays""#) && list.text.contains(#""x19""#) && !list.text.contains(#""x3""#))
+        #expect(world.metric(0, "executions_bytes")! <= 2 * unit)
+        for id in ["stays", "x3", "x19"] { #expect(world.send(0, .get("/api/executions/\(id)")).status == 200) }
         // Those that are under way stay, and others have to wait.
         for number in 0..<6 { _ = run("y\(number)", #""agent_id":"nobody""#) }
         #expect(run("no", #""agent_id":"nobody""#).status == 507)

@@ -59,7 +59,7 @@ extension Aethermind {
     }
 
     package var followedEvents: EventKinds { watchers.isEmpty ? [] : .bus }
-    private var wake: Instant? { unsent.isEmpty && changed.isEmpty ? nil : Instant(microseconds: 0) }
+    private var wake: Instant? { unsent.isEmpty && changed.isEmpty ? nil : retryAt ?? Instant(microseconds: 0) }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if case .document(.execution, let id) = change, !watchers.isEmpty { changed.insert(id) }
@@ -86,7 +86,8 @@ extension Aethermind {
     package static let background: [BackgroundWork<Self>] = [.serve(wake: { $0.wake }) { $0.serveWatchers(&$1) }]
 
     private mutating func serveWatchers(_ tx: inout Transaction) {
-        guard wake != nil else { return }
+        guard let wake, wake <= tx.now else { return }
+        retryAt = nil
         for session in watchers.keys.sorted() {
             do throws(NodeError) {
                 try tx.acting(as: tx.clients.caller(of: session)) { tx in
@@ -100,15 +101,14 @@ extension Aethermind {
         guard !watchers.isEmpty else { return (unsent, changed, started) = ([], [], [:]) }
         var count = 0
         for position in unsent where count == 0 || !tx.meter.isExhausted {
-            count += 1
             tx.meter.beginUnit()
-            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
-            if event["type"] == "step", let data = event["data"] {
-                broadcastEnd(of: data, at: event["timestamp"] ?? .null, &tx)
-            } else if let (type, data) = try? tx.with(Workflows.self, { try Self.message(for: event, &$0, $1) }) {
-                if event["type"] == "ended" { started[Name(data["executionId"]?.plain ?? "")] = nil }
-                broadcast(type, data, at: event["timestamp"] ?? .null, &tx)
+            do { try broadcast(eventAt: position, &tx) } catch {
+                guard NodeError(error) != .blobIsSlow else {
+                    retryAt = tx.now.advanced(milliseconds: 10)
+                    break
+                }
             }
+            count += 1
         }
         unsent.removeFirst(count)
         while unsent.isEmpty, !tx.meter.isExhausted, let id = changed.min() {
@@ -119,8 +119,19 @@ extension Aethermind {
         }
     }
 
+    private mutating func broadcast(eventAt position: Int, _ tx: inout Transaction) throws {
+        guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { return }
+        if event["type"] == "step", let data = event["data"] {
+            broadcastEnd(of: data, at: event["timestamp"] ?? .null, &tx)
+        } else if let (type, data) = try tx.with(Workflows.self, { try Self.message(for: event, &$0, $1) }) {
+            if event["type"] == "ended" { started[Name(data["executionId"]?.plain ?? "")] = nil }
+            broadcast(type, data, at: event["timestamp"] ?? .null, &tx)
+        }
+    }
+
     private mutating func broadcastStarts(in id: Name, _ tx: inout Transaction) {
-        guard let execution = try? tx.with(Workflows.self, { try $0.view(of: id, for: .node, $1).json }),
+        guard !tx.reading(Workflows.self, { $0.hasEnded(id) }),
+            let execution = try? tx.with(Workflows.self, { try $0.view(of: id, for: .node, $1).json }),
             execution["completed_at"] ?? .null == .null
         else { return started[id] = nil }
         for step in execution["steps"]?.elements ?? [] where step["status"] == "running" {
@@ -194,8 +205,10 @@ extension Aethermind {
             guard case .object(var fields) = spelling.convert(try workflows.view(of: id, for: .node, tx)) else {
                 return nil
             }
-            if let trace = try? workflows.trace(id, for: .node, tx) {
-                fields.append(("trace", spelling.convert(trace)))
+            do throws(NodeError) {
+                fields.append(("trace", spelling.convert(try workflows.trace(id, for: .node, tx))))
+            } catch {
+                if error == .blobIsSlow { throw error }
             }
             return (data["status"] == "completed" ? "workflow:completed" : "workflow:failed", .object(fields))
         default: return nil

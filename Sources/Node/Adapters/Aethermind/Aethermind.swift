@@ -90,6 +90,8 @@ package struct Aethermind: Service {
     /// The clients that watch executions and logs.
     var watchers: [SessionID: Watch] = [:]
     var unsent: [Int] = []
+    /// When to continue, if the first unsent event needs the details of an execution from the disk.
+    var retryAt: Instant?
     /// The start of an attempt is no event, so it is read from the executions that have changed while a client watches.
     var changed: Set<Name> = []
     /// For each running execution, the steps whose start has been sent.

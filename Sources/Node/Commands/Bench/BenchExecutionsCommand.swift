@@ -14,7 +14,7 @@ struct BenchExecutionsCommand: Command {
     static let page = HelpPage(
         name: "bench executions", summary: "Measure workflow executions per second, and their CPU time.",
         detail:
-            "The steps run in sequence. Executions are stored for a week, so use a disposable cluster.",
+            "The steps run in sequence. Finished executions are kept, so use a disposable cluster.",
         examples: [
             ("bench executions", "16 at a time, three steps each"),
             ("bench executions --connections 1", "the latency of a single execution"),

@@ -175,3 +175,30 @@ struct ExecutionCommand: AsyncCommand {
             + (run["completed_at"]?.string == nil ? "" : printable(end) + "\n")
     }
 }
+
+struct ExecutionDeleteCommand: AsyncCommand {
+    var options = ClientOptions()
+    var id = ""
+    var before: String?
+    var workflow: String?
+    var status: String?
+
+    static let page = HelpPage(
+        name: "execution delete", summary: "Delete finished executions, with their children and calls.",
+        detail: "This cannot be undone. An execution that is started again under a deleted id runs again.",
+        modes: ["EXECUTION", "--before [--workflow] [--status]"],
+        examples: [("execution delete --before 2026-01-01T00:00:00Z", "delete those that ended before 2026")])
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Delete this execution", isOptional: true)] }
+    static var flags: [Flag<Self>] {
+        [
+            .value("before", "TIME", \.before, "All that ended before this ISO 8601 time", variable: false, Read.text),
+            .value("workflow", "NAME", \.workflow, "Only executions of this workflow", variable: false, Read.text),
+            .value("status", "STATUS", \.status, "Only executions with this status", variable: false, Read.text),
+        ] + ClientOptions.flags(\.options)
+    }
+
+    func execute() async throws {
+        let matching = Client.Path("/api/executions").query(["end_at": before, "workflow": workflow, "status": status])
+        try await options.deleteAll(id.isEmpty ? matching : "/api/executions/\(id)", "execution")
+    }
+}

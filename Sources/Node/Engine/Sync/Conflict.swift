@@ -76,7 +76,7 @@ package struct Conflict: Equatable, Sendable {
 /// The document's coordinator publishes the event together with the field `reported/<key>`, so no restart or new
 /// coordinator repeats it. Two coordinators that cannot reach each other choose the same event id.
 extension Transaction {
-    private static let reportedPrefix = "reported/"
+    package static let reportedPrefix = "reported/"
 
     package func isReported(_ key: String, in document: String) -> Bool {
         documents.value(of: Self.reportedPrefix + key, in: document) != nil

@@ -82,6 +82,11 @@ struct AwaitedEvents: Sendable {
         }
     }
 
+    mutating func forget(_ id: Name) {
+        stale?.remove(id)
+        update(id, nil)
+    }
+
     fileprivate mutating func update(_ id: Name, _ execution: Execution?) {
         let old = waiters.removeValue(forKey: id)
         for (key, waits) in old?.waits ?? [:] {
@@ -147,7 +152,7 @@ extension Workflows {
     package mutating func mayAwait(topic: RawSpan, _ tx: borrowing Transaction) -> Bool {
         for id in awaited.stale?.sorted() ?? tx.keys(of: .execution) {
             let isOver = index.all[id]?.status.isFinal == true && awaited.stale == nil
-            awaited.update(id, isOver ? nil : try? execution(id, for: .node, tx))
+            awaited.update(id, isOver ? nil : try? findUnlessMoved(id, tx))
         }
         awaited.stale = []
         return awaited.includes(topic: topic)

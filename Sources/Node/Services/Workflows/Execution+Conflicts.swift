@@ -34,12 +34,10 @@ extension Execution {
     }
 
     /// The elements of `overruled` that no node is known to have reported.
-    func unreportedOverruled(_ tx: borrowing Transaction) -> [Overruled] {
-        overruled.filter { !tx.isReported($0.key, in: DocumentKind.execution.name(id)) }
-    }
+    var unreportedOverruled: [Overruled] { overruled.filter { !reported.contains($0.key) } }
 
     func reportOverruled(_ tx: inout Transaction) throws(NodeError) {
-        for change in unreportedOverruled(tx) {
+        for change in unreportedOverruled {
             let (kind, detail, kept, lost): (Conflict.Kind, String, String, String) =
                 switch change {
                 case .status(let status): (.overruledEnding, "status", expectedStatus.rawValue, status.rawValue)

@@ -116,6 +116,8 @@ struct Execution: Sendable {
     var calls = Calls()
     /// By the names of their fields.
     private(set) var ends: [String: ExecutionEnd] = [:]
+    /// The keys of the `Overruled` changes that a node has reported.
+    private(set) var reported: Set<String> = []
     private(set) var hasUsage = false
     /// The time of the last write, or the latest deadline of any wait if that is later.
     private(set) var activeUntilMs: UInt64 = 0
@@ -204,6 +206,7 @@ struct Execution: Sendable {
             hasUsage = hasUsage || tasks[part]?.records[basis]?.hasUsage == true
             return part
         }
+        if let key = field.name.dropping(prefix: Transaction.reportedPrefix) { reported.insert(key) }
         guard let (kind, writer, part) = ExecutionField.split(field.name) else { return nil }
         switch kind {
         case .claim:
@@ -392,7 +395,7 @@ struct Execution: Sendable {
     /// The model calls of all attempts at a part.
     func usage(_ part: String) -> [Usage] { hasUsage ? task(part)?.attempts.flatMap(\.usage) ?? [] : [] }
 
-    var usages: [Usage] { hasUsage ? tasks.keys.flatMap(usage) : [] }
+    var usages: [Usage] { hasUsage ? tasks.keys.sorted().flatMap(usage) : [] }
 
     /// The agent that has done a part, or held it last.
     func agent(_ part: String) -> Name? { result(part)?.agent ?? task(part)?.decision?.agent }

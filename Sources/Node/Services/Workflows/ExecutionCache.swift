@@ -52,7 +52,7 @@ struct ExecutionCache: Sendable {
     /// Makes the next `takeChanges` of each execution report all open parts.
     mutating func widenChanges() { reportedVersions = [:] }
 
-    /// Forgets an execution that was deleted or cannot be read.
+    /// Forgets an execution that was deleted, has moved to a blob or cannot be read.
     mutating func forget(_ id: Name) {
         remove(id)
         reportedVersions[id] = nil

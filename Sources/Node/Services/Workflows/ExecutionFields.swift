@@ -34,6 +34,7 @@ extension HybridTimestamp {
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>/<key>` | a coordinator | `ExecutionEnd` |
 /// | `reported/<key>` | a coordinator | true: that `Execution.Overruled` was reported |
+/// | `moved/…` | a coordinator | `MovedDetails`: an `ExecutionSummary`, and a blob with all earlier fields |
 ///
 /// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Tasks, decisions,
 /// results and endings count only while their `Basis` holds.

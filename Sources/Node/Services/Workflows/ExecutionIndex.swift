@@ -1,4 +1,3 @@
-import Access
 import CRDT
 import Engine
 import JSON
@@ -8,12 +7,19 @@ import Spending
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {
     /// The part of another execution for which a child was started.
-    struct ParentLink: Sendable {
-        let id: Name
-        let part: String
-        let basis: Basis
+    struct ParentLink: JSONRecord {
+        private(set) var id: Name = ""
+        private(set) var part = ""
+        private(set) var basis = Basis.start
         /// Nil unless the part's agent has started the child.
-        let call: String?, generation: Int
+        private(set) var call: String?, generation = 0
+
+        static let fields: [JSONField<Self>] = [
+            .required("of", \.id, .anyName), .required("part", \.part, .text), .required("basis", \.basis, .record),
+            .ifSet("call", \.call, .text), .field("generation", \.generation, .count).omitting(json: "0"),
+        ]
+
+        init() {}
 
         init?(_ terms: ExecutionTerms) {
             guard let names = terms.parent?.split(separator: "/"), names.count == 2 else { return nil }
@@ -22,68 +28,79 @@ struct ExecutionIndex: Sendable {
         }
     }
 
-    struct Entry: DocumentEntry {
-        let created: HybridTimestamp
-        let status: Execution.Status
-        let workflow: Name
-        let version: String
-        /// The versions of its lost starts, which are needed to read it.
-        let lostVersions: [String]
-        let createdMs: UInt64
-        let labels: [String: String]
-        /// Whether a step waits for an approval.
-        let asks: Bool
-        let bytes: Int
-        let owner: Owner
-        /// The tokens of its authors. A finished execution needs them for a late undo or a fork.
-        let tokens: [Name]
-        let parent: ParentLink?
-        let depth: Int
-        /// See `Execution.ending`.
-        let ending: Basis?
-        /// For a running execution: its last change, or the end of a wait that it is known to have.
-        let idleSinceMs: UInt64?
+    /// A value that takes only a pointer's room in each entry.
+    fileprivate final class Box<Value: Sendable>: Sendable {
+        let value: Value
 
-        /// For a call: the sum of its model calls, if there are any.
-        let usage: Usage?
-        /// Empty while it runs, because counting after every change would be quadratic in the number of parts.
-        let outcomes: [(agent: Name, counts: Outcomes)]
-        /// See `Workflow.agents`.
-        let namedAgents: Set<Name>
+        init(_ value: Value) { self.value = value }
+    }
+
+    /// The state of an execution that is in use.
+    struct Activity: Sendable {
+        /// For a running execution: its last change, or the end of a wait that it is known to have.
+        private(set) var idleSinceMs: UInt64?
+        /// Whether a step waits for an approval.
+        private(set) var asks = false
         /// Whether it is a finished call whose outcome is not in its parent yet.
+        private(set) var isAwaited = false
+
+        init() {}
+
+        init(_ execution: Execution, isAwaited: Bool) {
+            self.isAwaited = isAwaited
+            asks = execution.workflow.hasApprovals && execution.openParts.values.contains(where: execution.asks)
+            // The calls of a suspended execution show whether it is stuck.
+            if execution.status == .running && !execution.areAllPartsSuspended || isAwaited {
+                idleSinceMs = execution.activeUntilMs
+            }
+        }
+    }
+
+    /// An `ExecutionSummary` in a compact form, because each finished execution has one until it is deleted. It is a
+    /// class so that the empty slots of hash tables, which can outnumber the used ones, stay small.
+    final class Entry: DocumentEntry {
+        let created: HybridTimestamp
+        let createdMs: UInt64, endMs: UInt64
+        fileprivate let profile: Box<ExecutionSummary.Profile>
+        private let child: Box<ExecutionSummary.Child>?
+        let labels: [String: String]
+        let outcomes: [(key: Name, value: Outcomes)]
+        /// The size of its document in memory.
+        let bytes: Int
+        let status: Execution.Status
+        let hasUsage: Bool
+        /// See `Activity`.
         let isAwaited: Bool
+
+        fileprivate init(
+            _ summary: ExecutionSummary, _ profile: Box<ExecutionSummary.Profile>, created: HybridTimestamp, bytes: Int,
+            isAwaited: Bool
+        ) {
+            (self.profile, self.created, self.bytes, self.isAwaited) = (profile, created, bytes, isAwaited)
+            (createdMs, endMs, status, hasUsage) = (summary.createdMs, summary.endMs, summary.status, summary.hasUsage)
+            (labels, outcomes, child) = (summary.labels, summary.outcomes, summary.child.map(Box.init))
+        }
+
+        var workflow: Name { profile.value.workflow }
+        var author: Name { profile.value.author }
+        var owner: Owner { Owner(key: profile.value.owner) }
+        var depth: Int { profile.value.depth }
+        var parent: ParentLink? { child?.value.parent }
+        var ending: Basis? { child?.value.ending }
+        var usage: Usage? { child?.value.usage }
 
         /// Whether it must be kept, and counts toward the limits for running executions.
         var isInUse: Bool { !status.isFinal || isAwaited }
 
         /// False only if `Execution.involves` is, which decides for a running execution.
         func mayInvolve(_ agent: Name) -> Bool {
-            !status.isFinal || namedAgents.contains(agent) || outcomes.contains { $0.agent == agent }
-        }
-
-        init(_ execution: Execution, isAwaited: Bool = false) {
-            (self.isAwaited, namedAgents) = (isAwaited, execution.workflow.agents)
-            outcomes = execution.status.isFinal ? execution.outcomes : []
-            let usages = execution.terms.call == nil ? [] : execution.usages
-            usage = usages.first.map { usages.dropFirst().reduce($0, +) }
-            (created, status) = (execution.created, execution.status)
-            (createdMs, labels, asks) = (
-                execution.createdMs, execution.terms.labels,
-                execution.workflow.hasApprovals && execution.openParts.values.contains(where: execution.asks)
-            )
-            (workflow, version) = (execution.terms.workflow, execution.terms.version)
-            lostVersions = execution.lostStarts.map(\.terms.version)
-            (bytes, owner) = (execution.byteCount, execution.terms.author.owner)
-            tokens = ([execution.terms.author] + execution.terms.definers).compactMap(\.token)
-            (parent, depth, ending) = (execution.parent, execution.terms.depth, execution.ending)
-            // The calls of a suspended execution show whether it is stuck.
-            idleSinceMs =
-                execution.status == .running && !execution.areAllPartsSuspended || isAwaited
-                ? execution.activeUntilMs : nil
+            !status.isFinal || profile.value.namedAgents.contains(agent) || outcomes.contains { $0.key == agent }
         }
     }
 
     private(set) var all = DocumentsByAge<Entry>()
+    /// The distinct profiles, each with the number of entries that share it.
+    private var profiles: [ExecutionSummary.Profile: (box: Box<ExecutionSummary.Profile>, users: Int)] = [:]
     private var byVersion: [String: Int] = [:]
     private(set) var byToken: [Name: Int] = [:]
     /// The size of all executions.
@@ -104,7 +121,7 @@ struct ExecutionIndex: Sendable {
     private(set) var asking: Set<Name> = []
     /// The sums of `Entry.outcomes`, by agent.
     private(set) var outcomes: [Name: Outcomes] = [:]
-    /// See `Entry.idleSinceMs`.
+    /// See `Activity.idleSinceMs`.
     private(set) var idleSinceMs: [Name: UInt64] = [:]
 
     /// The tree of executions that may grow beyond its owner's share, and the time until which it counts as active.
@@ -116,8 +133,8 @@ struct ExecutionIndex: Sendable {
 
     /// The executions that this node has started and not read yet.
     private var starting: [Name: (owner: Owner, depth: Int)] = [:]
-    /// The size of the executions that `oldestEnded` can return.
-    private var endedBytes = SharedPool()
+    /// The size of the executions that are no longer in use.
+    private(set) var endedBytes = SharedPool()
 
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) + starting.count }
     /// The versions of workflows that executions use.
@@ -144,16 +161,6 @@ struct ExecutionIndex: Sendable {
         if awaitingMemory[owner]?.isEmpty == true { awaitingMemory[owner] = nil }
     }
 
-    /// The oldest finished executions of the owner who has the most, until their sizes add up to `bytes`.
-    func oldestEnded(_ bytes: Int) -> [Name] {
-        let largest = endedBytes.held.max { ($0.value, $0.key) < ($1.value, $1.key) }?.key
-        var left = bytes
-        return all.oldest(where: { !$0.isInUse && $0.owner == largest }) {
-            left -= $0.bytes
-            return left <= 0
-        }
-    }
-
     /// Counts a write to an execution until `release`. Many executions may be decided before any is read again.
     mutating func reserve(_ bytes: Int, for key: Name, of owner: Owner) {
         reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), owner)
@@ -174,8 +181,20 @@ struct ExecutionIndex: Sendable {
         runningBytes.add(-bytes, to: owner)
     }
 
-    /// Updates an execution's entry; nil removes it.
-    mutating func note(_ key: Name, _ entry: Entry?) {
+    /// Updates an execution's entry, and returns it.
+    @discardableResult
+    mutating func note(
+        _ key: Name, _ summary: ExecutionSummary, _ activity: Activity, created: HybridTimestamp, bytes: Int
+    ) -> Entry {
+        let profile = profiles[summary.profile]?.box ?? Box(summary.profile)
+        let entry = Entry(summary, profile, created: created, bytes: bytes, isAwaited: activity.isAwaited)
+        replace(key, with: entry, activity)
+        return entry
+    }
+
+    mutating func remove(_ key: Name) { replace(key, with: nil, Activity()) }
+
+    private mutating func replace(_ key: Name, with entry: Entry?, _ activity: Activity) {
         let before = all.note(key, entry)
         if entry?.parent == nil { isUnneeded[key] = nil }
         if let link = entry?.parent ?? before?.parent {
@@ -192,22 +211,31 @@ struct ExecutionIndex: Sendable {
             endWait(of: nil, in: key, of: owner)
             if finishing[owner]?.root == key || running[owner] == 0 { finishing[owner] = nil }
         }
-        idleSinceMs[key] = entry?.idleSinceMs
-        if entry?.asks == true { asking.insert(key) } else if before?.asks == true { asking.remove(key) }
+        idleSinceMs[key] = activity.idleSinceMs
+        if activity.asks { asking.insert(key) } else { asking.remove(key) }
         if let before { count(before, -1) }
         if let entry { count(entry, 1) }
+        guard before?.profile !== entry?.profile else { return }
+        if let before { count(before.profile, -1) }
+        if let entry { count(entry.profile, 1) }
     }
 
-    /// Adds an entry to `byVersion`, `byToken`, `started` and `outcomes`, or with -1 removes it.
-    private mutating func count(_ entry: Entry, _ sign: Int) {
-        for version in [entry.version] + entry.lostVersions {
+    /// Adds a user of a profile to `profiles`, `byVersion` and `byToken`, or with -1 removes it.
+    private mutating func count(_ profile: Box<ExecutionSummary.Profile>, _ sign: Int) {
+        let sharers = (profiles[profile.value]?.users ?? 0) + sign
+        profiles[profile.value] = sharers > 0 ? (profile, sharers) : nil
+        for version in profile.value.versions {
             let users = byVersion[version, default: 0] + sign
             byVersion[version] = users > 0 ? users : nil
         }
-        for token in entry.tokens {
+        for token in profile.value.tokens {
             let users = byToken[token, default: 0] + sign
             byToken[token] = users > 0 ? users : nil
         }
+    }
+
+    /// Adds an entry to `started` and `outcomes`, or with -1 removes it.
+    private mutating func count(_ entry: Entry, _ sign: Int) {
         if entry.parent?.call == nil {
             let period = entry.createdMs - entry.createdMs % StatusCounts.periodMs
             var counts = started[period] ?? StatusCounts()

@@ -24,10 +24,13 @@ struct ExecutionStart: Sendable {
     fileprivate static let ends = Table(.execution, ExecutionField.end.rawValue, ExecutionEnd.jsonType)
 
     /// The stored starts of an execution. The first one counts.
-    static func ranked(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Table<ExecutionTerms>.Entry] {
-        let starts = try stored.entries(of: id, tx).sorted { $0.field.stamp > $1.field.stamp }
+    static func ranked(in fields: [DocumentMap.Field], _ meter: Meter) throws(NodeError) -> [Table<ExecutionTerms>
+        .Entry]
+    {
+        let starts = try stored.entries(in: fields).sorted { $0.field.stamp > $1.field.stamp }
+        meter.charge(steps: starts.map(\.field).parseSteps)
         guard starts.count > 1 else { return starts }
-        let firstEnd = try ends.entries(of: id, tx).min { $0.field.stamp < $1.field.stamp }
+        let firstEnd = try ends.entries(in: fields).min { $0.field.stamp < $1.field.stamp }
         let ended: Name? = firstEnd?.value.start
         return starts.filter { $0.key == ended } + starts.filter { $0.key != ended }
     }

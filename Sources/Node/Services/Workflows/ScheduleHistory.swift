@@ -68,6 +68,8 @@ struct ScheduleChange: JSONRecord, Equatable {
 enum ScheduleHistory {
     /// The numbers of entries that are kept. Runs that only older ones would rule out are not cancelled.
     static let maximumChanges = 256, maximumRuns = 64
+    /// How long the history of a deleted schedule is kept.
+    static let keptMs: UInt64 = 7 * 86_400_000
 
     /// By stamp.
     static let changes = Table(.scheduleHistory, "change", ScheduleChange.jsonType)

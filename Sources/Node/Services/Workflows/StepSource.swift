@@ -137,8 +137,10 @@ struct StepSource: WorkSource {
     private func awaitsAncestors(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         var (current, isBelowOrphan) = (execution, false)
         for _ in 0..<Workflows.maximumDepth {
-            guard let link = current.parent, let parent = try? workflows.service.execution(link.id, for: .node, tx)
-            else { break }
+            guard let link = current.parent else { break }
+            let parent: Execution?
+            do throws(NodeError) { parent = try workflows.service.find(link.id, for: .node, tx) } catch { return true }
+            guard let parent else { break }
             switch (isOrphan: current.isOrphan, isNeeded: parent.needs(link)) {
             case (isOrphan: false, isNeeded: true): break
             case (isOrphan: false, isNeeded: false): if !isBelowOrphan { return true }

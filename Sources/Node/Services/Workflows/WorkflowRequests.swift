@@ -108,7 +108,7 @@ extension Workflows {
         package var agent: Name?
         var workflow: Name?, parent: Name?
         var status: Execution.Status?
-        var label: String?
+        var label: LabelFilter?
         var concurrencyKey: Name?
         var sinceMs: UInt64?, untilMs: UInt64?
         package var page = Page<HybridTimestamp>()
@@ -123,7 +123,7 @@ extension Workflows {
             .ifSet(
                 "parent_id", \.parent, .anyName,
                 "Only the children of this execution. Without it or `agent_id`, the list of executions omits calls."),
-            .ifSet("label", \.label, .text(bytes: 1...512), "Only executions with this label: `KEY` or `KEY=VALUE`."),
+            .ifSet("label", \.label, .record, "Only executions with this label: `KEY` or `KEY=VALUE`."),
             .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only executions that hold this key or wait for it."),
             .ifSet("start_at", \.sinceMs, .time, "Only executions that started at or after this time."),
             .ifSet("end_at", \.untilMs, .time, "Only executions that started at or before this time."),
@@ -136,11 +136,23 @@ extension Workflows {
                 parent == nil || parent == entry.parent?.id, entry.createdMs >= sinceMs ?? 0,
                 entry.createdMs <= untilMs ?? .max, agent.map(entry.mayInvolve) ?? true
             else { return false }
-            guard let words = label?.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false) else {
-                return true
-            }
-            return entry.labels[String(words[0])].map { words.count == 1 || $0 == words[1] } ?? false
+            return label?.matches(entry.labels) ?? true
         }
+    }
+
+    /// `KEY` or `KEY=VALUE`.
+    struct LabelFilter: JSONRepresentable {
+        private let key: String, value: String?
+
+        static let jsonType = JSONType<String>.text(bytes: 1...512).converting(
+            read: { LabelFilter($0) }, write: { $0.key + ($0.value.map { "=" + $0 } ?? "") })
+
+        private init(_ text: String) {
+            let words = text.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)
+            (key, value) = (String(words[0]), words.count == 2 ? String(words[1]) : nil)
+        }
+
+        func matches(_ labels: [String: String]) -> Bool { labels[key].map { $0 == value ?? $0 } ?? false }
     }
 
     struct ByID: JSONRecord {

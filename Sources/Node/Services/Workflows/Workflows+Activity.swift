@@ -156,20 +156,25 @@ private struct AgentActivity: JSONView {
 }
 
 /// The numbers of an agent's attempts that have succeeded and failed.
-struct Outcomes: Equatable, Sendable {
+struct Outcomes: Equatable, JSONRecord {
     var completed = 0, failed = 0
     /// The total duration of those that have succeeded.
     var completedMs = 0
+
+    static let fields: [JSONField<Self>] = [
+        .field("done", \.completed, .count), .field("failed", \.failed, .count).omitting(json: "0"),
+        .field("ms", \.completedMs, .count),
+    ]
 }
 
 extension Execution {
     /// Whether a step names the agent, or the agent has made an attempt.
     func involves(_ agent: Name) -> Bool {
-        workflow.agents.contains(agent) || outcomes.contains { $0.agent == agent }
+        workflow.agents.contains(agent) || outcomes[agent] != nil
     }
 
     /// The outcomes of its attempts, for each agent that has made one. An attempt that was cancelled is neither a success nor a failure.
-    var outcomes: [(agent: Name, counts: Outcomes)] {
+    var outcomes: [Name: Outcomes] {
         var byAgent: [Name: Outcomes] = [:]
         for part in tasks.keys {
             guard let record = task(part) else { continue }
@@ -184,6 +189,6 @@ extension Execution {
                 byAgent[attempt.agent, default: Outcomes()].failed += 1
             }
         }
-        return byAgent.map { ($0, $1) }
+        return byAgent
     }
 }

@@ -50,8 +50,8 @@ extension Workflows {
             || index.all[child]?.status.isFinal ?? !tx.documents.exists(DocumentKind.execution.name(child))
     }
 
-    mutating func eventFinder(for execution: Execution, _ tx: borrowing Transaction) -> EventFinder {
-        let caller = execution.terms.call == nil ? nil : try? self.execution(execution.shownID, for: .node, tx)
+    mutating func eventFinder(for execution: Execution, _ tx: borrowing Transaction) throws(NodeError) -> EventFinder {
+        let caller = execution.terms.call == nil ? nil : try findUnlessMoved(execution.shownID, tx)
         return EventFinder(for: execution, calledBy: caller)
     }
 

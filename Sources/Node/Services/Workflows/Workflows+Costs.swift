@@ -28,7 +28,7 @@ extension Workflows {
         let family = query.execution.map(index.family)
         tx.meter.charge(steps: 4 * (family?.count ?? 0))
         func isWanted(_: Name, _ entry: ExecutionIndex.Entry) -> Bool {
-            entry.created <= last?.created ?? entry.created && query.matches(entry, tx)
+            entry.hasUsage && entry.created <= last?.created ?? entry.created && query.matches(entry, tx)
                 && tx.may(.read, .task, entry.workflow)
         }
         let ids =
@@ -37,17 +37,23 @@ extension Workflows {
             } else {
                 index.all.newest(Self.searchedExecutions, before: nil, where: isWanted)
             }
+        // Without a filter on calls, this many executions fill the page, even if the cursor is at the end of the first.
+        let ready = try tx.prefetchDetails(
+            of: ids.prefix(query.page.lookahead + 1).map { DocumentKind.execution.name($0) })
         var (found, stop) = ([(position: CostQuery.Position, call: CallCost)](), CostQuery.Position?.none)
         for (number, id) in ids.enumerated() where found.count < query.page.lookahead && stop == nil {
             guard let created = index.all[id]?.created, created != last?.created || last?.part != nil else { continue }
             tx.meter.charge(steps: 20)
-            for call in calls(of: id, tx) where query.matches(call) {
+            for call in try calls(of: id, tx) where query.matches(call) {
                 if let last, last.created == created, (call.part, call.number) <= (last.part ?? "", last.number) {
                     continue
                 }
                 found.append((CostQuery.Position(created: created, part: call.part, number: call.number), call))
             }
-            if number == Self.searchedExecutions - 1 || tx.meter.isOver(slice) { stop = .init(created: created) }
+            let isNextOnDisk = (ready..<ids.count).contains(number + 1) && Self.isMoved(ids[number + 1], tx)
+            if number == Self.searchedExecutions - 1 || isNextOnDisk || tx.meter.isOver(slice) {
+                stop = .init(created: created)
+            }
         }
         return try query.page.response(of: found, tx.meter, stoppedAt: stop, position: \.position, element: \.call)
     }
@@ -78,7 +84,8 @@ extension Workflows {
 
     /// The calls of an execution's finished attempts, in the order of their parts' names; none if the caller cannot
     /// read it.
-    fileprivate mutating func calls(of id: Name, _ tx: borrowing Transaction) -> [CallCost] {
+    fileprivate mutating func calls(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> [CallCost] {
+        guard index.all[id]?.hasUsage == true else { return [] }
         do throws(NodeError) {
             let known = try execution(id, for: tx.caller, tx)
             return (known.hasUsage ? known.tasks.keys.sorted() : []).flatMap { part -> [CallCost] in
@@ -93,6 +100,7 @@ extension Workflows {
                 }
             }
         } catch {
+            guard error.status != 503 else { throw error }
             if error.code == .unreadableValue { tx.report(error, while: "reading the costs of execution \(id.shown)") }
             return []
         }
@@ -142,6 +150,7 @@ package struct CostQuery: JSONRecord {
     func matches(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
         let atMs = tx.wallMs(of: entry.created)
         return workflow ?? entry.workflow == entry.workflow && atMs >= fromMs ?? 0 && atMs <= toMs ?? .max
+            && agent.map(entry.mayInvolve) ?? true
     }
 }
 
@@ -204,11 +213,14 @@ package struct CostEstimate: JSONView {
     package init(_ name: Name, _ workflows: inout Workflows, _ tx: borrowing Transaction) throws {
         let planned = try workflows.workflow(name, tx).1.steps
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
-        let past = workflows.index.all.newest(100, before: nil) {
+        let recent = workflows.index.all.newest(100, before: nil) {
             $0.workflow == name && $0.status == .completed && $0.parent?.call == nil
         }
-        .compactMap {
-            tx.meter.isOver(slice) ? nil : workflows.calls(of: $0, tx) + workflows.usageOfCalls(of: $0)
+        let withUsage = recent.filter { workflows.index.all[$0]?.hasUsage == true }
+        let ready = try tx.prefetchDetails(of: withUsage.map { DocumentKind.execution.name($0) })
+        // An estimate can do with fewer samples, so it leaves out those that it cannot read now.
+        let past = recent.prefix { $0 != withUsage.dropFirst(ready).first }.compactMap {
+            tx.meter.isOver(slice) ? nil : try? workflows.calls(of: $0, tx) + workflows.usageOfCalls(of: $0)
         }
         let byStep = Dictionary(grouping: past.joined(), by: \.part)
         steps = try planned.compactMap { step in

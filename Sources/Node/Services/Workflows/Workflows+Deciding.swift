@@ -24,53 +24,96 @@ extension Workflows {
         fileprivate let isUnreported: Bool
     }
 
+    /// The input of `decide`.
+    enum Work {
+        case check(Loaded)
+        /// The retention of a moved execution has ended.
+        case expire(Name)
+    }
+
     /// Updates the indexes after an execution has changed.
-    mutating func load(_ key: Name, _ tx: borrowing Transaction) throws(NodeError) -> Reconciler<Self>.Finding<Loaded> {
+    mutating func load(_ key: Name, _ tx: borrowing Transaction) throws(NodeError) -> Reconciler<Self>.Finding<Work> {
         index.release(key)
         tx.meter.charge(steps: Self.stepsPerCheck)
-        let agenda = agendas.removeValue(forKey: key) ?? Agenda()
+        let (agenda, summary) = (agendas.removeValue(forKey: key) ?? Agenda(), Self.summary(ifMoved: key, tx))
+        if let summary, !needsDetails(key, summary, tx) { return load(key, summary, retryMs: nil, tx) }
         do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
-            if let parent = index.all[key]?.parent { wake(parent, tx) }
-            index.note(key, nil)
-            cache.forget(key)
-            unreported.remove(key)
-            dueReports[key] = nil
-            expiredWaits.note(key, [])
-            archivedWaits.forget(key)
-            listeners.remove(key)
-            requesters.remove(key)
-            taskChanges.documents.append(key)
-            guard error.status == 404 else { throw error }
-            return .settled(.onChange)
+            return try load(unreadable: key, error, tx)
         }
         let changes = cache.takeChanges(of: key)
         let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
         follow(execution, changes, tx)
-        let keptUntilMs = execution.end.flatMap {
-            documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, tx)
-        }
+        mover.note(key, isMovable: summary == nil && execution.isAtRest && index.all[key]?.isAwaited != true, tx)
+        let keptUntilMs = execution.end.flatMap { self.keptUntilMs(key, endMs: $0.atMs, tx) }
         let isPartitioned = tx.cluster.partitionedSinceMs != nil
         guard isPartitioned || Self.coordinates(name, tx) else {
             unreported.remove(key)
-            return .settled(nextCheck(elsewhere: execution, keptUntilMs, tx))
+            return .settled(try nextCheck(elsewhere: execution, keptUntilMs, tx))
         }
         let isUnreported = isPartitioned && !unreported.insert(key).inserted
         return .undecided(
-            Loaded(key: key, changes: changes, agenda: agenda, keptUntilMs: keptUntilMs, isUnreported: isUnreported))
+            .check(
+                Loaded(key: key, changes: changes, agenda: agenda, keptUntilMs: keptUntilMs, isUnreported: isUnreported)
+            ))
+    }
+
+    /// Handles an execution that was deleted or cannot be read. One that has a summary stays in the index.
+    private mutating func load(unreadable key: Name, _ error: NodeError, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<Work>
+    {
+        if let summary = Self.lastSummary(of: key, tx) {
+            guard error == .blobIsSlow else {
+                tx.report(error, while: "reading execution \(key.shown)")
+                return load(key, summary, retryMs: tx.nowMs + Self.finishedRetryMs, tx)
+            }
+            if index.all[key] == nil { follow(key, summary, tx) }
+            throw error
+        }
+        if let parent = index.all[key]?.parent { wake(parent, hasNewEnding: false, tx) }
+        index.remove(key)
+        underReview.remove(key)
+        forgetDetails(of: key, tx)
+        guard error.status == 404 else { throw error }
+        return .settled(.onChange)
+    }
+
+    /// Drops everything that this node has derived from an execution, except its entry in the index.
+    mutating func forgetDetails(of key: Name, _ tx: borrowing Transaction) {
+        cache.forget(key)
+        unreported.remove(key)
+        dueReports[key] = nil
+        expiredWaits.note(key, [])
+        archivedWaits.forget(key)
+        awaited.forget(key)
+        listeners.remove(key)
+        requesters.remove(key)
+        mover.note(key, isMovable: false, tx)
+        taskChanges.documents.append(key)
     }
 
     /// For an execution that another node coordinates. One that has ended is removed by its coordinator at that time.
     private mutating func nextCheck(elsewhere execution: Execution, _ keptUntilMs: UInt64?, _ tx: borrowing Transaction)
-        -> NextCheck
+        throws(NodeError) -> NextCheck
     {
-        NextCheck(
-            atMs: keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs },
-            isLive: execution.end == nil || isUnneeded(execution.id, execution, tx) != execution.isOrphan
-                || !execution.unreportedOverruled(tx).isEmpty)
+        let isUnneeded = try isUnneeded(execution.id, execution, tx)
+        endReview(of: execution.id)
+        return NextCheck(
+            atMs: keptUntilMs ?? execution.end.map { $0.atMs + tx.settings.keepFinishedMs },
+            isLive: execution.end == nil || isUnneeded != execution.isOrphan
+                || !execution.unreportedOverruled.isEmpty)
+    }
+
+    mutating func decide(_ work: Work, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        switch work {
+        case .check(let loaded): try check(loaded, timerMs, &tx)
+        case .expire(let key): expire(key, &tx)
+        }
     }
 
     /// Reports an execution's conflicts and, as its coordinator, makes the decisions that are due.
-    mutating func decide(_ loaded: Loaded, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+    private mutating func check(_ loaded: Loaded, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
+        -> NextCheck
+    {
         let (key, changes, keptUntilMs) = (loaded.key, loaded.changes, loaded.keptUntilMs)
         let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
         unreported.remove(key)
@@ -80,7 +123,7 @@ extension Workflows {
                 tx.cluster.noteConflict(conflict)
             }
         }
-        guard Self.coordinates(name, tx) else { return nextCheck(elsewhere: execution, keptUntilMs, tx) }
+        guard Self.coordinates(name, tx) else { return try nextCheck(elsewhere: execution, keptUntilMs, tx) }
         let reportMs = reportTimeMs(of: execution, tx)
         if let reportMs, reportMs <= max(timerMs ?? 0, tx.nowMs) {
             do throws(NodeError) { try execution.reportOverruled(&tx) } catch {
@@ -90,15 +133,13 @@ extension Workflows {
             return .unchanged
         }
         // Report a lost start first, because a new decision or result may overwrite the field that shows its work.
-        if let reportMs, execution.unreportedOverruled(tx).contains(where: { $0.isStart }) {
+        if let reportMs, execution.unreportedOverruled.contains(where: { $0.isStart }) {
             return NextCheck(atMs: reportMs, isLive: true)
         }
         var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
             if let reportMs { return NextCheck(atMs: reportMs, isLive: true) }
-            guard index.all[key]?.isAwaited != true else { return .onChange }
-            _ = try? tx.cluster.forgetFinished(name)
-            return .unchanged
+            return expire(key, &tx)
         }
         if timerMs != nil { agenda.dueMs = nil }
         if exchange(&agenda.isStale, with: false) || changes.isWide || timerMs != nil {
@@ -119,20 +160,21 @@ extension Workflows {
             if try revise(agenda.next, decider, &tx) { return .unchanged }
             if execution.end == nil, try decide(agenda.next, &decider, &tx) { return .unchanged }
         } catch {
+            guard error != .blobIsSlow else { throw error }
             tx.log(.warning, "execution \(key.shown): \(error.message)")
             return NextCheck(atMs: tx.nowMs + 1_000, isLive: execution.end == nil)
         }
         agenda.removeNext()
         if decider.awaitsCapacity { agenda.awaitsCapacity = true }
         agenda.dueMs = [agenda.dueMs, decider.dueMs].compactMap { $0 }.min()
-        if !agenda.isEmpty { documents.recheck(key) }
+        if agenda.isEmpty { endReview(of: key) } else { documents.recheck(key) }
         let dueMs = [keptUntilMs ?? agenda.dueMs, reportMs].compactMap { $0 }.min()
         return NextCheck(atMs: dueMs, isLive: execution.end == nil || reportMs != nil)
     }
 
     /// When to report an execution's overruled starts and endings; nil if there are no new ones.
     private mutating func reportTimeMs(of execution: Execution, _ tx: borrowing Transaction) -> UInt64? {
-        guard !execution.unreportedOverruled(tx).isEmpty else {
+        guard !execution.unreportedOverruled.isEmpty else {
             if !dueReports.isEmpty { dueReports[execution.id] = nil }
             return nil
         }
@@ -160,7 +202,7 @@ extension Workflows {
             let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
             var ready: [Execution.Part] = []
             for part in parts where !awaitsMemory(part, execution, tx) { ready.append(part) }
-            let effects = decider.check(outcomes(of: ready, execution, mandate, tx))
+            let effects = decider.check(try outcomes(of: ready, execution, mandate, tx))
             if try carryOut(effects, of: decider, &tx) { return true }
             if !effects.isEmpty || ready.count < parts.count { decider.awaitCapacity(forMs: capacityPauseMs) }
             return false
@@ -174,12 +216,15 @@ extension Workflows {
     private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: borrowing Transaction) {
         let key = execution.id
         let isAwaited = execution.terms.call != nil && execution.end != nil && isAwaitedByParent(execution.parent, tx)
-        let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution, isAwaited: isAwaited))
+        let (before, activity) = (index.all[key], ExecutionIndex.Activity(execution, isAwaited: isAwaited))
         for child in changes.calls.compactMap(execution.child(forCall:)) where index.all[child]?.isAwaited == true {
             documents.recheck(child)
         }
         if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
-        index.note(key, entry)
+        let entry = index.note(
+            key, ExecutionSummary(execution), activity, created: execution.created, bytes: execution.byteCount)
+        // Its waits may have been collected while its details were still being read.
+        if before?.status.isFinal == true, execution.end == nil { awaited.note(.document(.execution, key: key)) }
         reviewRivals(of: execution, tx)
         // The end of one element of a `for_each` is not a wide change, but ends its calls.
         let endsCalls = changes.parts.contains { execution.openParts[$0] == nil && execution.calls.parts.contains($0) }
@@ -203,7 +248,7 @@ extension Workflows {
             }
         }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
-            if parent.call == nil || entry.isAwaited { wake(parent, tx) }
+            if parent.call == nil || entry.isAwaited { wake(parent, hasNewEnding: before?.ending != entry.ending, tx) }
         }
         guard let end = execution.end else { return }
         if execution.expiredWaits.isEmpty, !execution.awaitsLateAnswers { archivedWaits.forget(key) }
@@ -215,7 +260,7 @@ extension Workflows {
     /// that takes long, because writing the outcomes leads to another decision.
     private mutating func outcomes(
         of parts: [Execution.Part], _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
-    ) -> [(part: Execution.Part, outcome: ExecutionDecider.PartOutcome?)] {
+    ) throws(NodeError) -> [(part: Execution.Part, outcome: ExecutionDecider.PartOutcome?)] {
         var (found, hasOutcome) = ([(Execution.Part, ExecutionDecider.PartOutcome?)](), false)
         var events: EventFinder?
         let slice = tx.meter.slice()
@@ -223,9 +268,9 @@ extension Workflows {
             tx.meter.charge(steps: 20)
             var outcome = mandate.refusal(of: part, execution, tx).map(ExecutionDecider.PartOutcome.failure)
             if outcome == nil, execution.decision(part.name) != nil {
-                if case .workflow = execution.work(part) { outcome = self.outcome(ofChildFor: part, execution, tx) }
+                if case .workflow = execution.work(part) { outcome = try self.outcome(ofChildFor: part, execution, tx) }
                 if case .event = execution.work(part) {
-                    if events == nil { events = eventFinder(for: execution, tx) }
+                    if events == nil { events = try eventFinder(for: execution, tx) }
                     // An event that is here before the deadline is in time, even if its node's clock is ahead.
                     let deadlineMs = execution.waitDeadlineMs(part.name) ?? .max
                     let untilMs = deadlineMs <= tx.nowMs ? deadlineMs : UInt64.max
@@ -242,7 +287,12 @@ extension Workflows {
         return found
     }
 
-    private mutating func wake(_ parent: ExecutionIndex.ParentLink, _ tx: borrowing Transaction) {
+    /// Notifies a parent that a child has changed. For a moved parent, only a new ending of a step's child matters.
+    mutating func wake(_ parent: ExecutionIndex.ParentLink, hasNewEnding: Bool, _ tx: borrowing Transaction) {
+        if Self.isMoved(parent.id, tx) {
+            guard hasNewEnding, parent.call == nil else { return }
+            underReview.insert(parent.id)
+        }
         guard parent.call == nil else {
             taskChanges.tasks.append("\(parent.id):\(parent.part)")
             return tx.wake(Self.callEnded(of: parent.id))
@@ -253,13 +303,13 @@ extension Workflows {
 
     mutating func outcome(
         ofChildFor part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction
-    ) -> ExecutionDecider.PartOutcome? {
+    ) throws(NodeError) -> ExecutionDecider.PartOutcome? {
         let id = Self.child(for: part, execution)
         guard tx.documents.exists(DocumentKind.execution.name(id)) else {
             return .failure("its child \(id) was deleted before its outcome was read")
         }
         guard index.all[id]?.status.isFinal == true,
-            let child = try? self.execution(id, for: .node, tx),
+            let child = try find(id, for: .node, tx),
             let end = child.end, let ending = child.ending, !child.isOrphan || part.isDraining
         else { return nil }
         // A child's id is not a cryptographic hash, so it may collide.

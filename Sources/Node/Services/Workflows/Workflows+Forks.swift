@@ -34,8 +34,8 @@ extension Workflows {
         let (id, from) = (request.id, request.from)
         // A retry does not depend on the original, which may have been deleted since.
         if let new = request.newID, tx.documents.exists(DocumentKind.execution.name(new)) {
-            let original = try? execution(id, for: tx.caller, tx)
-            guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkDigest == request.digest,
+            let original = request.input == nil ? try find(id, for: tx.caller, tx) : nil
+            guard let known = try find(new, for: tx.caller, tx), known.terms.forkDigest == request.digest,
                 known.terms.input.means(request.input ?? original?.terms.input ?? known.terms.input)
             else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
             try tx.check(.start, .task, known.terms.workflow)

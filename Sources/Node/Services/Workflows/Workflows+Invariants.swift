@@ -18,6 +18,7 @@ extension Workflows {
         var position = DocumentMap.ReadPosition()
         guard cached.byteCount <= Self.maximumCheckedBytes, cache.version(of: id) == tx.documents.version(of: name),
             let fields = tx.documents.fields(of: name, after: &position),
+            !fields.contains(where: { MovedDetails.isBookkeeping($0.name) }),
             let fresh = try? Execution(id, cached.terms, cached.workflow, created: cached.created, fields, Meter())
         else { return }
         let (updated, folded) = (cached.summary, fresh.summary)

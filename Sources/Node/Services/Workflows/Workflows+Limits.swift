@@ -12,6 +12,10 @@ import Tasks
 extension Workflows {
     private static let remedy = "wait until some end, or cancel some"
     private static let memoryName = "running_executions_bytes"
+    private static let finishedName = "finished_executions_bytes"
+    private static let finishedRemedy =
+        "delete some with `hypha execution delete --before TIME` or DELETE /api/executions?end_at=TIME, bring back "
+        + "any member that is away, or start the nodes with a shorter --keep-finished or a larger --documents-bytes"
     /// How long a tree may be without a claimed step before another one may exceed the share instead.
     private static let finishingMs: UInt64 = 2_000
     static let runningLimit = CountLimit("running_executions", 100_000, remedy: remedy)
@@ -25,7 +29,7 @@ extension Workflows {
         runningLimit,
     ]
 
-    /// The memory for all executions. Beyond it, the oldest finished ones are evicted.
+    /// The memory for running executions. Finished ones have the same amount again.
     static func memoryLimit(_ settings: NodeSettings) -> Int { settings.documentsBytes / 4 }
 
     /// Refuses a new execution.
@@ -33,7 +37,8 @@ extension Workflows {
         guard terms.parent == nil else {
             // The child of a step is never refused. It waits for `hasCapacity(forChildOf:)`.
             if terms.call != nil, let caller = ExecutionIndex.ParentLink(terms)?.id,
-                let error = refusal(toGrow: caller, of: terms.author.owner, tx)
+                let error = refusal(toKeepMoreOf: terms.author.owner, for: .growth, tx)
+                    ?? refusal(toGrow: caller, of: terms.author.owner, tx)
             {
                 throw error
             }
@@ -42,15 +47,18 @@ extension Workflows {
         let owner = terms.author.owner
         try tx.checkCapacity(Self.runningLimit, for: owner, held: index.running[owner], total: index.runningCount)
         if let error = refusal(to: owner, for: .start, tx) { throw error }
+        if let error = refusal(toKeepMoreOf: owner, for: .start, tx) { throw error }
+        try tx.checkCapacity(forDetailsOf: owner)
     }
 
     /// Whether a step may start its child now.
     ///
     /// Parents that fill a limit would wait for each other forever. An owner may therefore always run one execution at
     /// each depth: the deepest one can finish, and then its parent can. This exceeds a limit by at most `maximumDepth`.
-    /// The exception ends while the results of children cannot be copied, because those children cannot be evicted.
+    /// The exception ends while the results of children cannot be copied, because those children stay in memory.
     func hasCapacity(forChildOf parent: ExecutionTerms, _ tx: borrowing Transaction) -> Bool {
         let owner = parent.author.owner
+        guard refusal(toKeepMoreOf: owner, for: .growth, tx) == nil else { return false }
         guard index.runningAtDepth[parent.depth + 1]?[owner] ?? 0 > 0 else {
             return index.awaitingMemory[owner] == nil || refusal(to: owner, for: .finish, tx) == nil
         }
@@ -82,6 +90,22 @@ extension Workflows {
         else { return nil }
         let problem = Quota(limit).describe(reason, to: owner, unit: "bytes for running executions")
         return NodeError(.limitReached, "\(problem); \(Self.remedy)")
+    }
+
+    /// The reason why an owner's finished executions leave no room for another one; nil if they do. None is deleted to
+    /// make room, because its id could then run again.
+    private func refusal(toKeepMoreOf owner: Owner, for use: MemoryUse, _ tx: borrowing Transaction) -> NodeError? {
+        let (limit, held, total) = (Self.memoryLimit(tx.settings), index.endedBytes[owner], index.endedBytes.total)
+        let quota: Quota
+        switch use {
+        case _ where held < limit / 16: quota = Quota(limit / 4 * 7, share: .granted(limit))
+        case .start: quota = Quota(limit)
+        case .growth, .finish: quota = Quota(limit / 2 * 3, share: .granted(limit))
+        }
+        guard let reason = tx.refusal(to: owner, held: held, total: total, under: quota, level: Self.finishedName)
+        else { return nil }
+        let problem = Quota(limit).describe(reason, to: owner, unit: "bytes for finished executions")
+        return NodeError(.limitReached, "\(problem); \(Self.finishedRemedy)")
     }
 
     /// The reason why an unfinished execution may not store more data now; nil if it may.
@@ -117,7 +141,7 @@ extension Workflows {
         let owner = execution.terms.author.owner
         let error: NodeError?
         if case .workflow = execution.part(part).map(execution.work) {
-            // The copy allows the child to be evicted, so it does not wait for another tree.
+            // The copy allows the child to leave the memory, so it does not wait for another tree.
             error = refusal(to: owner, for: .finish, tx)
         } else {
             error = refusal(toGrow: execution.id, of: owner, tx)
@@ -156,6 +180,9 @@ extension Workflows {
             Level(
                 name: Self.memoryName, used: index.runningBytes.total, limit: Self.memoryLimit(settings),
                 remedy: "\(Self.remedy), or start the nodes with a larger --documents-bytes"),
+            Level(
+                name: Self.finishedName, used: index.endedBytes.total, limit: Self.memoryLimit(settings),
+                remedy: Self.finishedRemedy),
         ]
     }
 }

@@ -7,22 +7,28 @@ import Kit
 /// Follows the changes that a merge makes outside an execution's own document: in its parent, in its children, and in
 /// the events that it has stopped waiting for.
 extension Workflows {
-    /// Whether the parent of an execution has yet to copy its outcome.
+    /// Whether the parent of an execution may have yet to copy its outcome.
     mutating func isAwaitedByParent(_ link: ExecutionIndex.ParentLink?, _ tx: borrowing Transaction) -> Bool {
-        guard let link, let parent = try? execution(link.id, for: .node, tx) else {
-            return false
-        }
+        guard let link else { return false }
+        let parent: Execution?
+        do throws(NodeError) { parent = try findUnlessMoved(link.id, tx) } catch { return !hasEnded(link.id) }
+        guard let parent else { return false }
         if let call = link.callKey { return parent.needs(link) && parent.calls.outcomes[call] == nil }
         return parent.openParts[link.part].map { parent.basis($0) == link.basis } ?? false
     }
 
     /// Whether an execution's parent no longer needs it. The parent is read once; `reviewChildren` tracks changes.
-    mutating func isUnneeded(_ key: Name, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+    mutating func isUnneeded(_ key: Name, _ execution: Execution, _ tx: borrowing Transaction) throws(NodeError) -> Bool
+    {
         guard let link = execution.parent else { return false }
         // A call that has ended has nothing to cancel.
         if link.call != nil, execution.end != nil, !execution.isOrphan { return false }
         if let known = index.isUnneeded[key] { return known }
-        guard let parent = try? self.execution(link.id, for: .node, tx) else { return execution.isOrphan }
+        let parent: Execution
+        do throws(NodeError) { parent = try self.execution(link.id, for: .node, tx) } catch {
+            guard error == .blobIsSlow else { return execution.isOrphan }
+            throw error
+        }
         let isUnneeded = !parent.needs(link)
         index.isUnneeded[key] = isUnneeded
         return isUnneeded
@@ -32,7 +38,7 @@ extension Workflows {
     mutating func markOrphan(
         _ key: Name, _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
-        let isUnneeded = isUnneeded(key, execution, tx)
+        let isUnneeded = try isUnneeded(key, execution, tx)
         guard isUnneeded != execution.isOrphan else { return false }
         try ExecutionField.orphan.put(JSONValue.bool(isUnneeded).encoded(), of: execution.id, &tx)
         return true
@@ -58,8 +64,9 @@ extension Workflows {
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         var effects: [ExecutionDecider.Effect] = []
-        for part in names.compactMap({ partWithChangedChild($0, execution, tx) }) {
-            let changed = outcome(ofChildFor: part, execution, tx)
+        for name in names {
+            guard let part = try partWithChangedChild(name, execution, tx) else { continue }
+            let changed = try outcome(ofChildFor: part, execution, tx)
             // A child that was undone because its parent was ending is abandoned, and does not fail its step.
             let isEnding = execution.reversal != nil || execution.cancellation != nil || execution.isOrphan
             let wasUndone = !part.isUndo && execution.result(part.name) != nil && changed?.isSuccess != true
@@ -67,7 +74,7 @@ extension Workflows {
         }
         // After its parent has stopped waiting, a child may fail an undo, or turn out to have completed on another side.
         for part in names.compactMap(execution.abandonedPart) {
-            guard case .child(let child) = outcome(ofChildFor: part, execution, tx) else { continue }
+            guard case .child(let child) = try outcome(ofChildFor: part, execution, tx) else { continue }
             if child.end.status == .completed, execution.workflow.steps[part.step].undo != nil {
                 effects += decider.revise(part, to: .child(child))
             } else if let error = child.undoError, execution.decision(part.name)?.undoError == nil {
@@ -77,7 +84,7 @@ extension Workflows {
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
             let mandate = try? mandate(of: execution.terms, tx)
         else { return false }
-        var events = eventFinder(for: execution, tx)
+        var events = try eventFinder(for: execution, tx)
         for (part, untilMs) in execution.expiredWaits {
             let event = events.take(
                 for: part, untilMs: untilMs, mandate.narrowed(to: part, execution), &archivedWaits, tx)
@@ -89,12 +96,12 @@ extension Workflows {
     /// The part, if its child's ending has changed since it was copied.
     private mutating func partWithChangedChild(
         _ name: String, _ execution: Execution, _ tx: borrowing Transaction
-    ) -> Execution.Part? {
+    ) throws(NodeError) -> Execution.Part? {
         guard let copied = execution.copiedEnding(name), let part = execution.part(name) else { return nil }
         let id = Self.child(for: part, execution)
         // The index may be stale. A child without any ending was forgotten and started again, which changes nothing.
         guard let entry = index.all[id], entry.parent?.id == execution.id, entry.ending != copied,
-            let child = try? self.execution(id, for: .node, tx), child.hasEverEnded, child.ending != copied
+            let child = try find(id, for: .node, tx), child.hasEverEnded, child.ending != copied
         else { return nil }
         // An orphan that is needed again may get its old ending back.
         return child.isOrphan && execution.needsChild(for: name, basis: execution.basis(part)) ? nil : part

@@ -6,12 +6,14 @@ import Kit
 import Tasks
 
 /// How far agents have got with an execution and its children.
-enum RunProgress: Comparable {
+enum RunProgress: String, CaseIterable, Comparable {
     /// Nodes may have started children, waits and approvals, but no agent has a step and no approver has answered.
     case untouched
     /// A coordinator has assigned a step to an agent at another node, which may yet return it undelivered.
     case assigned
     case begun
+
+    static func < (a: Self, b: Self) -> Bool { a != b && (a == .untouched || b == .begun) }
 }
 
 /// Whether the steps of a scheduled run may be handed out.
@@ -47,7 +49,11 @@ extension Workflows {
         guard let name = execution.terms.schedule, execution.end == nil, !execution.isCancelled else { return .proceed }
         let change = Self.change(superseding: execution.terms, of: name, tx)
         var furthest = RunProgress.untouched
-        for rival in rivals(of: execution, tx) {
+        for id in Self.rivals(of: execution, tx) {
+            guard let rival = try? findUnlessMoved(id, tx) else {
+                if Self.lastSummary(of: id, tx)?.progress == .begun { furthest = .begun }
+                continue
+            }
             let progress = progress(of: rival, tx)
             // Nothing more is decided about the assigned steps of an execution that has stopped.
             if progress == .begun || rival.end == nil && !rival.isCancelled { furthest = max(furthest, progress) }
@@ -73,20 +79,15 @@ extension Workflows {
     }
 
     /// The runs that other versions of the schedule have started for the same time.
-    private mutating func rivals(of execution: Execution, _ tx: borrowing Transaction) -> [Execution] {
+    private static func rivals(of execution: Execution, _ tx: borrowing Transaction) -> [Name] {
         guard let name = execution.terms.schedule, let own = execution.terms.scheduleVersion?.id else { return [] }
         let atMs = execution.terms.scheduledMs
         let runs = ((try? ScheduleHistory.runs.entries(of: name, tx)) ?? []).map(\.value)
-        var rivals: [Execution] = []
-        for version in Set(runs.filter { $0.version != own && $0.atMs >= atMs }.map(\.version)).sorted() {
-            let id = ScheduledRun(version: version, atMs: atMs).execution(of: name)
-            if let rival = try? self.execution(id, for: .node, tx) { rivals.append(rival) }
-        }
-        return rivals
+        let versions = Set(runs.filter { $0.version != own && $0.atMs >= atMs }.map(\.version))
+        return versions.sorted().map { ScheduledRun(version: $0, atMs: atMs).execution(of: name) }
     }
 
-    private mutating func progress(of execution: Execution, depth: Int = 0, _ tx: borrowing Transaction) -> RunProgress
-    {
+    mutating func progress(of execution: Execution, depth: Int = 0, _ tx: borrowing Transaction) -> RunProgress {
         tx.meter.charge(steps: execution.tasks.count + execution.results.count)
         let isAnswered = execution.results.contains { name, results in
             execution.parse(name).map { execution.workflow.steps[$0.step].isApproval } == true
@@ -101,8 +102,11 @@ extension Workflows {
         for at in execution.steps.indices
         where execution.workflow.steps[at].work.isChild && execution.steps[at].hasBegun && depth < Self.maximumDepth {
             for part in execution.parts(ofStep: at) where furthest != .begun {
-                if let child = try? self.execution(Self.child(for: part, execution), for: .node, tx) {
+                let id = Self.child(for: part, execution)
+                if let child = try? findUnlessMoved(id, tx) {
                     furthest = max(furthest, progress(of: child, depth: depth + 1, tx))
+                } else if let summary = Self.lastSummary(of: id, tx) {
+                    furthest = max(furthest, summary.progress)
                 } else if execution.isOver(part.name) {
                     // The child has ended, and was deleted.
                     furthest = .begun
@@ -127,7 +131,8 @@ extension Workflows {
 
     /// Queues the runs for the same time that have to be cancelled because of this one.
     mutating func reviewRivals(of execution: Execution, _ tx: borrowing Transaction) {
-        for rival in rivals(of: execution, tx) {
+        for id in Self.rivals(of: execution, tx) {
+            guard let rival = try? findUnlessMoved(id, tx) else { continue }
             // Two outdated runs must not queue each other for ever, so only one that has begun does it.
             guard case .cancel = verdict(on: rival, tx), progress(of: execution, tx) == .begun else { continue }
             documents.recheck(rival.id)
@@ -143,8 +148,8 @@ extension Workflows {
         guard tx.documents.exists(document), !tx.documents.exists(DocumentKind.schedule.name(name)) else {
             return .onChange
         }
-        let dueMs = (changes.map(\.wallMs).max() ?? 0) + Self.keptMs
-        let untilMs = histories.keptUntilMs(name, dueMs: dueMs, keptMs: Self.keptMs, tx)
+        let dueMs = (changes.map(\.wallMs).max() ?? 0) + ScheduleHistory.keptMs
+        let untilMs = histories.keptUntilMs(name, dueMs: dueMs, keptMs: ScheduleHistory.keptMs, tx)
         guard untilMs == nil, Self.coordinates(document, tx) else {
             return NextCheck(atMs: untilMs ?? dueMs, isLive: false)
         }

@@ -6,7 +6,7 @@ import Kit
 extension Workflows {
     package static let routes =
         definitionRoutes + executionRoutes + callRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
-        + activityRoutes
+        + activityRoutes + deletionRoutes
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)
@@ -20,7 +20,7 @@ extension Workflows {
     package static let started: KeyValuePairs = [
         200: "The execution has ended.", 202: "The execution is still running.",
         404: "The workflow or agent is unknown.",
-        409: "Another execution has this id.", 507: "Too many executions are running.",
+        409: "Another execution has this id.", 507: "Too many executions are running, or are kept after their end.",
     ]
 
     private static let definitionRoutes: [Route<Self>] = [

@@ -349,9 +349,10 @@ extension Workflows {
     private mutating func isUnderWay(
         _ run: ScheduledRun, of name: Name, _ tx: borrowing Transaction
     ) -> Bool {
-        guard let found = try? execution(run.execution(of: name), for: .node, tx), found.end == nil else {
-            return false
-        }
+        let found: Execution?
+        let id = run.execution(of: name)
+        do throws(NodeError) { found = try findUnlessMoved(id, tx) } catch { return !hasEnded(id) }
+        guard let found, found.end == nil else { return false }
         if found.isCancelled { return !found.openParts.isEmpty }
         if case .cancel = verdict(on: found, tx) { return false }
         return true

@@ -12,10 +12,15 @@ extension Workflows {
     static let traceRoutes: [Route<Self>] = [
         Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {
             (service: inout Self, page: Page<HybridTimestamp>, tx) -> Response<[TraceTree]> in
-            try page.response(of: service.index.all, tx.meter) {
+            try service.response(for: page, tx) {
                 $1.parent?.call == nil && tx.may(.read, .task, $1.workflow)
-            } element: {
-                try? service.trace($0, for: tx.caller, tx)
+            } related: {
+                $0.tracedDescendants(of: $1)
+            } element: { service, id in
+                do throws(NodeError) { return try service.trace(id, for: tx.caller, tx) } catch {
+                    guard error == .blobIsSlow else { return nil }
+                    throw error
+                }
             }
         },
         // It needs no grant, because a trace may consist of events, which are checked one by one.
@@ -38,6 +43,7 @@ extension Workflows {
     {
         if tx.documents.exists(DocumentKind.execution.name(id)) {
             let execution = try execution(id, for: reader, tx)
+            try tx.prefetchDetails(of: tracedDescendants(of: id).map { DocumentKind.execution.name($0) })
             return TraceTree(
                 id.text, try events(of: execution, below: [], for: reader, tx), execution: id,
                 context: execution.terms.trace)
@@ -56,6 +62,17 @@ extension Workflows {
             throw .notFound("no event of trace \(id.shown) is stored at this node; it may no longer be retained")
         }
         return TraceTree(id.text, events)
+    }
+
+    /// The oldest of the executions that steps have started below one, as many as its trace can show.
+    private func tracedDescendants(of root: Name) -> [Name] {
+        var (found, level) = ([Name](), [root])
+        while !level.isEmpty, found.count < TraceTree.maximumEvents {
+            let children = level.flatMap { (index.children[$0] ?? [:]).keys }
+            level = index.all.newest(.max, among: children, before: nil) { _, _ in true }.reversed()
+            found += level
+        }
+        return Array(found.prefix(TraceTree.maximumEvents))
     }
 
     /// Hands the spans of an execution that has just ended to the server. Each child exports its own.
@@ -104,7 +121,7 @@ extension Workflows {
                         atMs: fromMs, endMs: result?.atMs, parents: [id], usage: usage))
             }
             let child = Self.child(for: part, execution)
-            if kind == "workflow", let reader, let inner = try? self.execution(child, for: reader, tx) {
+            if kind == "workflow", let reader, let inner = try find(child, for: reader, tx) {
                 events += try self.events(of: inner, below: [id], for: reader, tx)
             }
         }

@@ -8,36 +8,61 @@ import Tasks
 
 /// An execution as clients see it.
 package struct ExecutionView: JSONView {
-    fileprivate let execution: Execution
+    /// The fields that are known even without the execution's details.
+    private struct Head {
+        let id: Name, workflow: Name, author: Name, status: Execution.Status
+        let createdMs: UInt64, endMs: UInt64?
+        let labels: [String: String], parent: ExecutionIndex.ParentLink?
+    }
+
+    private let head: Head
+    /// Nil in a list if no reachable node has its details.
+    private let execution: Execution?
+    private var detailsError: String?
     /// Lists leave out the input, the steps and the usage.
     fileprivate var isFull = false
     fileprivate var waiting: [Waiting]?
     /// The model calls of the children that its agents have started.
     fileprivate var usageOfCalls: [Usage] = []
 
+    fileprivate init(execution: Execution) {
+        self.execution = execution
+        head = Head(
+            id: execution.id, workflow: execution.terms.workflow, author: execution.terms.author.name,
+            status: execution.status, createdMs: execution.createdMs, endMs: execution.end?.atMs,
+            labels: execution.terms.labels, parent: execution.parent)
+    }
+
+    init(_ id: Name, _ entry: ExecutionIndex.Entry, withoutDetails error: NodeError) {
+        (execution, detailsError) = (nil, error.message)
+        head = Head(
+            id: id, workflow: entry.workflow, author: entry.author, status: entry.status, createdMs: entry.createdMs,
+            endMs: entry.status.isFinal ? entry.endMs : nil, labels: entry.labels, parent: entry.parent)
+    }
+
     package static let schemaName: String? = "Execution"
     package static let fields: [JSONField<Self>] = [
-        .computed("id", \.execution.id, .anyName),
-        .computed("workflow", \.execution.terms.workflow, .anyName),
-        .computed("description", \.execution.workflow.definition.description, .optional(.text)).omittingNull,
-        .computed("status", \.execution.status, .choice), .computed("started_at", \.execution.createdMs, .time),
-        .computed("completed_at", { $0.execution.end?.atMs }, .optional(.time)),
+        .computed("id", \.head.id, .anyName),
+        .computed("workflow", \.head.workflow, .anyName),
+        .computed("description", \.execution?.workflow.definition.description, .optional(.text)).omittingNull,
+        .computed("status", \.head.status, .choice), .computed("started_at", \.head.createdMs, .time),
+        .computed("completed_at", \.head.endMs, .optional(.time)),
         .computed("duration_ms", \.durationMs, .optional(.count)),
         .computed(
             "output", \.output, .json,
             "The output of the last step; if there are several, an object with each output by step id."),
-        .computed("author", \.execution.terms.author.name, .anyName, "The caller with whose grants its steps run."),
+        .computed("author", \.head.author, .anyName, "The caller with whose grants its steps run."),
         .computed("error", \.error, .optional(.record)),
         .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
-        .computed("labels", \.execution.terms.labels, .labels).omitting(json: "{}"),
+        .computed("labels", \.head.labels, .labels).omitting(json: "{}"),
         .computed(
-            "deadline_at", { view in view.execution.terms.timeoutMs.map { view.execution.createdMs + $0 } },
+            "deadline_at", { view in view.execution?.terms.timeoutMs.map { view.head.createdMs + $0 } },
             .optional(.time)
         ).omittingNull,
-        .computed("concurrency_key", \.execution.terms.concurrencyKey, .optional(.anyName)).omittingNull,
-        .computed("fork_of", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
-        .computed("parent_id", \.execution.parent?.id, .optional(.anyName)).omittingNull,
-        .computed("parent_step", \.execution.parent?.part, .optional(.text), "The step of the parent that started it.")
+        .computed("concurrency_key", \.execution?.terms.concurrencyKey, .optional(.anyName)).omittingNull,
+        .computed("fork_of", \.execution?.terms.forkOf, .optional(.anyName)).omittingNull,
+        .computed("parent_id", \.head.parent?.id, .optional(.anyName)).omittingNull,
+        .computed("parent_step", \.head.parent?.part, .optional(.text), "The step of the parent that started it.")
             .omittingNull,
         .computed("token_usage", \.usage, .optional(.record)).omittingNull,
         .computed("input", \.input, .optional(.json)),
@@ -45,28 +70,33 @@ package struct ExecutionView: JSONView {
         .computed("steps", \.steps, .optional(.list(of: .record))).omittingNull,
         .computed("waiting", \.waiting, .optional(.list(of: .record)), "The reason why it is waiting, as text.")
             .omittingNull,
+        .computed(
+            "details_error", \.detailsError, .optional(.text),
+            "In a list: why the details of a finished execution cannot be read. Its `output` and `error` are missing."
+        ).omittingNull,
     ]
 
-    private var durationMs: UInt64? { execution.end.map { $0.atMs - min($0.atMs, execution.createdMs) } }
-    private var output: JSONValue { execution.end == nil ? .null : execution.output }
-    private var error: MessageView? { execution.error.map { MessageView(message: $0) } }
-    private var input: JSONValue? { isFull ? execution.terms.input : nil }
+    private var durationMs: UInt64? { head.endMs.map { $0 - min($0, head.createdMs) } }
+    private var output: JSONValue { head.endMs == nil ? .null : execution?.output ?? .null }
+    private var error: MessageView? { execution?.error.map { MessageView(message: $0) } }
+    private var input: JSONValue? { isFull ? execution?.terms.input : nil }
     private var steps: [StepView]? {
-        isFull ? execution.steps.indices.map { StepView(execution: execution, at: $0) } : nil
+        guard isFull, let execution else { return nil }
+        return execution.steps.indices.map { StepView(execution: execution, at: $0) }
     }
 
     private var agent: Name? {
-        execution.workflow.steps.count == 1 ? execution.workflow.steps[0].agentName : nil
+        execution?.workflow.steps.count == 1 ? execution?.workflow.steps[0].agentName : nil
     }
 
     private var usage: TokenCounts? {
-        guard isFull else { return nil }
+        guard isFull, let execution else { return nil }
         let usages = execution.usages + usageOfCalls
         return usages.isEmpty ? nil : TokenCounts(usages)
     }
 
     private var results: [(key: Name, value: JSONValue)]? {
-        guard isFull else { return nil }
+        guard isFull, let execution else { return nil }
         return zip(execution.workflow.steps, execution.steps).filter { $1.hasOutput }.map {
             (Name($0.id), $1.output)
         }
@@ -143,9 +173,11 @@ extension Workflows {
     /// With `isShort`, as in lists.
     func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> ExecutionView {
         tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
-        guard !isShort else { return ExecutionView(execution: execution) }
-        let usages = index.calls[execution.id]?.keys.compactMap { index.all[$0]?.usage } ?? []
-        return ExecutionView(execution: execution, isFull: true, waiting: waiting(execution, tx), usageOfCalls: usages)
+        var view = ExecutionView(execution: execution)
+        guard !isShort else { return view }
+        (view.isFull, view.waiting) = (true, waiting(execution, tx))
+        view.usageOfCalls = index.calls[execution.id]?.keys.compactMap { index.all[$0]?.usage } ?? []
+        return view
     }
 
     /// Human-readable reasons why an execution is still running.
@@ -178,7 +210,8 @@ extension Workflows {
         case (.pause, _?): return "resumes at \(ISOTime.text(milliseconds: decision?.untilMs ?? 0))"
         case (.event, _?): return "an event on \(part.target ?? "")"
         case (.workflow(let name), nil) where awaitsCapacity(part, execution, tx):
-            return "workflow \(name), which starts when there is room under the limits on running executions"
+            return
+                "workflow \(name), which starts when there is room under the limits on running executions and finished ones"
         case (.workflow(let name), _): return "workflow \(name)"
         default: return "the coordinating node is about to start it"
         }

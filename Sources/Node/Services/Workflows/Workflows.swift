@@ -11,7 +11,7 @@ import Tasks
 ///
 /// An execution is a document, and its state is a function of the fields (`Execution`). Its coordinator starts
 /// children, times waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks`
-/// (`StepSource`).
+/// (`StepSource`). After its end, its fields move to a blob, and only an `ExecutionSummary` stays in memory.
 package struct Workflows: Service {
     package static let reconcilers = [
         reconciler(ofOwned: .workflow, \.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
@@ -41,8 +41,6 @@ package struct Workflows: Service {
     private static let stepsPerRead = 600
     static let maximumDepth = 16
     static let maximumDescendants = 25_000
-    /// How long an execution is kept after its end, in milliseconds.
-    static let keptMs: UInt64 = 7 * 86_400_000
 
     /// Each owner has a copy of this field (`Ownership`).
     private static let current = Stored(.workflow, "current", .text)
@@ -59,6 +57,11 @@ package struct Workflows: Service {
     var scheduleChanges: [Name: Basis] = [:]
     private var definitions = ReconcileQueue(.workflow)
     var index = ExecutionIndex()
+    var mover = DetailMover(.execution)
+    /// The moved executions whose details have to be checked, because the ending of a child has changed.
+    var underReview: Set<Name> = []
+    /// When to look for moved executions whose retention ends soon.
+    var nextSweep: Instant?
 
     var authors = Authors()
     /// The tokens of the owners of workflows and schedules, by document.
@@ -85,7 +88,7 @@ package struct Workflows: Service {
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
     var archivedWaits = ArchivedWaits()
-    var counters = (started: 0, ended: 0, failed: 0, refused: 0, dropped: 0)
+    var counters = (started: 0, ended: 0, failed: 0, refused: 0)
 
     package init() {}
 
@@ -292,7 +295,7 @@ package struct Workflows: Service {
         // A retry does not depend on the stored workflow, which may have been changed or deleted since.
         if let id = request.id, tx.documents.exists(DocumentKind.execution.name(id)) {
             try tx.check(.read, .task, name)
-            guard let known = try? execution(id, for: tx.caller, tx), known.terms.workflow == name,
+            guard let known = try find(id, for: tx.caller, tx), known.terms.workflow == name,
                 known.terms.input.means(request.input), known.terms.timeoutMs == request.timeoutMs,
                 known.terms.labels == request.labels, known.terms.concurrencyKey == request.concurrencyKey,
                 brought == nil || known.terms.version == brought?.version
@@ -393,37 +396,46 @@ package struct Workflows: Service {
     }
 
     /// An execution, if the reader has the grant `read task` for its workflow.
+    ///
+    /// - Throws: 403 and 404. If its details have moved, also 503, as `MovedDetails.fields` does. That does not mean that
+    ///   the execution is missing, so use `find` or `findUnlessMoved` instead of `try?`.
     mutating func execution(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> Execution
     {
         let name = DocumentKind.execution.name(id)
-        func checkReader(_ terms: ExecutionTerms) throws(NodeError) {
-            guard !reader.may(.read, .task, terms.workflow) else { return }
-            throw NodeError(.forbidden, "this needs the grant `read task \(terms.workflow.shown)`")
+        func checkReader(_ workflow: Name) throws(NodeError) {
+            guard !reader.may(.read, .task, workflow) else { return }
+            throw NodeError(.forbidden, "this needs the grant `read task \(workflow.shown)`")
         }
         let version = tx.documents.version(of: name)
         if cache.version(of: id) != version, var entry = cache.remove(id), let version,
             let fields = tx.documents.fields(of: name, after: &entry.position),
-            !fields.contains(where: { entry.execution.mayChangeStart($0) })
+            !fields.contains(where: { entry.execution.mayChangeStart($0) }),
+            case let details = fields.filter({ !MovedDetails.isBookkeeping($0.name) }),
+            // A new summary may stand for fields that this node has never had in memory.
+            details.count == fields.count || Self.lastSummary(of: id, tx) == nil
         {
-            try entry.execution.update(fields, tx.meter)
+            try entry.execution.update(details, tx.meter)
             entry.version = version
             lastUpdate = (id, tx.now)
             cache.insert(entry)
         }
         if let known = cache[id] {
-            try checkReader(known.terms)
+            try checkReader(known.terms.workflow)
             return known
         }
-        let ranked = try ExecutionStart.ranked(of: id, tx)
-        guard let version, let created = tx.documents.created(name), let terms = ranked.first?.value else {
-            throw .notFound(
-                "unknown execution \(id.shown); if it was started at another node, send the Hypha-Clock of that "
-                    + "response")
-        }
-        try checkReader(terms)
-        tx.meter.charge(steps: Self.stepsPerRead)
         var position = DocumentMap.ReadPosition()
-        let fields = tx.documents.fields(of: name, after: &position) ?? []
+        var fields = tx.documents.fields(of: name, after: &position) ?? []
+        fields.removeAll { MovedDetails.isBookkeeping($0.name) }
+        if let moved = try MovedDetails(of: name, tx) {
+            try checkReader(moved.summary(ExecutionSummary.jsonType).profile.workflow)
+            fields = try moved.fields(tx)
+        }
+        let ranked = try ExecutionStart.ranked(in: fields, tx.meter)
+        guard let version, let created = tx.documents.created(name), let terms = ranked.first?.value else {
+            throw Self.unknown(execution: id)
+        }
+        try checkReader(terms.workflow)
+        tx.meter.charge(steps: Self.stepsPerRead)
         var starts: [ExecutionStart] = []
         for start in ranked {
             let definition: Workflow
@@ -436,6 +448,11 @@ package struct Workflows: Service {
         let execution = try Execution(id, starts: starts, created: created, fields, tx.meter)
         cache.insert(ExecutionCache.Entry(execution: execution, version: version, position: position))
         return execution
+    }
+
+    static func unknown(execution id: Name) -> NodeError {
+        .notFound(
+            "unknown execution \(id.shown); if it was started at another node, send the Hypha-Clock of that response")
     }
 
     mutating func wish(
@@ -502,14 +519,18 @@ package struct Workflows: Service {
         [ExecutionView]
     > {
         let children = query.parent.map { id in [index.children[id], index.calls[id]].flatMap { ($0 ?? [:]).keys } }
-        return try query.page.response(of: index.all, among: children, tx.meter) { id, entry in
+        return try response(for: query.page, among: children, tx) { id, entry in
             (entry.parent?.call == nil || query.parent != nil || query.agent != nil) && query.matches(id, entry, tx)
                 && tx.may(.read, .task, entry.workflow)
-        } element: { id in
-            guard let found = try? execution(id, for: tx.caller, tx), query.agent.map(found.involves) ?? true else {
-                return nil
+        } element: { service, id in
+            do throws(NodeError) {
+                guard let found = try service.find(id, for: tx.caller, tx), query.agent.map(found.involves) ?? true
+                else { return nil }
+                return service.view(of: found, tx, isShort: true)
+            } catch {
+                guard error != .blobIsSlow else { throw error }
+                return service.index.all[id].map { ExecutionView(id, $0, withoutDetails: error) }
             }
-            return view(of: found, tx, isShort: true)
         }
     }
 
@@ -524,20 +545,6 @@ package struct Workflows: Service {
         guard known.end == nil, ms > 0 else { return .with(head, view) }
         return .wait(for: Self.end(of: id), ms: ms, isLongPoll: true, else: .with(head, view)) {
             (service: inout Self, tx) in try service.wait(for: id, ms: ms, tx)
-        }
-    }
-
-    /// Evicts the oldest finished executions when memory is short. Each node evicts those that it coordinates.
-    private mutating func forgetOldest(_ tx: inout Transaction) {
-        let excess = index.bytes - Self.memoryLimit(tx.settings)
-        guard excess > 0 else { return }
-        // Removing one is a change, which leads here again.
-        for key in index.oldestEnded(min(excess, 1 << 20)) {
-            let name = DocumentKind.execution.name(key)
-            guard Self.coordinates(name, tx), !isAwaitedByParent(index.all[key]?.parent, tx),
-                (try? tx.cluster.forgetFinished(name)) != nil
-            else { continue }
-            counters.dropped += 1
         }
     }
 
@@ -602,6 +609,7 @@ package struct Workflows: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        mover.note(occurrence)
         switch occurrence {
         // The report after a partition needs all parts.
         case .membersChanged: cache.widenChanges()
@@ -615,7 +623,8 @@ package struct Workflows: Service {
 
     package static let background: [BackgroundWork<Self>] = [
         .serve(wake: { $0.archivedWaits.wake }) { $0.archivedWaits.advance(&$1) },
-        .decide { $0.forgetOldest(&$1) },
+        DetailMover.work(\Self.mover) { service, key, tx in try service.summary(toMove: key, tx)?.json },
+        .index(wake: { $0.nextSweep }) { $0.sweep($1) },
     ]
 
     // MARK: - Metrics
@@ -634,7 +643,5 @@ package struct Workflows: Service {
             "The Unix time since which the most idle running execution has not changed; 0 if none runs.",
             Int((index.idleSinceMs.values.min() ?? 0) / 1_000))
         out.counter("executions_refused_total", "Executions refused at the limit.", counters.refused)
-        out.counter("executions_dropped_total", "Finished executions deleted early to free memory.", counters.dropped)
-
     }
 }
