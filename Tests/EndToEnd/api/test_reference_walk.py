@@ -160,6 +160,9 @@ def workflows(walk):
     assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["status"] == "completed"
     other = walk("POST", "/api/workflows/{name}/execute", name, query={"wait_ms": 0})["id"]
     walk("POST", "/api/executions/{id}/cancel", other)
+    walk("GET", "/api/executions/{id}", other, query={"wait_ms": 5000})
+    assert walk("DELETE", "/api/executions/{id}", other)["deleted"] == 1
+    walk("DELETE", "/api/executions", query={"end_at": "2020-01-01T00:00:00Z"})
     assert run in {one["id"] for one in walk("GET", "/api/executions", query={"workflow": name})}
     assert walk("POST", "/api/tasks/claim", body={"agent_id": "nobody"}) == []
     walk("POST", "/api/workflows/{name}/estimate", name)

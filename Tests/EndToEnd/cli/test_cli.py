@@ -21,7 +21,7 @@ from support.events import event
 from support.rawsocket import CLOSE, WebSocketWire
 
 COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
-            "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups", "tasks delete",
+            "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups", "tasks delete", "execution delete",
             "context", "messages", "health", "demo", "token create", "token list",
             "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",
             "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show",

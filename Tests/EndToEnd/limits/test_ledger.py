@@ -228,17 +228,6 @@ def test_a_scheduled_run_that_a_limit_has_refused_starts_later(secured):
     assert datetime.fromisoformat(operator.ok("GET", f"/api/executions/{oldest['id']}")["input"]["scheduled_at"]) < refused_by
 
 
-def test_finished_executions_of_the_largest_owner_are_deleted_first(secured):
-    cluster = secured(flags=["--documents-bytes", "1MiB"])
-    cluster.operator.ok("PUT", "/api/workflows/nap", {"steps": [{"id": "a", "wait": {"for_ms": 1}}]})
-    ada, bob = cluster.client("ada"), cluster.client("bob")
-    bob.ok("POST", "/api/workflows/nap/execute?wait_ms=10000", {"id": "oldest"})
-    for number in range(10):
-        ada.ok("POST", "/api/workflows/nap/execute?wait_ms=10000", {"id": f"large-{number}", "input": VALUE})
-    poll(lambda: ada.get("/api/executions/large-0").status_code == 404, 10, "ada's oldest execution is deleted")
-    bob.ok("GET", "/api/executions/oldest")
-
-
 def test_signals_are_charged_at_every_node(secured):
     cluster = secured(2)
     ada = cluster.client("ada")

@@ -327,18 +327,18 @@ def test_a_wide_gather(hypha_node):
     assert hypha_node.client.execute(wide, 300) == 300 * 299
 
 
-def test_finished_calls_may_be_evicted_while_the_workflow_waits(tmp_path):
+def test_finished_calls_beyond_the_memory_are_kept_while_the_workflow_waits(tmp_path):
     @workflow
     async def long(_: None) -> int:
-        sizes = [await call("measure", "x" * 100_000 + str(number)) for number in range(40)]
+        sizes = [await call("measure", "x" * 60_000 + str(number)) for number in range(40)]
         await approve("?")
         return len(sizes)
 
-    with LocalCluster(tmp_path, size=1, flags=["--documents-bytes", "8MiB"]) as cluster:
+    with LocalCluster(tmp_path, size=1, flags=["--documents-bytes", "4MiB"]) as cluster:
         measure = cluster.stub("measure", len)
         cluster.serve(long)
         approval = cluster.wait_for_approval(cluster.client.start(long, None, id="e").id)
-        assert len(list(cluster.client.executions(parent="e"))) < 30
+        assert len(list(cluster.client.executions(parent="e"))) == 40
         cluster.client.approve(approval)
         assert cluster.client.result("e") == len(measure.inputs) == 40
 

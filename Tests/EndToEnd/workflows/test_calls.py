@@ -1,7 +1,7 @@
 """Calls and suspension over HTTP (docs/reference/workflows.md, "Calls"). The Python SDK's tests cover their normal use."""
 
 import pytest
-from hypha_cluster import Client, errors, remote
+from hypha_cluster import Client, errors
 from hypha_cluster.testing import LocalCluster, eventually
 
 WAIT = {"name": "w", "steps": [{"id": "s", "wait": {"topic": "go"}}]}
@@ -80,19 +80,18 @@ def test_calls_end_with_their_element_or_a_cancellation(hypha_node):
 
 def test_a_reused_id_does_not_inherit_the_calls_of_a_deleted_execution(tmp_path):
     def run(input: str):
-        start(client, "x" * 300_000, input=0)
+        start(client, "x", input=0)
         call = {"name": "c", "input": input, "steps": [{"id": "s", "agent_id": "echo", "input": "{{input}}"}]}
         [ended] = send(client, "calls", holder := claim(client), calls=[call], until=["c"], wait_ms=10_000)["calls"]
         send(client, "complete", holder, result=None)
         return ended
 
-    with LocalCluster(tmp_path, size=1, flags=["--documents-bytes", "8MiB"]) as cluster:
+    with LocalCluster(tmp_path, size=1) as cluster:
         client = cluster.client
         cluster.stub("echo", lambda text: text[:3])
-        old = run("old")
-        while list(client.executions(workflow="w")):
-            client.execute(remote(agent="echo"), "x" * 50_000)
-        assert client.execution(old["execution_id"]).output == "old"
+        assert run("old")["output"] == "old"
+        client.result("e")
+        assert client.request("DELETE", "/api/executions/e")["deleted"] == 2
         assert run("new")["output"] == "new"
 
 

@@ -6,7 +6,7 @@ from support.exhaustion.events import to_shared_context
 from support.exhaustion.table import Section, Steps, move
 from support.probes.agents import chat
 from support.probes.inputs import DAY, DELETE, HOUR, PATCH, POST, PUT, WEEK, fields, introduce, names
-from support.probes.work import CAPABILITIES, WORK, WORKFLOW_SIZES, execute, includes
+from support.probes.work import CAPABILITIES, WORK, WORKFLOW_SIZES, execute, finish_labelled, includes
 
 
 def register(c) -> bytes:
@@ -123,8 +123,11 @@ case.count("tasks", "tasks",
            says="DELETE /api/tasks", back=cancel_and_delete_task)
 case.count("running_executions", "running executions of workflows", "running executions of one caller",
            take=lambda c, n: execute(c.item(n), [WORK]), says="cancel some", back=cancel_execution)
-case("execution_bytes", "memory for all executions", flags=("--documents-bytes", "16MiB"), share=range(19, 23),
+case("execution_bytes", "memory for running executions", flags=("--documents-bytes", "16MiB"), share=range(19, 23),
      take=lambda c, n: execute(c.item(n), [WORK], "x" * 100_000), says="cancel some", back=cancel_execution)
+case("finished_execution_bytes", "memory for finished executions", flags=("--documents-bytes", "1MiB"), share=range(25, 33),
+     take=lambda c, n: finish_labelled(c.item(n)), says="DELETE /api/executions?end_at",
+     back=lambda c: DELETE("/api/executions?end_at=2099-01-01T00:00:00Z"))
 case.count("workflows", WORKFLOW_SIZES, take=lambda c, n: define(f"{c.name}{n}"),
            says="DELETE /api/workflows/{name}", back=lambda c: DELETE(f"/api/workflows/{c.name}0"))
 case.count("schedules", "schedules", prepare=lambda c: define(c.name),

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from support.cluster import poll
-from support.probes.inputs import ALL, DAY, DELETE, GET, HOUR, KIB, MIB, POST, PUT, WEEK, introduce, name, names, numbers, words
+from support.probes.inputs import ALL, DAY, DELETE, GET, HOUR, KIB, MIB, POST, PUT, introduce, name, names, numbers, words
 from support.probes.table import Section
 from support.probes.target import PATIENCE_S
 
@@ -57,16 +57,28 @@ def executions(t):
 def execution_retention(t):
     t.fill(1_000, lambda number: execute(name(number), [SKIPPED]))
     assert outcome(t, name(999)) == "completed"
-    t.await_expiry(f"/api/executions/{name(999)}", WEEK)
+    t.await_expiry(f"/api/executions/{name(999)}", 30 * DAY)
 
 
-@probe("memory for all executions", flags=("--documents-bytes", "16MiB"))
+@probe("memory for running executions", flags=("--documents-bytes", "16MiB"))
 def execution_memory(t):
     t.send(execute("over", [SKIPPED], "x" * 200_000))
     assert outcome(t, "over") == "completed"
     statuses = [t.exchange(execute(name(number), [WORK], "x" * 200_000)).status for number in range(30)]
     assert statuses[0] < 300 and statuses[-1] == 507 and t.metric("executions_bytes") < 5 * MIB, statuses
-    t.send(GET("/api/executions/over"), 404)
+    t.send(GET("/api/executions/over"), 200)
+
+
+def finish_labelled(id: str) -> bytes:
+    """Runs an execution whose summary takes over 4 KiB."""
+    return POST("/api/executions", {"id": id, "steps": [SKIPPED], "labels": dict.fromkeys("abcdefghijklmnop", "x" * 256)})
+
+
+@probe("memory for finished executions", flags=("--documents-bytes", "1MiB"))
+def finished_execution_memory(t):
+    assert 50 <= t.count_until(507, 100, lambda number: finish_labelled(name(number))) <= 64
+    t.send(finish_labelled(name(0)), 200)
+    t.read(*EXECUTION_LISTS)
 
 
 @probe("output of a task")
