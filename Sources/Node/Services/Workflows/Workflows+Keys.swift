@@ -18,19 +18,12 @@ extension Workflows {
             key: key, for: .execution(id), in: DocumentKind.execution.name(id), isStrict: workflow.hasStrictStep, &tx)
     }
 
-    /// Lets an execution begin after a grant, and lets finished ones leave the memory after a release.
+    /// Lets an execution begin after a grant.
     mutating func followPermit(_ permit: Name) {
-        switch Permit.Work(permit: permit) {
-        case .execution(let id):
-            agendas[id]?.isStale = true
-            taskChanges.documents.append(id)
-            for member in index.family(of: id) where member == id || index.all[member]?.status != .completed {
-                documents.recheck(member)
-            }
-        case .task(let task):
-            if let (id, _) = task.executionAndPart, index.all[id]?.status.isFinal == true { documents.recheck(id) }
-        case nil: break
-        }
+        guard case .execution(let id) = Permit.Work(permit: permit) else { return }
+        agendas[id]?.isStale = true
+        taskChanges.documents.append(id)
+        documents.recheck(id)
     }
 
     /// An execution needs its key until it and its descendants have ended, and their agents have stopped.
@@ -40,8 +33,7 @@ extension Workflows {
         }
         var need = PermitNeed.over
         for id in index.family(of: root).sorted() where id == root || index.all[id]?.status != .completed {
-            guard !tx.cluster.isQuarantined(.execution, id) else { continue }
-            let member = try execution(id, for: .node, tx)
+            guard !tx.cluster.isQuarantined(.execution, id), let member = try findUnlessMoved(id, tx) else { continue }
             guard let end = member.end else { return .stopping(untilMs: .max) }
             tx.meter.charge(steps: member.tasks.count)
             let isStrict = member.workflow.hasStrictStep

@@ -151,6 +151,10 @@ extension Tasks {
 
     private mutating func need(for permit: Permit, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
         guard tx.documents.exists(permit.document), let work = permit.work else { return .over }
+        // A permit may return after its work has moved to the disk, and its queue must not depend on that blob.
+        if tx.documents.fieldCount(of: permit.document) == 1, try MovedDetails(of: permit.document, tx) != nil {
+            return .over
+        }
         switch work {
         case .task(let id):
             guard !tx.cluster.isQuarantined(.task, id) else { return .ongoing }
