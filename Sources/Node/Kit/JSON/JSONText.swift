@@ -105,8 +105,13 @@ public enum JSONText {
             let bytes = Array(safe.utf8)
             return escape(bytes.span.bytes, into: &out)
         }
+        // Copy the runs between escapes at once. Appending single bytes dominates the time for a long text.
+        var start = 0
         for i in 0..<text.byteCount {
             let byte = text.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self)
+            guard byte < 0x20 || byte == UInt8(ascii: "\"") || byte == UInt8(ascii: "\\") else { continue }
+            out.append(copying: text.extracting(start..<i))
+            start = i + 1
             switch byte {
             case UInt8(ascii: "\""): out.append(constant: "\\\"")
             case UInt8(ascii: "\\"): out.append(constant: "\\\\")
@@ -115,13 +120,13 @@ public enum JSONText {
             case 0x09: out.append(constant: "\\t")
             case 0x08: out.append(constant: "\\b")
             case 0x0c: out.append(constant: "\\f")
-            case 0..<0x20:
+            default:
                 out.append(constant: "\\u00")
                 out.append(hexDigit(byte >> 4))
                 out.append(hexDigit(byte & 15))
-            default: out.append(byte)
             }
         }
+        out.append(copying: text.extracting(start..<text.byteCount))
     }
 
     /// Appends a scanned value without the white space between its parts.

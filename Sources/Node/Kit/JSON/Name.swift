@@ -52,7 +52,12 @@ extension Name: ExpressibleByStringInterpolation, CustomStringConvertible {
 
 extension String {
     /// Whether two strings have the same bytes. `==` also equates different spellings of a character.
-    package func isSame(as other: String) -> Bool { utf8.count == other.utf8.count && utf8.elementsEqual(other.utf8) }
+    package func isSame(as other: String) -> Bool {
+        guard utf8.count == other.utf8.count else { return false }
+        // Iterating over the `utf8` views takes about a microsecond for a UUID.
+        var (mine, theirs) = (self, other)
+        return mine.withUTF8 { bytes in theirs.withUTF8 { bytes.elementsEqual($0) } }
+    }
 
     /// The rest of the string after a prefix, or nil if it does not start with these bytes. `hasPrefix` compares
     /// characters, and fails if a combining mark follows the prefix.

@@ -12,8 +12,8 @@ package protocol DocumentEntry: Sendable {
 package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     private var entries: [Name: Entry] = [:]
     /// The documents by creation stamp. Elements before `start` are deleted, which makes the common removal of the
-    /// oldest document cheap.
-    private var order: [(created: HybridTimestamp, key: Name)] = []
+    /// oldest document cheap. Each has its entry, so that a filtered list needs no lookup for the documents that it skips.
+    private var order: [(created: HybridTimestamp, key: Name, entry: Entry?)] = []
     private var start = 0
     private var byStatus: [Entry.Status: Int] = [:]
 
@@ -30,7 +30,9 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         if let entry { byStatus[entry.status, default: 0] += 1 }
         if before?.created != entry?.created {
             if let before { remove(at: position(of: before.created)) }
-            if let entry { order.insert((entry.created, key), at: position(of: entry.created)) }
+            if let entry { order.insert((entry.created, key, entry), at: position(of: entry.created)) }
+        } else if let entry, let at = order[position(of: entry.created)...].firstIndex(where: { $0.key == key }) {
+            order[at].entry = entry
         }
         entries[key] = entry
         return before
@@ -47,7 +49,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         var at = before.map { position(of: $0) } ?? order.count
         while at > start, found.count < most {
             at -= 1
-            if let entry = entries[order[at].key], isWanted(order[at].key, entry) { found.append(order[at].key) }
+            if case (_, let key, let entry?) = order[at], isWanted(key, entry) { found.append(key) }
         }
         return found
     }
@@ -65,23 +67,12 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         return found.sorted { $0.created > $1.created }.prefix(most).map(\.key)
     }
 
-    /// The oldest matching documents, up to and including the first for which `isEnough` is true.
-    package func oldest(where isWanted: (Entry) -> Bool, until isEnough: (Entry) -> Bool) -> [Name] {
-        var found: [Name] = []
-        for (_, key) in order[start...] {
-            guard let entry = entries[key], isWanted(entry) else { continue }
-            found.append(key)
-            if isEnough(entry) { break }
-        }
-        return found
-    }
-
     private mutating func remove(at position: Int) {
         guard position == start else {
             order.remove(at: position)
             return
         }
-        order[start].key = ""
+        order[start] = (order[start].created, "", nil)
         start += 1
         guard start > 64, start > order.count / 2 else { return }
         order.removeFirst(start)
