@@ -71,6 +71,7 @@ nav:
           - guides/read-your-writes.md
       - Shared state:
           - guides/context.md
+          - guides/files.md
           - guides/graph.md
           - guides/batch.md
   - Workflows, workers and models:

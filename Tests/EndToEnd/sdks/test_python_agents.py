@@ -139,7 +139,7 @@ def test_a_result_is_never_reinterpreted(hypha_node, result):
 
 
 def test_a_result_that_cannot_be_stored_fails_at_once(hypha_node):
-    results = {"object": object(), "nan": float("nan"), "large": "x" * (2 << 20), "surrogate": "\ud800", "good": 1}
+    results = {"object": object(), "nan": float("nan"), "large": bytes(257 << 20), "surrogate": "\ud800", "good": 1}
     hypha_node.serve(agent(name="any")(lambda kind: results[kind]))
     for kind in ["object", "nan", "large", "surrogate"]:
         task = finish(hypha_node, "any", kind)

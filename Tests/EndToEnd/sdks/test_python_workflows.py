@@ -210,8 +210,6 @@ def test_io_in_a_workflow_is_refused(hypha_node):
                 call(double, 1)
             case "cancelled":
                 raise asyncio.CancelledError
-            case "large":
-                await call("double", "x" * (2 << 20))
             case "invalid":
                 await wait_for("a.>.b")
 
@@ -219,7 +217,7 @@ def test_io_in_a_workflow_is_refused(hypha_node):
     for kind, problem in {
         "sleep": "cannot use asyncio", "timeout": "cannot use asyncio", "task": "cannot use asyncio", "cancelled": "CancelledError",
         "yield": f"awaits something else at {__file__}, line", "forgotten": "without awaiting call(double)",
-        "large": "ValueError: the input of call(double) has more", "invalid": "the cluster refused a call",
+        "invalid": "the cluster refused a call",
     }.items():
         assert problem in failure(hypha_node, impure, kind)
     with pytest.raises(RuntimeError, match="only the function of a @workflow"):

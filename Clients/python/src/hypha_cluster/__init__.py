@@ -3,6 +3,7 @@
 from ._agent import Agent, Target, agent, remote
 from ._client import AsyncClient
 from ._events import AsyncEventStream, EventStream, Subscription
+from ._file import File
 from ._process import run
 from ._sync import Client
 from ._task import AsyncTask, Task, current_task
@@ -22,6 +23,7 @@ __all__ = [
     "Client",
     "Decision",
     "EventStream",
+    "File",
     "HyphaError",
     "NonRetryableError",
     "Subscription",

@@ -17,7 +17,7 @@ from uuid import UUID
 
 import pydantic
 
-from ._values import Duration, adapter, check_round_trip, from_json, milliseconds, present, to_json, to_stable_json
+from ._values import Duration, adapter, check_round_trip, from_plain, milliseconds, present, to_plain, to_stable_plain
 from .errors import NonRetryableError
 
 if TYPE_CHECKING:
@@ -36,6 +36,7 @@ class Target(Generic[In, Out]):
             raise ValueError(f"{name!r} is not a valid name")
         self.name = name
         self._kind, self._returns = kind, returns
+        self._is_strict = False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
@@ -45,14 +46,14 @@ class Target(Generic[In, Out]):
         return {self._kind: self.name, "input": "{{input}}"}
 
     def _encode_input(self, value: Any) -> Any:
-        return to_stable_json(value)
+        return to_stable_plain(value)
 
     def _output_type(self) -> Any:
         return self._returns
 
     def _output(self, value: Any) -> Out:
         try:
-            output: Out = from_json(value, self._output_type(), extra="ignore")
+            output: Out = from_plain(value, self._output_type(), extra="ignore")
         except ValueError as error:
             raise NonRetryableError(f"invalid output of {self.name}: {error}") from None
         return output
@@ -117,6 +118,7 @@ class Definition(Target[In, Out]):
         #: The undecorated function, for unit tests.
         self.function = function
         self.concurrency = concurrency
+        self.cluster_concurrency: int | None = None
         self.description = (inspect.getdoc(code) or "").partition("\n\n")[0]
         self.capabilities: Sequence[str] = ()
         self.timeout_ms: int | None = None
@@ -170,13 +172,13 @@ class Definition(Target[In, Out]):
 
     def _input(self, value: Any) -> In:
         try:
-            parsed: In = from_json(value, self._types["input"])
+            parsed: In = from_plain(value, self._types["input"])
         except ValueError as error:
             raise NonRetryableError(f"invalid input for {self.name}: {error}") from None
         return parsed
 
     def _encode_input(self, value: Any) -> Any:
-        plain = to_stable_json(value)
+        plain = to_stable_plain(value)
         # An invalid input fails at the worker, which may have a newer version of the function.
         with contextlib.suppress(NonRetryableError):
             check_round_trip(value, self._input(plain), f"the input for {self.name}")
@@ -184,7 +186,7 @@ class Definition(Target[In, Out]):
 
     def _encode_output(self, value: Any) -> Any:
         try:
-            plain = to_json(value)
+            plain = to_plain(value)
             # The work is done, so a result that contradicts its annotation is stored, and only a typed caller refuses it.
             with contextlib.suppress(NonRetryableError):
                 check_round_trip(value, self._output(plain))
@@ -208,7 +210,7 @@ class Definition(Target[In, Out]):
         return self.function(*arguments, **{parameter.name: task})
 
     def _invoke(self, value: Any, task: Any) -> Any:
-        """Runs one attempt with an input in JSON."""
+        """Runs one attempt with a plain input."""
         return self._apply(self._input(value), task)
 
     def _stored_workflow(self) -> dict[str, Any] | None:
@@ -226,10 +228,14 @@ class Agent(Definition[In, Out]):
         capabilities: Sequence[str] = (),
         concurrency: int = 10,
         timeout: Duration | None = None,
+        cluster_concurrency: int | None = None,
     ) -> None:
         super().__init__("agent_id", function, name, concurrency)
         if isinstance(capabilities, str):
             raise TypeError(f"capabilities: expected a list, such as [{capabilities!r}]")
+        if cluster_concurrency is not None and not 1 <= cluster_concurrency <= 100_000:
+            raise ValueError(f"cluster_concurrency: expected 1 to 100,000, found {cluster_concurrency}")
+        self.cluster_concurrency = cluster_concurrency
         self.capabilities, self.timeout_ms = list(capabilities), milliseconds(timeout)
         if (
             self._task_parameter
@@ -261,7 +267,12 @@ def agent(
 def agent(function: Callable[[In], Out] | Callable[[In, Task], Out], /) -> Agent[In, Out]: ...
 @overload
 def agent(
-    *, name: str = ..., capabilities: Sequence[str] = ..., concurrency: int = ..., timeout: Duration = ...
+    *,
+    name: str = ...,
+    capabilities: Sequence[str] = ...,
+    concurrency: int = ...,
+    cluster_concurrency: int = ...,
+    timeout: Duration = ...,
 ) -> _Decorator: ...
 def agent(function: Any = None, /, **options: Any) -> Any:
     """Turns a plain or async function into an agent.
@@ -273,6 +284,7 @@ def agent(function: Any = None, /, **options: Any) -> Any:
         name: The agent's name; by default that of the function.
         capabilities: Tasks that require one of these can go to this agent.
         concurrency: The most tasks that one worker does at a time.
+        cluster_concurrency: The most tasks that all workers together do at a time.
         timeout: The time limit of one attempt.
     """
     if function is None:

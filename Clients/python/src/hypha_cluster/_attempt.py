@@ -11,9 +11,10 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
+from ._loading import Loader
 from ._loop import call_soon, io_loop
 from ._transport import Transport, logger
-from ._values import encode, segment, truncate
+from ._values import convert, files_expected_as_bytes, segment, substitute, truncate, weight
 from .errors import APIError, Conflict, HyphaError, NotFound
 from .models import TaskInfo
 
@@ -34,8 +35,8 @@ def _heartbeat_pause(lease_expires_at: str) -> float:
 class Attempt:
     """Its coroutines run on the I/O loop. The other methods are for any thread."""
 
-    def __init__(self, transport: Transport, assignment: dict[str, Any]) -> None:
-        self.transport, self.assignment = transport, assignment
+    def __init__(self, transport: Transport, assignment: dict[str, Any], is_strict: bool) -> None:
+        self.transport, self.assignment, self._is_strict = transport, assignment, is_strict
         self.id: str = assignment["id"]
         self.path = f"/api/tasks/{segment(self.id)}"
         #: The fencing token. It rises when another node takes over the task.
@@ -62,13 +63,26 @@ class Attempt:
         self._answer_ids: set[str] = set()
         self._asking = asyncio.Lock()
 
+    async def load_assignment(self, input_type: Any) -> None:
+        """Loads its large values, and the files that the function takes as `bytes`."""
+        loader = Loader(self.transport, required=True)
+        loaded = await loader.resource(self.assignment)
+        files = await convert(lambda input: files_expected_as_bytes(input, input_type), loaded["input"])
+        if contents := {id(file): await loader.contents(file) for file in files}:
+            loaded["input"] = await convert(
+                lambda input: substitute(input, lambda it: contents.get(id(it), it)), loaded["input"]
+            )
+        self.assignment = loaded
+
     async def report(self, verb: str, fields: dict[str, Any], **options: Any) -> Any:
         """Retries a conflict, because the node may not have replicated the claim yet, or a new token may be on its way."""
         pauses = list(_CONFLICT_PAUSES)
         while True:
             body = {"token": self.token} | fields
             try:
-                return (await self.transport.send("POST", f"{self.path}/{verb}", body, **options)).json()
+                return (
+                    await self.transport.send("POST", f"{self.path}/{verb}", body, strict=self._is_strict, **options)
+                ).json()
             except (Conflict, NotFound):
                 if not pauses or self.cancelled.is_set():
                     raise
@@ -77,7 +91,7 @@ class Attempt:
     async def has_ended(self) -> bool:
         """Whether the task is known to need no further work."""
         with contextlib.suppress(HyphaError):
-            return TaskInfo.model_validate(await self.transport.json("GET", self.path)).has_ended
+            return TaskInfo.model_validate((await self.transport.send("GET", self.path)).json()).has_ended
         return False
 
     async def keep_lease(self, on_end: Callable[[], None]) -> None:
@@ -109,9 +123,7 @@ class Attempt:
         """Takes input for the task. A node sends it again after a reconnection."""
         if event["id"] not in self._answer_ids and self._asking.locked():
             self._answer_ids.add(event["id"])
-            data = event.get("data")
-            self.answer = data if isinstance(data, dict) else {}
-            self._answers.put_nowait(data.get("text", data.get("data", data)) if isinstance(data, dict) else data)
+            self._answers.put_nowait(event.get("data"))
 
     async def ask(self, question: Any, timeout: float | None) -> Any:
         async with self._asking:
@@ -119,9 +131,12 @@ class Attempt:
             await self.flush()
             await self.report("ask", {"question": question})
             try:
-                return await asyncio.wait_for(self._answers.get(), timeout)
+                answer = await asyncio.wait_for(self._answers.get(), timeout)
             except asyncio.TimeoutError:
                 raise TimeoutError(f"the question was not answered within {timeout} seconds") from None
+            data = await Loader(self.transport, required=True).value(answer)
+            self.answer = data if isinstance(data, dict) else {}
+            return self.answer.get("text", self.answer.get("data", data))
 
     # Log lines and output
 
@@ -146,9 +161,9 @@ class Attempt:
         self.log(lines if self._unfinished_line == rest else f"{lines}\n{rest}", "info")
 
     def output(self, piece: Any) -> None:
-        size = len(encode(piece))
+        size = weight(piece)
         with self._lock:
-            if self._output_bytes + size > MAX_UNSENT_OUTPUT_BYTES:
+            if self._output_bytes > MAX_UNSENT_OUTPUT_BYTES:
                 raise HyphaError("16 MiB of output are waiting to be sent; produce it more slowly")
             self._output_bytes += size
             if not isinstance(piece, str):
@@ -189,7 +204,7 @@ class Attempt:
                 texts.append(self._outbox.popleft()[1][key])
             batch = fields | {key: separator.join(texts)} if key in fields else fields
             if verb == "output":
-                self._output_bytes = max(0, self._output_bytes - len(encode(batch)))
+                self._output_bytes = max(0, self._output_bytes - weight(batch))
             return verb, batch
 
     async def _send_outbox(self) -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-import os
+import contextlib
+import re
 import time
 import uuid
-import weakref
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, TypeVar, overload
 
 from ._agent import Definition, Target
+from ._attempt import Attempt
+from ._base_client import BaseClient
 from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
-from ._transport import POLL, RESPONSE_TIMEOUT, Nodes, Transport, logger
-from ._values import Duration, milliseconds, present, seconds, segment
-from .errors import ExecutionFailed, NotFound
+from ._loading import Loader
+from ._packing import LARGE_BYTES, MAX_VALUE_BYTES
+from ._transport import POLL, RESPONSE_TIMEOUT, Response, logger
+from ._values import Duration, convert, milliseconds, present, seconds, segment, to_stable_plain, truncate
+from .errors import ExecutionFailed, NonRetryableError, NotFound
 from .models import (
     Approval,
     Chat,
@@ -42,6 +46,10 @@ def _new_id() -> str:
     return str(uuid.uuid4())
 
 
+def _instant(time: datetime | None) -> int | None:
+    return None if time is None else int(time.timestamp() * 1000)
+
+
 def _polls(timeout: Duration | None) -> Iterator[int]:
     """Divides a wait into long polls, and yields the `wait_ms` of each. There is at least one."""
     deadline = time.monotonic() + (float("inf") if timeout is None else seconds(timeout))
@@ -51,12 +59,12 @@ def _polls(timeout: Duration | None) -> Iterator[int]:
             return
 
 
-class AsyncClient:
+class AsyncClient(BaseClient):
     """A client of a Hypha cluster. `Client` is its blocking form.
 
     It uses one node until that fails, and then the next. It reads its own writes at any node, and never repeats a
     request that could take effect twice. Methods raise a subclass of `APIError`, or `ClusterUnreachable`. Durations are
-    seconds or timedeltas.
+    seconds or timedeltas. Values may be large, and may contain `bytes` and `File`.
 
     Args:
         nodes: URLs of nodes; by default those in HYPHA_NODES, or http://127.0.0.1:5000.
@@ -66,83 +74,17 @@ class AsyncClient:
         retry_timeout: How long to retry a request while no node can handle it.
     """
 
-    def __init__(
-        self,
-        nodes: str | Sequence[str] | None = None,
-        *,
-        agent: str | None = None,
-        token: str | None = None,
-        ack: str = "peer",
-        retry_timeout: Duration = 60,
-    ) -> None:
-        gateway = os.environ.get("HYPHA_GATEWAY") if nodes is None else None
-        nodes = (os.environ.get("HYPHA_NODES") or "http://127.0.0.1:5000") if nodes is None else nodes
-        self._transport = Transport(
-            Nodes(nodes.split(",") if isinstance(nodes, str) else nodes, gateway),
-            agent or os.environ.get("HYPHA_AGENT"),
-            os.environ.get("HYPHA_TOKEN") if token is None else token,
-            ack,
-            seconds(retry_timeout),
-        )
-        self._holder: str | None = None
-        self._subscriptions: set[Subscription] = set()
-        self._streams: weakref.WeakSet[AsyncEventStream] = weakref.WeakSet()
-        #: Whether this client runs on the I/O loop, where a handler must not block.
-        self._isolates_handlers = False
-
     @staticmethod
-    def _using(transport: Transport) -> AsyncClient:
-        client = AsyncClient(transport.nodes.urls)
-        client._transport = transport
+    def _of(attempt: Attempt) -> AsyncClient:
+        client = AsyncClient(attempt.transport.nodes.urls)
+        client._transport, client._assignment = attempt.transport, attempt.assignment
         return client
-
-    async def _name(self, default: str | None = None) -> str:
-        """The client's agent, or else the holder of its token."""
-        if not self._transport.agent and self._transport.token and self._holder is None:
-            me = await self._transport.json("GET", "/api/access/me")
-            self._holder = me["agent_id"] or me["subject"]
-        if name := self._transport.agent or self._holder or default:
-            return name
-        raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')
-
-    async def _source(self) -> str:
-        return await self._name("python")
-
-    async def aclose(self) -> None:
-        """Ends the client's subscriptions and event streams, and closes its connections."""
-        for subscription in list(self._subscriptions):
-            subscription.close()
-        for stream in list(self._streams):
-            await stream.aclose()
-        await self._transport.nodes.close()
 
     async def __aenter__(self) -> AsyncClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
-
-    # Any route
-
-    async def request(
-        self,
-        method: Literal["GET", "POST", "PUT", "PATCH", "DELETE"],
-        path: str,
-        body: Any = None,
-        *,
-        params: Mapping[str, Any] | None = None,
-        idempotent: bool | None = None,
-        timeout: Duration = 90,
-    ) -> Any:
-        """Sends a request to any route, and returns its JSON. By default, only a POST is not `idempotent`."""
-        idempotent = method != "POST" if idempotent is None else idempotent
-        response = await self._transport.send(method, path, body, params, idempotent=idempotent, timeout=seconds(timeout))
-        return response.json() if response.content else None
-
-    async def paginate(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
-        """Yields the items on all pages of any list."""
-        async for item in self._transport.pages(path, **params):
-            yield item
 
     # Events
 
@@ -166,7 +108,7 @@ class AsyncClient:
             {"timeout_ms": milliseconds(timeout)},
             timeout=seconds(timeout) + RESPONSE_TIMEOUT,
         )
-        return Event.model_validate(response.json())
+        return Event.model_validate(await self._transport.load(response, required=True))
 
     async def reply(self, request: Event, data: Any = None) -> Event:
         """Answers the event of a `request_reply`."""
@@ -253,9 +195,11 @@ class AsyncClient:
 
     # Agents and direct messages
 
-    async def register(self, *, capabilities: Sequence[str] = (), description: str | None = None) -> Manifest:
+    async def register(
+        self, *, capabilities: Sequence[str] = (), description: str | None = None, cluster_concurrency: int | None = None
+    ) -> Manifest:
         """Registers the client's agent. A `Worker` does that for its agents."""
-        manifest = present(capabilities=capabilities, description=description)
+        manifest = present(capabilities=capabilities, description=description, cluster_concurrency=cluster_concurrency)
         return Manifest.model_validate(
             await self._transport.json("PUT", f"/api/agents/{segment(await self._name())}", manifest)
         )
@@ -284,9 +228,12 @@ class AsyncClient:
         """Takes messages from the agent's mailbox, and waits for the first one if it is empty.
 
         If the node fails meanwhile, this raises `ClusterUnreachable`. Taken messages are then in /api/bus/history.
+        If their large values cannot be loaded now, it raises too, and the next call returns these messages.
         """
         path = f"/api/bus/mailbox/{segment(await self._name())}/take"
         for wait_ms in _polls(wait):
+            if self._transport.taken_messages:
+                break
             response = await self._transport.send(
                 "POST",
                 path,
@@ -295,9 +242,22 @@ class AsyncClient:
                 headers={"Hypha-Ack": "local"},
                 timeout=POLL + RESPONSE_TIMEOUT,
             )
-            if messages := response.json():
-                return [Message.model_validate(message) for message in messages]
-        return []
+            self._transport.taken_messages.extend(response.json())
+        return await self._load_taken_messages(limit)
+
+    async def _load_taken_messages(self, limit: int | None) -> list[Message]:
+        """Returns as many as fit into the memory for one value, and at least one if there is any."""
+        waiting, taken, messages, size = self._transport.taken_messages, [], list[Message](), 0
+        try:
+            while waiting and len(messages) != limit and size < MAX_VALUE_BYTES:
+                taken.append(waiting.popleft())
+                loader = Loader(self._transport)
+                messages.append(Message.model_validate(await loader.resource(taken[-1])))
+                size += loader.used_bytes
+        except BaseException:
+            waiting.extendleft(reversed(taken))
+            raise
+        return messages
 
     # Chats
 
@@ -348,13 +308,17 @@ class AsyncClient:
 
     # Shared context
 
+    async def _context_entry(self, response: Response) -> ContextEntry:
+        entry = await self._transport.load(response, required=True)
+        return ContextEntry.model_validate(entry | {"etag": response.http.headers.get("ETag")})
+
     async def get_context(self, key: str, *, namespace: str = "global") -> ContextEntry | None:
         """Returns an entry of the shared context, or None."""
         try:
             response = await self._transport.send("GET", f"/api/context/{segment(namespace)}/{segment(key)}")
         except NotFound:
             return None
-        return ContextEntry.model_validate(response.json() | {"etag": response.headers.get("ETag")})
+        return await self._context_entry(response)
 
     async def set_context(
         self,
@@ -376,7 +340,7 @@ class AsyncClient:
             idempotent=not conditions,
             headers=conditions,
         )
-        return ContextEntry.model_validate(response.json() | {"etag": response.headers.get("ETag")})
+        return await self._context_entry(response)
 
     async def delete_context(self, key: str, *, namespace: str = "global") -> None:
         """Deletes a key, if it exists."""
@@ -385,12 +349,46 @@ class AsyncClient:
         except NotFound:
             return
 
-    async def list_context(self, *, namespace: str = "global", search: str | None = None) -> AsyncIterator[ContextEntry]:
-        """Yields the entries of a namespace, or those that match a full-text `search`, best first."""
-        async for entry in self._transport.pages(f"/api/context/{segment(namespace)}", q=search):
+    async def clear_context(self, *, namespace: str, prefix: str | None = None) -> int:
+        """Deletes all keys of a namespace, or those with a prefix, and returns their number.
+
+        It is not repeated once a node may have executed it, because that would delete keys that were written since.
+        """
+        path = f"/api/context/{segment(namespace)}"
+        return int((await self.request("DELETE", path, params={"prefix": prefix}, idempotent=False))["deleted"])
+
+    async def list_context(
+        self,
+        *,
+        namespace: str = "global",
+        prefix: str | None = None,
+        order: Literal["asc", "desc"] | None = None,
+        search: str | None = None,
+    ) -> AsyncIterator[ContextEntry]:
+        """Yields the entries of a namespace in the `order` of their keys, or those that match a `search`, best first."""
+        path = f"/api/context/{segment(namespace)}"
+        async for entry in self._transport.pages(path, prefix=prefix or None, order=order, q=search):
             yield ContextEntry.model_validate(entry)
 
     # Tasks
+
+    def _check_deadlock(self, id: str, key: str | None, reason: str | None) -> None:
+        """Refuses to wait for work that queues behind this client's task. Another owner's key may have the same name."""
+        if key is None or key != self._assignment.get("concurrency_key"):
+            return
+        holder = self._assignment.get("execution_id") or self._assignment["id"]
+        if re.search(rf"(task|execution) {re.escape(holder)}(?![\w-])", reason or ""):
+            raise NonRetryableError(
+                f"{id} cannot start before this task ends, because both have the concurrency key {key}; "
+                "give it another key, or do not wait for it"
+            )
+
+    async def _delete_finished(self, path: str, **filters: Any) -> int:
+        count, has_more = 0, True
+        while has_more:
+            page = await self._transport.json("DELETE", path, **filters)
+            count, has_more = count + page["deleted"], page["has_more"]
+        return count
 
     async def post_task(
         self,
@@ -407,50 +405,64 @@ class AsyncClient:
         deadline: datetime | None = None,
         priority: int | None = None,
         strict: bool | None = None,
+        concurrency_key: str | None = None,
     ) -> TaskInfo:
-        """Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`."""
+        """Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`.
+
+        Tasks and executions with the same `concurrency_key` run one at a time, in order.
+        """
+        if input is None and len(description.encode()) > LARGE_BYTES:
+            input, description = description, truncate(description, 1000)
         task = present(
             id=id or _new_id(),
             created_by=await self._source(),
             description=description,
-            input=input,
+            input=await convert(to_stable_plain, input),
             assigned_to=to,
             skills_required=None if capability is None else [capability],
-            parts=None if parts is None else [part.model_dump(exclude_none=True) for part in parts],
+            parts=None if parts is None else [part._for_request() for part in parts],
             metadata=metadata,
             max_attempts=attempts,
             timeout_ms=milliseconds(timeout),
-            deadline_at=None if deadline is None else int(deadline.timestamp() * 1000),
+            deadline_at=_instant(deadline),
             priority=priority,
             strict=strict,
+            concurrency_key=concurrency_key,
         )
-        return TaskInfo.model_validate(await self._transport.json("POST", "/api/tasks", task))
+        response = await self._transport.send("POST", "/api/tasks", task, strict=bool(strict))
+        return TaskInfo.model_validate(await self._transport.load(response))
 
     async def task(self, id: str) -> TaskInfo:
         """Returns a posted task, or the step `EXECUTION:STEP`."""
         return TaskInfo.model_validate(await self._transport.json("GET", f"/api/tasks/{segment(id)}"))
 
-    async def tasks(self, *, status: TaskStatus | None = None, agent: str | None = None) -> AsyncIterator[TaskInfo]:
-        """Yields the posted tasks, newest first."""
-        async for task in self._transport.pages("/api/tasks", status=status, agent_id=agent):
+    async def tasks(
+        self, *, status: TaskStatus | None = None, agent: str | None = None, concurrency_key: str | None = None
+    ) -> AsyncIterator[TaskInfo]:
+        """Yields the posted tasks, newest first. With a `concurrency_key`, only those that hold it or wait for it."""
+        async for task in self._transport.pages(
+            "/api/tasks", status=status, agent_id=agent, concurrency_key=concurrency_key
+        ):
             yield TaskInfo.model_validate(task)
 
     async def wait_for_task(self, id: str, *, timeout: Duration | None = None) -> TaskInfo:
         """Returns a task when it has ended or its agent has a `question`. Raises TimeoutError, and the task continues."""
         for wait_ms in _polls(timeout):
-            task = TaskInfo.model_validate(await self._transport.json("GET", f"/api/tasks/{segment(id)}", wait_ms=wait_ms))
+            found = await self._transport.poll(f"/api/tasks/{segment(id)}", wait_ms)
+            task = TaskInfo.model_validate(found)
             if task.has_ended or task.question is not None:
-                return task
+                return TaskInfo.model_validate(await Loader(self._transport).resource(found))
+            self._check_deadlock(id, task.concurrency_key, task.waiting_for)
         raise TimeoutError(f"task {id} is still {task.status}")
 
     async def task_output(self, id: str) -> AsyncIterator[Any]:
         """Yields the output of a task's attempts, from its beginning until the task ends. Adjacent texts may be joined."""
         cursor, wait_ms = None, 0
         while True:
-            page = await self._transport.json("GET", f"/api/tasks/{segment(id)}/events", cursor=cursor, wait_ms=wait_ms)
+            page = await self._transport.poll(f"/api/tasks/{segment(id)}/events", wait_ms, cursor=cursor)
             for chunk in (event["data"] for event in page["events"] if event["type"] == "chunk"):
                 for piece in [chunk["text"]] if "text" in chunk else chunk["data"]:
-                    yield piece
+                    yield await Loader(self._transport).value(piece)
             if not page["more"] and TaskInfo.model_validate(page["task"]).has_ended:
                 return
             # The end of a step is not among its events, so the polls are short.
@@ -464,6 +476,15 @@ class AsyncClient:
     async def cancel_task(self, id: str) -> TaskInfo:
         """Cancels a task, and interrupts its agent."""
         return TaskInfo.model_validate(await self._transport.json("DELETE", f"/api/tasks/{segment(id)}"))
+
+    async def delete_task(self, id: str) -> None:
+        """Deletes a finished task, if it exists, and frees its id. Raises `Conflict` if it has not ended."""
+        with contextlib.suppress(NotFound):
+            await self._delete_finished("/api/tasks", id=id)
+
+    async def delete_tasks(self, *, before: datetime, status: TaskStatus | None = None, agent: str | None = None) -> int:
+        """Deletes the tasks that ended before a time, and returns their number."""
+        return await self._delete_finished("/api/tasks", end_at=_instant(before), status=status, agent_id=agent)
 
     # Workflows
 
@@ -479,14 +500,16 @@ class AsyncClient:
         id: str | None = None,
         labels: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
+        concurrency_key: str | None = None,
     ) -> Execution:
         """Starts a workflow or an agent. A string names a stored workflow.
 
         Starting the same `id` again returns the existing execution. After `timeout`, the execution fails.
+        Tasks and executions with the same `concurrency_key` run one at a time, in order.
         """
         target = Target("workflow", target) if isinstance(target, str) else target
-        body = {"id": id or _new_id(), "input": target._encode_input(input)} | present(
-            labels=labels, timeout_ms=milliseconds(timeout)
+        body = {"id": id or _new_id(), "input": await convert(target._encode_input, input)} | present(
+            labels=labels, timeout_ms=milliseconds(timeout), concurrency_key=concurrency_key
         )
         # With its definition in the request, an execution can start before its worker has.
         stored = target._stored_workflow() if isinstance(target, Definition) else None
@@ -496,7 +519,8 @@ class AsyncClient:
             path = f"/api/workflows/{segment(target.name)}/execute"
         else:
             path, body = "/api/executions", body | {"steps": [{"id": "run"} | target._step()]}
-        return Execution.model_validate(await self._transport.json("POST", path, body, wait_ms=0))
+        response = await self._transport.send("POST", path, body, {"wait_ms": 0}, strict=target._is_strict)
+        return Execution.model_validate(await self._transport.load(response))
 
     async def execute(
         self,
@@ -506,11 +530,12 @@ class AsyncClient:
         id: str | None = None,
         labels: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
+        concurrency_key: str | None = None,
     ) -> Out:
         """Like `start`, and then waits for the output. Raises `ExecutionFailed`."""
-        execution = await self.start(target, input, id=id, labels=labels, timeout=timeout)
+        execution = await self.start(target, input, id=id, labels=labels, timeout=timeout, concurrency_key=concurrency_key)
         output: Out = await self.result(execution.id)
-        return output if isinstance(target, str) else target._output(output)
+        return output if isinstance(target, str) else await convert(target._output, output)
 
     @overload
     async def result(self, id: str, of: Target[Any, Out], *, timeout: Duration | None = None) -> Out: ...
@@ -523,13 +548,15 @@ class AsyncClient:
         """
         reasons = ""
         for wait_ms in _polls(timeout):
-            found = await self._transport.json("GET", f"/api/executions/{segment(id)}", wait_ms=wait_ms)
+            found = await self._transport.poll(f"/api/executions/{segment(id)}", wait_ms)
             execution = Execution.model_validate(found)
             if execution.status == "completed":
-                return execution.output if of is None else of._output(execution.output)
+                output = await Loader(self._transport, required=True).value(execution.output)
+                return output if of is None else await convert(of._output, output)
             if execution.has_ended:
-                raise ExecutionFailed(execution)
+                raise ExecutionFailed(Execution.model_validate(await Loader(self._transport).resource(found)))
             previous, reasons = reasons, "; ".join(wait.why for wait in execution.waiting)
+            self._check_deadlock(id, execution.concurrency_key, reasons)
             if reasons != previous and "no agent" in reasons:
                 logger.warning("execution %s waits: %s", id, reasons)
         raise TimeoutError(f"execution {id} is still {execution.status}: {reasons}")
@@ -545,10 +572,11 @@ class AsyncClient:
         status: ExecutionStatus | None = None,
         label: str | None = None,
         parent: str | None = None,
+        concurrency_key: str | None = None,
     ) -> AsyncIterator[Execution]:
         """Yields executions, newest first. `label` is `KEY` or `KEY=VALUE`. With `parent`, these are its calls."""
         query = {"workflow": workflow, "status": status, "label": label, "parent_id": parent}
-        async for execution in self._transport.pages("/api/executions", **query):
+        async for execution in self._transport.pages("/api/executions", concurrency_key=concurrency_key, **query):
             yield Execution.model_validate(execution)
 
     async def _control(self, id: str, verb: str) -> Execution:
@@ -566,6 +594,23 @@ class AsyncClient:
         """Continues a paused execution."""
         return await self._control(id, "resume")
 
+    async def delete_execution(self, id: str) -> None:
+        """Deletes a finished execution, if it exists, and frees its id. Raises `Conflict` if it has not ended."""
+        with contextlib.suppress(NotFound):
+            await self._transport.json("DELETE", f"/api/executions/{segment(id)}")
+
+    async def delete_executions(
+        self,
+        *,
+        before: datetime,
+        workflow: str | None = None,
+        status: ExecutionStatus | None = None,
+        label: str | None = None,
+    ) -> int:
+        """Deletes the executions that ended before a time, and returns their number."""
+        filters = {"workflow": workflow, "status": status, "label": label}
+        return await self._delete_finished("/api/executions", end_at=_instant(before), **filters)
+
     async def logs(self, execution: str | None = None, *, agent: str | None = None) -> AsyncIterator[LogLine]:
         """Yields the log lines of agents, newest first. Those of an execution include those of its calls."""
         async for line in self._transport.pages("/api/logs", execution_id=execution, agent_id=agent):
@@ -575,11 +620,11 @@ class AsyncClient:
 
     async def approvals(self, execution: str | None = None, *, workflow: str | None = None) -> AsyncIterator[Approval]:
         """Yields the pending approvals, of all executions or of one."""
-        async for item in self._transport.pages("/api/approvals", workflow=workflow):
+        async for item in self._transport.stored_items("/api/approvals", workflow=workflow):
             questions = item.pop("approvals")
             if execution in (None, item["execution_id"], item.get("parent_id")):
                 for question in questions:
-                    yield Approval.model_validate(item | question)
+                    yield Approval.model_validate(item | await Loader(self._transport).resource(question))
 
     async def approve(self, approval: Approval, data: Any = None) -> None:
         """Approves as the client's agent. The workflow receives `data`."""
@@ -591,4 +636,4 @@ class AsyncClient:
 
     async def _decide(self, approval: Approval, approved: bool, data: Any) -> None:
         path = f"/api/executions/{segment(approval.execution_id)}/steps/{segment(approval.step)}/answer"
-        await self._transport.json("POST", path, {"approved": approved, "data": data})
+        await self._transport.send("POST", path, {"approved": approved, "data": data})

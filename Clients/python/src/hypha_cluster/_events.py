@@ -8,14 +8,27 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from ._loading import Loader
 from ._loop import block, call_soon
 from ._transport import Session, Transport, logger
-from ._values import present, segment
-from .errors import APIError, ClusterUnreachable, EventsMissed, NotFound
+from ._values import present, references, segment
+from .errors import APIError, ClusterUnreachable, EventsMissed, NotFound, Unauthenticated
 from .models import Event
 
 #: A plain function runs in a thread, and an async function on the client's event loop.
 Handler = Callable[[Event], object]
+
+
+async def _load(transport: Transport, event: dict[str, Any]) -> Event:
+    """Like a subscription's connection, this waits for as long as the cluster is unavailable."""
+    while True:
+        try:
+            return Event.model_validate(await Loader(transport).resource(event))
+        except Unauthenticated:
+            raise
+        except (APIError, ClusterUnreachable) as error:
+            logger.warning("cannot load the values of event %s: %s; retrying", event["id"], error)
+            await asyncio.sleep(1)
 
 
 class AsyncEventStream:
@@ -27,7 +40,9 @@ class AsyncEventStream:
     def __init__(self, transport: Transport, selection: dict[str, Any], cursor: str) -> None:
         #: The position after the last returned event.
         self.cursor = cursor
-        self._selection = selection
+        self._transport, self._selection = transport, selection
+        #: The next event, while its values are loaded. It outlives a cancelled `anext`.
+        self._loading: asyncio.Future[Event] | None = None
         self._session = Session(transport, self._handshake)
         self._is_closed = False
 
@@ -44,16 +59,33 @@ class AsyncEventStream:
 
     async def __anext__(self) -> Event:
         while not self._is_closed:
-            message = await self._session.receive()
-            self.cursor = message.get("cursor") or self.cursor
-            if message["type"] == "event":
-                return Event.model_validate(message["data"] | {"cursor": self.cursor, "attempt": None})
-            if message["type"] == "resumed" and not message["recovered"]:
-                raise EventsMissed(f"events on {self._selection['topic']} may be missing: {message['gaps']}")
+            if self._loading is None:
+                if event := self._accept(await self._session.receive()):
+                    return event
+            elif self._loading.done():
+                event, self._loading = self._loading.result(), None
+                self.cursor = event.cursor or self.cursor
+                return event
+            else:
+                await asyncio.wait([self._loading])
         raise StopAsyncIteration
+
+    def _accept(self, message: dict[str, Any]) -> Event | None:
+        """Returns the message's event, if it has one that needs no loading."""
+        cursor = message.get("cursor") or self.cursor
+        event = message["data"] | {"cursor": cursor, "attempt": None} if message["type"] == "event" else None
+        if event and references(event):
+            self._loading = asyncio.ensure_future(_load(self._transport, event))
+            return None
+        self.cursor = cursor
+        if message["type"] == "resumed" and not message["recovered"]:
+            raise EventsMissed(f"events on {self._selection['topic']} may be missing: {message['gaps']}")
+        return Event.model_validate(event) if event else None
 
     async def aclose(self) -> None:
         self._is_closed = True
+        if self._loading is not None:
+            self._loading.cancel()
         await self._session.aclose()
 
     async def __aenter__(self) -> AsyncEventStream:
@@ -185,12 +217,15 @@ class Consumer:
         running: set[str] = set()
         jobs: set[asyncio.Task[None]] = set()
 
-        async def process(event: Event) -> None:
+        async def process(fields: dict[str, Any]) -> None:
             try:
+                event = await _load(self._transport, fields)
                 has_succeeded = await handle(event)
+            except Unauthenticated:
+                return  # The session ends with the same error, and another consumer gets the event.
             finally:
                 # The next delivery can arrive before the response to a nack.
-                running.remove(event.id)
+                running.remove(fields["id"])
                 slots.release()
             await self._settle(event, has_succeeded)
 
@@ -198,10 +233,10 @@ class Consumer:
             while (message := await self.session.receive())["type"] != "left":
                 if message["type"] != "event" or message["data"]["id"] in running:
                     continue
-                event = Event.model_validate(message["data"] | {"cursor": None, "attempt": message["attempt"]})
+                fields = message["data"] | {"cursor": None, "attempt": message["attempt"]}
                 await slots.acquire()
-                running.add(event.id)
-                jobs.add(job := asyncio.ensure_future(process(event)))
+                running.add(fields["id"])
+                jobs.add(job := asyncio.ensure_future(process(fields)))
                 job.add_done_callback(jobs.discard)
             raise NotFound(f"the queue group {self._command['group']} was deleted")
         finally:

@@ -24,7 +24,7 @@ _PACKAGE = str(Path(__file__).parent)
 
 @dataclass
 class Outcome:
-    #: As JSON.
+    #: A plain value.
     result: Any = None
     error: BaseException | None = None
 

@@ -9,7 +9,7 @@ import contextlib
 import contextvars
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -44,6 +44,33 @@ def block(coroutine: Coroutine[Any, Any, T], check: Callable[[], None] = lambda:
         return future.result()
     finally:
         future.cancel()
+
+
+def iterate(items: AsyncIterator[T]) -> Iterator[T]:
+    """Runs an async iterator on the I/O loop, one item at a time."""
+
+    async def step() -> list[T]:
+        async for item in items:
+            return [item]
+        return []
+
+    while found := block(step()):
+        yield found[0]
+
+
+async def in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    """Like `asyncio.to_thread`, whose pool may be full of event handlers that wait for this very call."""
+    future = concurrent.futures.Future[T]()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(function(*arguments))
+            except BaseException as error:
+                future.set_exception(error)
+
+    threading.Thread(target=run, name="hypha-blob", daemon=True).start()
+    return await asyncio.wrap_future(future)
 
 
 def call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:

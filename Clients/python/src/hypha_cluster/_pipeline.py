@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from ._task import Task
-from ._values import segment, to_json
+from ._values import segment, to_plain
 from .errors import HyphaError, NonRetryableError, NotFound
 
 _STATE_FIELD = "powerhouse_state"
@@ -76,7 +76,7 @@ class Pipeline:
     def save_state(self, state: Any) -> None:
         """Adds the differences between `state` and the state that the step has received to the task's result."""
         try:
-            plain = to_json(dict(state))
+            plain = to_plain(dict(state))
         except (TypeError, ValueError) as error:
             raise NonRetryableError(f'context["state"] must be a JSON object: {error}') from None
         changed = {key: value for key, value in plain.items() if key not in self._state or self._state[key] != value}

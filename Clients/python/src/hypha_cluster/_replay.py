@@ -5,6 +5,7 @@ resumed with the outcome. Each argument of `gather` is a *branch*.
 
 A call's **name** is a hash of its branch, its target, its input, and the number of equal calls before it. So names do
 not depend on timing, and two workers that run the same execution during a partition find each other's calls.
+Hashes cover loaded values, so it makes no difference which parts of them have travelled as blobs.
 
 A call is recorded with its **position** and its **basis**, a hash of all outcomes that its branch had received. The
 same basis must lead to the same call. A different call with the same basis is a divergence. With another basis it is
@@ -25,6 +26,7 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from ._file import fingerprint
 from .errors import NonRetryableError, ReplayDiverged
 
 #: A call as the API shows it: `name`, `description`, `metadata`, `status`, `output`, `error` and `completed_at`.
@@ -38,7 +40,7 @@ _AWAITED_PER_GATHER = 100
 
 
 def _hash(*values: Any) -> str:
-    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:20]
+    return hashlib.sha256(json.dumps(values, sort_keys=True, default=fingerprint).encode()).hexdigest()[:20]
 
 
 _ONLY_OPERATIONS = "a workflow can await only call, gather, approve, sleep, wait_for and now"

@@ -159,6 +159,7 @@ def main() -> None:
     for definition in definitions:
         definition.concurrency = settings["concurrency"] or definition.concurrency
         if isinstance(definition, Agent):
+            definition.cluster_concurrency = settings.get("cluster_concurrency") or definition.cluster_concurrency
             definition.timeout_ms = settings["timeout_ms"] or definition.timeout_ms
     # The runner limits the time for draining.
     worker = Worker(*definitions, drain_timeout=float("inf"))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 from ._agent import Target
+from ._attempt import Attempt
 from ._client import AsyncClient
 from ._events import EventStream
-from ._loop import block
-from ._transport import Transport
+from ._file import File
+from ._loop import block, iterate
 from ._values import Duration
 
 P = ParamSpec("P")
@@ -30,16 +31,9 @@ def _blocking(
 def _iterating(
     method: Callable[Concatenate[AsyncClient, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Client, P], Iterator[T]]:
-    async def step(items: AsyncIterator[T]) -> list[T]:
-        async for item in items:
-            return [item]
-        return []
-
     @functools.wraps(method)
     def wrapper(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        items = method(self._async, *args, **kwargs)
-        while found := block(step(items)):
-            yield found[0]
+        return iterate(method(self._async, *args, **kwargs))
 
     return wrapper
 
@@ -60,9 +54,9 @@ class Client:
         self._async._isolates_handlers = True
 
     @staticmethod
-    def _using(transport: Transport) -> Client:
-        client = Client(transport.nodes.urls)
-        client._async._transport = transport
+    def _of(attempt: Attempt) -> Client:
+        client = Client(attempt.transport.nodes.urls)
+        client._async._transport, client._async._assignment = attempt.transport, attempt.assignment
         return client
 
     close = _blocking(AsyncClient.aclose)
@@ -72,6 +66,10 @@ class Client:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def file(self, reference: File | Mapping[str, Any] | str) -> File:
+        """See `AsyncClient.file`."""
+        return self._async.file(reference)
 
     def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> EventStream:
         """See `AsyncClient.events`."""
@@ -88,6 +86,9 @@ class Client:
 
     request = _blocking(AsyncClient.request)
     paginate = _iterating(AsyncClient.paginate)
+    upload = _blocking(AsyncClient.upload)
+    download = _blocking(AsyncClient.download)
+    delete_blob = _blocking(AsyncClient.delete_blob)
     publish = _blocking(AsyncClient.publish)
     request_reply = _blocking(AsyncClient.request_reply)
     reply = _blocking(AsyncClient.reply)
@@ -113,6 +114,7 @@ class Client:
     get_context = _blocking(AsyncClient.get_context)
     set_context = _blocking(AsyncClient.set_context)
     delete_context = _blocking(AsyncClient.delete_context)
+    clear_context = _blocking(AsyncClient.clear_context)
     list_context = _iterating(AsyncClient.list_context)
     post_task = _blocking(AsyncClient.post_task)
     task = _blocking(AsyncClient.task)
@@ -121,6 +123,8 @@ class Client:
     task_output = _iterating(AsyncClient.task_output)
     answer = _blocking(AsyncClient.answer)
     cancel_task = _blocking(AsyncClient.cancel_task)
+    delete_task = _blocking(AsyncClient.delete_task)
+    delete_tasks = _blocking(AsyncClient.delete_tasks)
     define_workflow = _blocking(AsyncClient.define_workflow)
     start = _blocking(AsyncClient.start)
     execute = _blocking(AsyncClient.execute)
@@ -129,6 +133,8 @@ class Client:
     cancel = _blocking(AsyncClient.cancel)
     pause = _blocking(AsyncClient.pause)
     resume = _blocking(AsyncClient.resume)
+    delete_execution = _blocking(AsyncClient.delete_execution)
+    delete_executions = _blocking(AsyncClient.delete_executions)
     logs = _iterating(AsyncClient.logs)
     approvals = _iterating(AsyncClient.approvals)
     approve = _blocking(AsyncClient.approve)

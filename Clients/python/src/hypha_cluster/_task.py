@@ -20,7 +20,7 @@ from ._client import AsyncClient
 from ._loop import block, submit
 from ._sync import Client
 from ._transport import BodyReader, unreachable
-from ._values import Duration, encode, present, seconds, to_json
+from ._values import Duration, encode, present, seconds, to_plain
 from .errors import ModelError, TaskCancelled
 from .models import Part
 
@@ -72,7 +72,7 @@ class BaseTask:
         self.conversation_id: str | None = given.get("conversation_id")
         #: The parent for the agent's spans (W3C Trace Context).
         self.traceparent: str | None = given.get("traceparent")
-        #: The latest checkpoint of this or an earlier attempt, as JSON; None if there is none.
+        #: The latest checkpoint of this or an earlier attempt, as JSON with `bytes` and `File`; None if there is none.
         self.last_checkpoint: Any = given["checkpoint"]
 
     @property
@@ -104,11 +104,11 @@ class BaseTask:
         """Streams a text or other partial result to the clients that follow the task. It is not part of the result."""
         if piece is None:
             raise ValueError("output must not be None")
-        self._attempt.output(to_json(piece))
+        self._attempt.output(to_plain(piece))
 
     def attach(self, part: Part) -> None:
         """Adds a file or another part to the result."""
-        self._attempt.parts.append(to_json(part.model_dump(exclude_none=True)))
+        self._attempt.parts.append(to_plain(part._for_request()))
 
     def record_usage(self, model: str, prompt_tokens: int, completion_tokens: int) -> None:
         """Counts a model call that did not pass through a gateway."""
@@ -200,11 +200,11 @@ class BaseTask:
         await self._call_model(prompt, model, system, parameters | {"stream": True}, read)
 
     def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:
-        self.last_checkpoint = to_json(value)
+        self.last_checkpoint = to_plain(value)
         return self._attempt.report("checkpoint", {"value": self.last_checkpoint})
 
     def _ask(self, question: Any, timeout: Duration | None) -> Coroutine[Any, Any, Any]:
-        return self._attempt.ask(to_json(question), None if timeout is None else seconds(timeout))
+        return self._attempt.ask(to_plain(question), None if timeout is None else seconds(timeout))
 
 
 class AsyncTask(BaseTask):
@@ -213,7 +213,7 @@ class AsyncTask(BaseTask):
     @functools.cached_property
     def client(self) -> AsyncClient:
         """A client that acts as this agent."""
-        return AsyncClient._using(self._attempt.transport)
+        return AsyncClient._of(self._attempt)
 
     async def checkpoint(self, value: Any) -> None:
         """Saves progress. The next attempt finds it in `last_checkpoint`."""
@@ -245,7 +245,7 @@ class Task(BaseTask):
     @functools.cached_property
     def client(self) -> Client:
         """A client that acts as this agent."""
-        return Client._using(self._attempt.transport)
+        return Client._of(self._attempt)
 
     def checkpoint(self, value: Any) -> None:
         self._block(self._checkpoint(value))

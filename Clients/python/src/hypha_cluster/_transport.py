@@ -9,10 +9,12 @@ import functools
 import json
 import logging
 import random
+import re
 import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -20,8 +22,11 @@ import httpx
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
-from ._values import encode
-from .errors import APIError, ClusterUnreachable
+from ._file import File
+from ._loading import Loader
+from ._packing import PackedBody
+from ._values import convert, encode
+from .errors import AckTimeout, APIError, BlobError, ClusterUnreachable, Conflict, NoMajority, Unavailable, UnknownBlob
 
 T = TypeVar("T")
 BodyReader = Callable[[httpx.Response], Awaitable[object]]
@@ -34,10 +39,15 @@ POLL = 5.0
 RESPONSE_TIMEOUT = 10.0
 _CONNECT_TIMEOUT = 3.0
 _MAX_IDLE_CONNECTIONS = 64
+_REMEMBERED_BLOBS = 4096
+#: A node may copy a blob to or from a peer before it responds. It is given a second for this many bytes, up to a limit.
+_COPY_RATE, _MAX_COPY_TIME = 5e6, 600.0
 #: Half of a node's limit for the Hypha-Clock header.
 _MAX_CLOCK_BYTES = 4096
 #: With these codes, a node has not executed the request.
 _DECLINED = {"unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout"}
+#: A 503 with this message lasts until an operator acts.
+_NO_COPY = "no member has an intact copy"
 
 
 @functools.cache
@@ -58,6 +68,39 @@ def unreachable(server: str, error: httpx.RequestError) -> ClusterUnreachable:
     return ClusterUnreachable(f"cannot reach {server}: {str(error) or 'timeout'}", was_sent)
 
 
+def _copy_time(size: int | None) -> float:
+    return min((size or 0) / _COPY_RATE, _MAX_COPY_TIME)
+
+
+async def _early_refusal(url: httpx.URL, headers: Mapping[str, str]) -> APIError | None:
+    """Sends only the head of an upload, and returns the node's objection to it.
+
+    httpx reads a response only after it has sent the body, so it misses the refusal of a long upload.
+    """
+    fields = {**headers, "Host": url.netloc.decode(), "Expect": "100-continue"}
+    lines = [f"POST {url.raw_path.decode()} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items()), "", ""]
+    tls = _tls() if url.scheme == "https" else None
+    reader, writer = await asyncio.open_connection(url.host, url.port or (443 if tls else 80), ssl=tls)
+    with contextlib.closing(writer):
+        writer.write("\r\n".join(lines).encode())
+        head = await reader.readuntil(b"\r\n\r\n")
+        found = re.match(rb"(?is)HTTP/1.1 ([45]\d\d).*\ncontent-length: *(\d{1,5})\r", head)
+        return _error(int(found[1]), await reader.readexactly(int(found[2]))) if found else None
+
+
+@dataclass
+class Response:
+    """A successful response."""
+
+    http: httpx.Response
+    #: The blobs of its request, by digest.
+    blobs: Mapping[str, File]
+
+    def json(self) -> Any:
+        """The body, with references to blobs as they are."""
+        return self.http.json() if self.http.content else None
+
+
 class Nodes:
     """The state that clients of one cluster share across threads: the current node, causal tokens and connections."""
 
@@ -73,12 +116,24 @@ class Nodes:
         #: The node that issued each Hypha-Clock token, oldest first.
         self._clocks: dict[str, str] = {}
         self._idle: dict[asyncio.AbstractEventLoop, list[httpx.AsyncHTTPTransport]] = {}
+        #: The nodes and digests of recent transfers, oldest first. A node may have deleted such a blob since.
+        self._blobs: dict[tuple[str, str], None] = {}
 
     def leave(self, node: str) -> None:
         """Moves to the next node, unless a concurrent request has already left `node`."""
         with self._lock:
             if self.current == node:
                 self.current = self.urls[(self.urls.index(node) + 1) % len(self.urls)]
+
+    def has_blob(self, node: str, digest: str) -> bool:
+        with self._lock:
+            return (node, digest) in self._blobs
+
+    def note_blob(self, node: str, digest: str) -> None:
+        with self._lock:
+            self._blobs[node, digest] = None
+            if len(self._blobs) > _REMEMBERED_BLOBS:
+                del self._blobs[next(iter(self._blobs))]
 
     def clocks(self) -> list[str]:
         with self._lock:
@@ -102,7 +157,7 @@ class Nodes:
         method: str,
         url: str,
         headers: Mapping[str, str],
-        content: bytes | None,
+        content: bytes | AsyncIterator[bytes] | None,
         timeout: float,
         read: BodyReader = httpx.Response.aread,
     ) -> httpx.Response:
@@ -153,6 +208,8 @@ class Transport:
             raise ValueError("token: contains invalid characters")
         self.nodes, self.agent, self.token = nodes, agent, token
         self.ack, self.retry_timeout = ack, retry_timeout
+        #: Messages that have left the caller's mailbox, but that `receive` has not returned yet.
+        self.taken_messages: collections.deque[dict[str, Any]] = collections.deque()
 
     def acting_as(self, agent: str, token: str | None) -> Transport:
         return Transport(self.nodes, agent, token or self.token, self.ack, self.retry_timeout)
@@ -208,50 +265,148 @@ class Transport:
         headers: Mapping[str, str] | None = None,
         timeout: float = RESPONSE_TIMEOUT,
         retry_timeout: float | None = None,
-    ) -> httpx.Response:
-        """Returns a response with a status of 2xx."""
+        strict: bool = False,
+    ) -> Response:
+        """Sends a request, after the blobs for its bytes, files and large values. A majority stores those of `strict` work.
+
+        The blobs go to the same node as the request, so that a failover does not depend on the node that has failed.
+        """
         if not path.startswith("/"):
             raise ValueError(f"path: expected a path such as /api/agents, found {path!r}")
         given = {name: str(it).lower() if isinstance(it, bool) else it for name, it in (params or {}).items()}
         if query := urlencode({name: it for name, it in given.items() if it is not None}):
             path += ("&" if "?" in path else "?") + query
-        content = None if body is None else encode(body)
-        common = self.headers() | {"Hypha-Ack": self.ack} | dict(headers or {})
-        if content is not None:
+        packed = None if body is None else await convert(lambda it: PackedBody(it, f"{method} {path}"), body)
+        content, blobs = (packed.content, packed.blobs) if packed else (None, {})
+        common = {"Hypha-Ack": self.ack} | dict(headers or {})
+        if packed:
             common["Content-Type"] = "application/json"
+            timeout += _copy_time(packed.blob_bytes)
 
-        async def attempt(node: str) -> httpx.Response:
-            clocks = self.nodes.clocks()
-            sent = common | ({"Hypha-Clock": ",".join(clocks)} if clocks else {})
+        async def upload_and_send(node: str, files: Collection[File]) -> Response:
+            for file in files:
+                await self._upload_for_write(node, file, common["Hypha-Ack"], strict)
+            return Response(await self._exchange(node, method, path, common, content, timeout), blobs)
+
+        async def attempt(node: str) -> Response:
+            new = [file for digest, file in blobs.items() if strict or not self.nodes.has_blob(node, digest)]
             try:
-                response = await self.nodes.send(method, node + path, sent, content, timeout)
-            except httpx.RequestError as error:
-                raise unreachable(node, error) from error
-            self.nodes.observe(response, node, clocks, is_read=method == "GET")
-            if not response.is_success:
-                refusal = _error(response.status_code, response.content)
-                if (pause := response.headers.get("Retry-After", "")).isdigit():
-                    refusal.retry_after = float(pause)
-                raise refusal
-            return response
+                return await upload_and_send(node, new)
+            except (UnknownBlob, Unavailable) as error:
+                # While a member is unreachable, a node cannot tell that a blob is unknown.
+                if not blobs or (isinstance(error, Unavailable) and len(new) == len(blobs)):
+                    raise
+            return await upload_and_send(node, blobs.values())
 
         return await self.failover(attempt, idempotent=idempotent, retry_timeout=retry_timeout)
 
-    async def json(self, method: str, path: str, body: Any = None, /, **params: Any) -> Any:
-        """Sends an idempotent request, and returns the JSON of its response."""
-        wait_ms = params.get("wait_ms") or 0
-        response = await self.send(method, path, body, params, timeout=RESPONSE_TIMEOUT + wait_ms / 1000)
-        return response.json() if response.content else None
+    async def _exchange(
+        self,
+        node: str,
+        method: str,
+        path: str,
+        headers: dict[str, str],
+        content: bytes | AsyncIterator[bytes] | None,
+        timeout: float,
+    ) -> httpx.Response:
+        """Sends one request to one node, and returns a response with a status of 2xx."""
+        clocks = self.nodes.clocks()
+        sent = self.headers() | headers | ({"Hypha-Clock": ",".join(clocks)} if clocks else {})
+        try:
+            response = await self.nodes.send(method, node + path, sent, content, timeout)
+        except httpx.RequestError as error:
+            raise unreachable(node, error) from error
+        self.nodes.observe(response, node, clocks, is_read=method == "GET")
+        if not response.is_success:
+            refusal = _error(response.status_code, response.content)
+            if (pause := response.headers.get("Retry-After", "")).isdigit():
+                refusal.retry_after = float(pause)
+            raise refusal
+        return response
 
-    async def pages(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
-        """Yields the items of a list, following its Link headers."""
+    async def load(self, response: Response, *, required: bool = False) -> Any:
+        """Returns the body of a response with its values loaded. See `Loader`."""
+        if b"$blob" not in response.http.content:
+            return response.json()
+        return await Loader(self, response.blobs, required=required).resource(response.json())
+
+    async def json(self, method: str, path: str, body: Any = None, /, **params: Any) -> Any:
+        """Sends an idempotent request, and returns its loaded response."""
+        return await self.load(await self.send(method, path, body, params))
+
+    async def poll(self, path: str, wait_ms: int, **params: Any) -> Any:
+        """Sends a long poll. It loads no values, because each response would repeat them."""
+        timeout = RESPONSE_TIMEOUT + wait_ms / 1000
+        return (await self.send("GET", path, params=params | {"wait_ms": wait_ms}, timeout=timeout)).json()
+
+    async def stored_items(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
+        """Yields the items of a list without loading their values, following its Link headers."""
         while True:
             response = await self.send("GET", path, params=params)
             for item in response.json():
                 yield item
-            if "next" not in response.links:
+            if "next" not in response.http.links:
                 return
-            path, params = response.links["next"]["url"], {}
+            path, params = response.http.links["next"]["url"], {}
+
+    async def pages(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
+        """Yields the items of a list, and loads one at a time."""
+        async for item in self.stored_items(path, **params):
+            yield await Loader(self).resource(item)
+
+    # Blobs
+
+    async def upload(self, node: str, file: File, ack: str) -> None:
+        path = f"/api/blobs?digest={file.digest}"
+        headers = {"Hypha-Ack": ack, "Content-Type": file.media_type}
+        headers |= {"Transfer-Encoding": "chunked"} if file.size is None else {"Content-Length": str(file.size)}
+        try:
+            await self._exchange(node, "POST", path, headers, file.achunks(), RESPONSE_TIMEOUT + _copy_time(file.size))
+        except ClusterUnreachable as error:
+            if error.maybe_executed:
+                with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.TimeoutError):
+                    probe = _early_refusal(httpx.URL(node + path), self.headers() | headers)
+                    if refusal := await asyncio.wait_for(probe, _CONNECT_TIMEOUT):
+                        raise refusal from None
+            raise
+        self.nodes.note_blob(node, file.digest)
+
+    async def _upload_for_write(self, node: str, file: File, ack: str, strict: bool) -> None:
+        """Its errors describe the write, which has not been sent yet."""
+        try:
+            await self.upload(node, file, "majority" if strict else ack)
+        except ClusterUnreachable as error:
+            error.maybe_executed = False
+            raise
+        except Conflict:
+            if not strict:
+                raise
+            # `majority` counts only nodes with a data directory, and this cluster has too few.
+            await self._upload_for_write(node, file, ack, strict=False)
+        except AckTimeout as error:
+            if strict:
+                raise NoMajority(f"no majority has stored {file!r}, which strict work needs: {error}", 503) from None
+            # The node has the blob, and the write will wait for the same copies.
+            self.nodes.note_blob(node, file.digest)
+
+    async def read_blob(self, file: File, start: int, end: int) -> bytes:
+        """Returns a range, which is shorter only if the blob ends."""
+        path, headers = f"/api/blobs/{file.digest}", {"Range": f"bytes={start}-{end - 1}"}
+
+        async def attempt(node: str) -> bytes:
+            try:
+                response = await self._exchange(node, "GET", path, headers, None, RESPONSE_TIMEOUT + _copy_time(file.size))
+            except APIError as error:
+                if error.message.startswith(_NO_COPY):
+                    raise BlobError(error.message) from None
+                if error.status != 416:
+                    raise
+                return b""
+            self.nodes.note_blob(node, file.digest)
+            # A proxy may ignore the range.
+            return response.content if response.status_code == 206 else response.content[start:end]
+
+        return await self.failover(attempt)
 
 
 class _Connect(connect):

@@ -1,21 +1,35 @@
-"""Converts between Python values and the API's JSON."""
+"""Converts between the application's values and *plain* ones, which consist of JSON's types, `bytes` and `File`."""
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import json
 import math
+import secrets
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 from urllib.parse import quote
 
 import pydantic
+
+from ._file import File, fingerprint, is_reference
+from ._loop import in_thread
+
+T = TypeVar("T")
 
 #: A number of seconds, or a timedelta.
 Duration = float | timedelta
 
 # By default, Pydantic would turn NaN into null.
 _ANY = pydantic.TypeAdapter[Any](Any, config=pydantic.ConfigDict(ser_json_inf_nan="constants"))
+_SCALARS = frozenset({str, int, float, bool, type(None)})
+_SEQUENCES = (list, tuple, set, frozenset, deque)
+_BINARY = (bytes, bytearray, memoryview, File)
+#: A value of a higher `weight` is converted in a thread.
+_HEAVY_BYTES = 64 << 10
 
 
 def seconds(duration: Duration) -> float:
@@ -47,41 +61,176 @@ def truncate(text: str, limit: int) -> str:
     return text.encode(errors="replace")[:limit].decode(errors="ignore")
 
 
+# Traversal
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    """The fields of a Pydantic model or a dataclass. Other values have none."""
+    if isinstance(value, pydantic.BaseModel):
+        return vars(value) | (value.model_extra or {})
+    if dataclasses.is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return {}
+
+
+def _children(value: Any) -> Collection[Any]:
+    if isinstance(value, _SEQUENCES):
+        return value
+    return (value if isinstance(value, dict) else _fields(value)).values()
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    """Yields a value and all its parts in order, except those inside a reference. It enters each object only once."""
+    stack, seen = [iter([value])], set()
+    while stack:
+        for part in stack[-1]:
+            yield part
+            if type(part) not in _SCALARS and id(part) not in seen and not is_reference(part):
+                seen.add(id(part))
+                stack.append(iter(_children(part)))
+                break
+        else:
+            stack.pop()
+
+
+def references(value: Any) -> list[dict[str, Any]]:
+    """The outermost references to blobs in JSON."""
+    return list(filter(is_reference, _walk(value)))
+
+
+def _has_binary(value: Any) -> bool:
+    return any(isinstance(part, _BINARY) for part in _walk(value))
+
+
+def substitute(value: Any, replace: Callable[[Any], Any]) -> Any:
+    """Copies a plain value, and applies `replace` to its scalars, bytes, files and references."""
+    if isinstance(value, list):
+        return [substitute(element, replace) for element in value]
+    if isinstance(value, dict) and not is_reference(value):
+        return {name: substitute(field, replace) for name, field in value.items()}
+    return replace(value)
+
+
+def _own_weight(part: Any) -> int:
+    if isinstance(part, File):
+        part = part._source
+    return len(part) if isinstance(part, str | bytes | bytearray | memoryview) else 16
+
+
+def weight(value: Any) -> int:
+    """Roughly the bytes that a value holds in memory."""
+    return sum(map(_own_weight, _walk(value)))
+
+
+async def convert(function: Callable[[Any], T], value: Any) -> T:
+    """Applies a function to a value. If that is large or has files, this uses a thread, so that heartbeats continue."""
+    total = 0
+    for part in _walk(value):
+        total += _own_weight(part)
+        if total > _HEAVY_BYTES or isinstance(part, File):
+            return await in_thread(function, value)
+    return function(value)
+
+
+# From the application's values
+
+
+def dump(value: Any) -> bytes:
+    """Serializes a value that consists of JSON's types."""
+    return json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
+
+
 def encode(value: Any) -> bytes:
     """Serializes as Pydantic does. Raises TypeError for a value that JSON cannot represent."""
     try:
-        plain = _ANY.dump_python(value, mode="json", round_trip=True)
-        return json.dumps(plain, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
+        return dump(_ANY.dump_python(value, mode="json", round_trip=True))
     except (ValueError, RecursionError) as error:
         raise TypeError(f"cannot convert to JSON: {error}") from None
 
 
-def to_json(value: Any) -> Any:
-    """Returns a copy that consists of JSON's types."""
-    return json.loads(encode(value))
+def to_plain(value: Any) -> Any:
+    """Returns a plain copy by Pydantic's rules, or raises TypeError.
+
+    Pydantic has no hook for all bytes, so it serializes a copy that has unique markers in their place. A marker that does
+    not come out unchanged belongs to a field with a serializer of its own, such as `Base64Bytes`, which gets its real value.
+    """
+    if not _has_binary(value):
+        return json.loads(encode(value))
+    prefix, hidden = secrets.token_hex(16), dict[str, Any]()
+
+    def mark(binary: Any) -> bytes:
+        hidden[marker := f"{prefix}{len(hidden)}"] = binary
+        return marker.encode()
+
+    def restore(part: Any) -> Any:
+        if not isinstance(part, str) or part not in hidden:
+            return part
+        return binary if isinstance(binary := hidden[part], File) else bytes(binary)
+
+    try:
+        marked = _replace_binary(value, mark)
+    except RecursionError:
+        raise TypeError("cannot convert to JSON: the value contains itself, or is nested too deeply") from None
+    try:
+        plain = json.loads(encode(marked))
+    except TypeError as error:
+        # A serializer may have refused a marker.
+        with contextlib.suppress(TypeError):
+            return json.loads(encode(value))
+        raise error
+    if altered := hidden.keys() - {part for part in _walk(plain) if isinstance(part, str)}:
+        plain = json.loads(encode(_replace_binary(marked, lambda it: hidden[it.decode()] if it.decode() in altered else it)))
+    return substitute(plain, restore)
 
 
-def to_stable_json(value: Any) -> Any:
-    """Like `to_json`, with sets in sorted order. Their own order differs between processes."""
+def _replace_binary(value: Any, replace: Callable[[Any], Any]) -> Any:
+    """Copies only the objects that contain bytes or files, and runs none of their validators."""
+    if type(value) in _SCALARS or is_reference(value):
+        return value
+    if isinstance(value, _BINARY):
+        return replace(value)
+    children = _children(value)
+    replaced = [_replace_binary(child, replace) for child in children]
+    if all(new is old for new, old in zip(replaced, children, strict=True)):
+        return value
+    if isinstance(value, _SEQUENCES):
+        # A named tuple has another constructor.
+        return getattr(value, "_make", type(value))(replaced)
+    clone = copy.copy(value)
+    for name, field in zip(value if isinstance(value, dict) else _fields(value), replaced, strict=True):
+        if isinstance(clone, dict):
+            clone[name] = field
+        elif isinstance(clone, pydantic.BaseModel) and clone.model_extra and name in clone.model_extra:
+            clone.model_extra[name] = field
+        else:
+            object.__setattr__(clone, name, field)
+    return clone
+
+
+def to_stable_plain(value: Any) -> Any:
+    """Like `to_plain`, with sets in sorted order. Their own order differs between processes."""
 
     def sort_sets(original: Any, plain: Any) -> Any:
         if isinstance(original, set | frozenset) and isinstance(plain, list):
-            return sorted(plain, key=lambda element: json.dumps(element, sort_keys=True))
+            return sorted(plain, key=lambda element: json.dumps(element, sort_keys=True, default=fingerprint))
         if isinstance(original, list | tuple) and isinstance(plain, list) and len(original) == len(plain):
             return list(map(sort_sets, original, plain))
         if isinstance(original, dict) and isinstance(plain, dict) and len(original) == len(plain):
             return dict(zip(plain, map(sort_sets, original.values(), plain.values()), strict=True))
         return plain
 
-    plain = to_json(value)
+    plain = to_plain(value)
     # Pydantic cannot dump a set of models in this mode.
     with contextlib.suppress(TypeError):
         return sort_sets(_ANY.dump_python(value, round_trip=True), plain)
     return plain
 
 
-def from_json(value: Any, annotation: Any, *, extra: Literal["forbid", "ignore"] = "forbid") -> Any:
-    """Converts JSON to an annotated type, or raises ValueError.
+# To the application's types
+
+
+def from_plain(value: Any, annotation: Any, *, extra: Literal["forbid", "ignore"] = "forbid") -> Any:
+    """Converts a plain value to an annotated type, or raises ValueError.
 
     A Pydantic model follows its own configuration. Other types are strict, so that "5" is not a number, and by default a
     misspelt field is an error.
@@ -91,19 +240,57 @@ def from_json(value: Any, annotation: Any, *, extra: Literal["forbid", "ignore"]
     is_model = isinstance(annotation, type) and pydantic.BaseModel in annotation.__mro__
     options: dict[str, Any] = {"by_name": True} if is_model else {"by_name": True, "strict": True, "extra": extra}
     try:
-        return adapter(annotation).validate_json(json.dumps(value), **options)
+        return _validate(value, annotation, options)
     except pydantic.ValidationError as error:
         errors = error.errors()
     # A class may refuse a field that it sets itself, such as `field(init=False)` or `name: str = None`.
-    rest = to_json(value)
+    rest = to_plain(value)
     for problem in errors:
         _remove(rest, problem["loc"])
     with contextlib.suppress(pydantic.ValidationError, TypeError):
-        parsed = adapter(annotation).validate_json(json.dumps(rest), **options)
-        if _contains(to_json(parsed), value):
+        parsed = _validate(rest, annotation, options)
+        if _contains(to_plain(parsed), value):
             return parsed
     problems = (f"{'.'.join(map(str, it['loc'])) or 'the value'}: {it['msg']}" for it in errors[:5])
     raise ValueError(f"expected {getattr(annotation, '__name__', annotation)}; {'; '.join(problems)}")
+
+
+def _validate(value: Any, annotation: Any, options: dict[str, Any]) -> Any:
+    if not _has_binary(value):
+        return adapter(annotation).validate_json(json.dumps(value), **options)
+    # Outside of JSON, strict mode would refuse a dictionary for a dataclass, and a text for a date.
+    # Validators get a copy, because they may change it.
+    parsed = adapter(annotation).validate_python(
+        copy.deepcopy(value), strict=False, by_name=True, extra=options.get("extra")
+    )
+    if options.get("strict") or getattr(annotation, "model_config", {}).get("strict"):
+        _refuse_coercion(value, parsed, "the value")
+    return parsed
+
+
+def _refuse_coercion(given: Any, parsed: Any, name: str) -> None:
+    """Raises ValueError where Pydantic's lax mode has made a number or a boolean from another type."""
+    if isinstance(given, dict):
+        fields = parsed if isinstance(parsed, dict) else _fields(parsed)
+        for key in given.keys() & fields.keys():
+            _refuse_coercion(given[key], fields[key], key)
+    elif isinstance(given, list) and isinstance(parsed, list | tuple):
+        for element, other in zip(given, parsed, strict=False):
+            _refuse_coercion(element, other, name)
+    elif type(parsed) in (int, float, bool) and (
+        isinstance(given, str | bytes) or isinstance(given, bool) != isinstance(parsed, bool)
+    ):
+        raise ValueError(f"{name}: expected {type(parsed).__name__}, found {type(given).__name__}")
+
+
+def files_expected_as_bytes(value: Any, annotation: Any) -> list[File]:
+    """The files in a plain value at whose place the type has `bytes`."""
+    try:
+        if any(isinstance(part, File) for part in _walk(value)):
+            adapter(annotation).validate_python(copy.deepcopy(value), strict=False, by_name=True)
+    except pydantic.ValidationError as error:
+        return [it["input"] for it in error.errors() if it["type"] == "bytes_type" and isinstance(it["input"], File)]
+    return []
 
 
 def _remove(value: Any, location: tuple[int | str, ...]) -> None:

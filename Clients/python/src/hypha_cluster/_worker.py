@@ -18,8 +18,8 @@ from ._invocation import FinalError, Invocation, Outcome, Suspend, format_error
 from ._loop import call_soon, io_loop, submit, wait_until_set
 from ._sync import Client
 from ._transport import Session, Transport, logger
-from ._values import Duration, seconds, segment, truncate
-from .errors import APIError, Conflict, HyphaError, NonRetryableError, Unauthenticated
+from ._values import Duration, present, references, seconds, segment, truncate
+from .errors import APIError, BlobError, Conflict, HyphaError, NonRetryableError, Unauthenticated
 
 _MAX_REASON_BYTES = 1000
 _REMEMBERED_COMPLETIONS = 1000
@@ -29,6 +29,8 @@ _AUTH_RETRY_TIME = 5.0
 _RETURN_TIME = 7.0
 #: How long a stopping worker waits for assignments that were already on their way, in seconds.
 _ARRIVAL_TIME = 0.05
+#: How long the cluster keeps the concurrency key of a cancelled task whose agent has not stopped, in seconds.
+_STOP_TIME = 10.0
 
 
 class Observer:
@@ -153,6 +155,14 @@ class _Run:
     #: The next assignment of the same task. Two attempts never run at the same time in one worker.
     successor: dict[str, Any] | None = None
 
+    async def wait_for(self, work: asyncio.Future[Any], timeout: float | None = None) -> None:
+        """Waits until the work is done, the attempt is withdrawn, or the time is up."""
+        withdrawal = asyncio.ensure_future(self.withdrawn.wait())
+        try:
+            await asyncio.wait([work, withdrawal], timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            withdrawal.cancel()
+
 
 class _AgentWorker:
     """The connection and the running tasks of one agent. It lives on the I/O loop."""
@@ -183,7 +193,7 @@ class _AgentWorker:
                 "status": "active",
                 "capabilities": definition.capabilities,
                 "description": definition.description,
-            }
+            } | present(cluster_concurrency=definition.cluster_concurrency)
             await self._transport.json("PUT", f"/api/agents/{name}", manifest | definition._manifest)
             if (workflow := definition._stored_workflow()) is not None:
                 await self._transport.json("PUT", f"/api/workflows/{name}", workflow)
@@ -254,7 +264,7 @@ class _AgentWorker:
         """After a reconnection, a node assigns the running tasks again, perhaps with higher tokens."""
         run = self.running.get(assignment["id"])
         if run is None:
-            run = self.running[assignment["id"]] = _Run(Attempt(self._transport, assignment))
+            run = self.running[assignment["id"]] = _Run(Attempt(self._transport, assignment, self._definition._is_strict))
             run.attempt.is_draining = self._capacity == 0
             run.job = asyncio.ensure_future(self._work(run))
         elif run.is_returning and assignment["token"] <= run.attempt.token:
@@ -272,7 +282,7 @@ class _AgentWorker:
         try:
             # A node that has not replicated a result yet may assign its task again.
             if attempt.id not in self._completed or not await attempt.has_ended():
-                await self._report(run, None if self._is_closing else await self._invoke(run))
+                await self._report(run, None if self._is_closing else await self._load_and_invoke(run))
         except Conflict as error:
             logger.info("%s: the outcome of task %s is no longer needed: %s", name, attempt.id, error)
         except HyphaError as error:
@@ -284,13 +294,23 @@ class _AgentWorker:
             if run.successor is not None:
                 self._assign(run.successor)
 
+    async def _load_and_invoke(self, run: _Run) -> Outcome | None:
+        if references(run.attempt.assignment):
+            loading = asyncio.ensure_future(run.attempt.load_assignment(self._definition._types["input"]))
+            try:
+                await run.wait_for(loading)
+                if run.withdrawn.is_set():
+                    return None
+                if error := loading.exception():
+                    return Outcome(error=FinalError(error) if isinstance(error, BlobError) else error)
+            finally:
+                loading.cancel()
+        return await self._invoke(run)
+
     async def _invoke(self, run: _Run) -> Outcome | None:
         """Returns None if the function was stopped before it had a result."""
         invocation, timeout_ms = Invocation(self._definition, run.attempt, self._user_loop), self._definition.timeout_ms
-        withdrawal = asyncio.ensure_future(run.withdrawn.wait())
-        waits: list[asyncio.Future[Any]] = [invocation.outcome, withdrawal]
-        await asyncio.wait(waits, timeout=timeout_ms and timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
-        withdrawal.cancel()
+        await run.wait_for(invocation.outcome, timeout_ms and timeout_ms / 1000)
         if invocation.outcome.done():
             return invocation.outcome.result()
         outcome = await invocation.cancel()
@@ -299,6 +319,9 @@ class _AgentWorker:
                 "%s: task %s was cancelled, but its function is still running", self._definition.name, run.attempt.id
             )
             self._observer.stuck(run.attempt)
+            if run.attempt.assignment.get("confirms_stop") and not self._is_closing:
+                # A report would let the next task start while this function still runs.
+                await asyncio.wait([invocation.outcome], timeout=_STOP_TIME)
         if not run.withdrawn.is_set():
             return Outcome(error=TimeoutError(f"it took longer than {timeout_ms} ms"))
         # A function that has noticed its cancellation may return half a result. Any other result is reported, because
@@ -346,8 +369,10 @@ class _AgentWorker:
             fields = {"result": result, "parts": attempt.parts, "usage": attempt.usage}
             metadata = {"metadata": attempt.result_metadata} if attempt.result_metadata else {}
             await self._send_result(run, fields | metadata)
+        except (BlobError, TypeError) as error:
+            return NonRetryableError(f"the result of {self._definition.name} cannot be stored: {error}")
         except APIError as error:
-            if error.status not in (400, 413, 422, 507):
+            if error.status not in (400, 403, 413, 422, 507):
                 raise
             attempt.usage = [] if (error.field or "").startswith("usage") else attempt.usage
             # A cluster that is full may have space again later.

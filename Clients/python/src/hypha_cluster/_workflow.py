@@ -14,12 +14,14 @@ from typing import Any, Literal, Protocol, TypeVar, overload
 from ._agent import Definition, Target
 from ._attempt import Attempt
 from ._invocation import FinalError, Suspend
+from ._loading import Loader
 from ._loop import submit
+from ._packing import PackedBody
 from ._replay import Branch, Call, Fork, Record, Replay, operation
 from ._task import AsyncTask
 from ._transport import RESPONSE_TIMEOUT
-from ._values import Duration, encode, present, time_limit_ms, to_stable_json
-from .errors import APIError, CallFailed, Conflict, NonRetryableError
+from ._values import Duration, present, time_limit_ms, to_stable_plain
+from .errors import APIError, BlobError, CallFailed, Conflict, NonRetryableError
 from .models import Event
 
 In = TypeVar("In")
@@ -37,7 +39,6 @@ _LINGER_MS = 2_000
 _RUN_TIMEOUT_MS = 3_600_000
 #: The limits of one request.
 _MAX_BATCH_CALLS, _MAX_BATCH_BYTES = 100, 256 << 10
-_MAX_INPUT_BYTES = 1_000_000
 
 
 class Workflow(Definition[In, Out]):
@@ -76,7 +77,8 @@ class Workflow(Definition[In, Out]):
             raise NonRetryableError(f"{self.name} is a workflow; start it as an execution instead of posting a task")
         attempt, input = task._attempt, _deterministic(self._input, value)
         try:
-            records = [record async for record in attempt.transport.pages(f"{attempt.path}/calls", limit=10_000)]
+            stored = attempt.transport.stored_items(f"{attempt.path}/calls", limit=10_000)
+            records = [await _load(record, attempt) async for record in stored]
             replay = Replay(self._apply(input, None), records, task.last_checkpoint or [], self._is_strict)
             try:
                 await _drive(replay, task)
@@ -87,6 +89,8 @@ class Workflow(Definition[In, Out]):
         except Conflict:
             # The execution is paused, or this worker has lost the task.
             raise Suspend([]) from None
+        except BlobError as error:
+            raise FinalError(error) from None
         except APIError as error:
             if error.status in (400, 413, 422):
                 raise NonRetryableError(f"the cluster refused a call: {error}") from None
@@ -100,7 +104,7 @@ class Workflow(Definition[In, Out]):
 def _deterministic(parse: Callable[[Any], Out], value: Any) -> Out:
     """Converts JSON, and refuses a type whose defaults or validators would give a replay another value."""
     parsed = parse(value)
-    if parsed is not value and (again := parse(value)) != parsed and to_stable_json(again) != to_stable_json(parsed):
+    if parsed is not value and (again := parse(value)) != parsed and to_stable_plain(again) != to_stable_plain(parsed):
         raise NonRetryableError(
             f"{type(parsed).__name__} would differ in each replay, probably by a default_factory; give those fields a value"
         )
@@ -118,7 +122,7 @@ async def _drive(replay: Replay, task: AsyncTask) -> None:
         if replay.order != (task.last_checkpoint or []):
             await task.checkpoint(replay.order)
         should_yield = attempt.is_draining or time.monotonic() > began + _RUN_TIMEOUT_MS / 2000
-        batch = _next_batch(replay)
+        batch = _next_batch(replay, attempt)
         is_last = len(batch) == len(replay.unstarted)
         until = replay.awaited(list(batch))
         wait_ms = _LINGER_MS if is_last and not should_yield and not replay.waits_long else 0
@@ -128,11 +132,11 @@ async def _drive(replay: Replay, task: AsyncTask) -> None:
             raise Suspend(until)
 
 
-def _next_batch(replay: Replay) -> dict[str, dict[str, Any]]:
+def _next_batch(replay: Replay, attempt: Attempt) -> dict[str, dict[str, Any]]:
     batch: dict[str, dict[str, Any]] = {}
     size = 0
     for name, request in replay.unstarted.items():
-        size += len(encode(request))
+        size += len(PackedBody({"calls": [request]}, f"POST {attempt.path}/calls").content)
         if batch and (len(batch) == _MAX_BATCH_CALLS or size > _MAX_BATCH_BYTES):
             break
         batch[name] = request
@@ -142,8 +146,12 @@ def _next_batch(replay: Replay) -> dict[str, dict[str, Any]]:
 async def _exchange(attempt: Attempt, calls: list[dict[str, Any]], until: list[str], wait_ms: int) -> list[Record]:
     fields = {"calls": calls, "until": until, "wait_ms": wait_ms}
     response = await asyncio.wrap_future(submit(attempt.report("calls", fields, timeout=RESPONSE_TIMEOUT + wait_ms / 1000)))
-    ended: list[Record] = response["calls"]
-    return ended
+    return [await _load(record, attempt) for record in response["calls"]]
+
+
+async def _load(record: Record, attempt: Attempt) -> Record:
+    """A failure ends the run. The function must never see it, because a replay might succeed."""
+    return record | {"output": await Loader(attempt.transport, required=True).value(record["output"])}
 
 
 class _Decorator(Protocol):
@@ -173,8 +181,6 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
 
 def _operation(request: Call, convert: Callable[[Record], Out]) -> Operation[Out]:
     """The arguments are checked and copied at once, and the call starts when the coroutine is awaited."""
-    if len(encode(request.input)) > _MAX_INPUT_BYTES:
-        raise ValueError(f"the input of {request.description} has more than 1,000,000 bytes; pass a reference instead")
     return operation(_single_call(request, convert), request.description)
 
 
@@ -245,7 +251,7 @@ def approve(question: Any, *, by: Sequence[str] | None = None, timeout: Duration
     approvers = present(by=None if by is None else list(by))
     settings = approvers | present(question="{{input}}", within_ms=time_limit_ms(timeout))
     request = Call(
-        "approve()", {"approve": approvers}, to_stable_json(question), {"approve": settings, "on_fail": "continue"}, True
+        "approve()", {"approve": approvers}, to_stable_plain(question), {"approve": settings, "on_fail": "continue"}, True
     )
     return _operation(request, _decision)
 

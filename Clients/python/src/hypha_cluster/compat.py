@@ -21,6 +21,7 @@ from types import ModuleType
 from typing import Any, ClassVar
 
 from ._agent import Agent, Definition
+from ._file import fingerprint
 from ._loop import submit
 from ._pipeline import Pipeline
 from ._sync import Client
@@ -220,7 +221,13 @@ def _task_text(input: Any, task: Task) -> str:
         return text
     # The description of a step is its id, unless its definition has one.
     is_described = task.execution_id is None or task.description != task.id.partition(":")[2]
-    return task.description if is_described else "" if input is None else json.dumps(input, ensure_ascii=False)
+    return (
+        task.description
+        if is_described
+        else ""
+        if input is None
+        else json.dumps(input, ensure_ascii=False, default=fingerprint)
+    )
 
 
 def as_agent(instance: Any, *, name: str | None = None, concurrency: int = 1) -> Agent[Any, Any]:

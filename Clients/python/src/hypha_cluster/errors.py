@@ -39,6 +39,10 @@ class ModelError(HyphaError):
         self.status = status
 
 
+class BlobError(HyphaError):
+    """A file or a large value is unreadable, does not match its digest, or is too large to load. A retry cannot help."""
+
+
 class EventsMissed(HyphaError):
     """Events were deleted before a subscriber had received them. The subscription continues after the gap."""
 
@@ -196,6 +200,12 @@ class TooMuchWork(APIError):
     """The request needs more work than one request may use."""
 
     code = "too_much_work"
+
+
+class UnknownBlob(APIError):
+    """A value refers to a blob that was never uploaded, or has been deleted."""
+
+    code = "unknown_blob"
 
 
 class UpgradeRequired(APIError):

@@ -1,12 +1,18 @@
 """The resources that the client returns. They keep fields of newer nodes, which `model_extra` lists."""
 
+from base64 import b64decode
 from datetime import datetime
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+
+from ._file import File, is_reference
+from ._packing import LARGE_BYTES
 
 TaskStatus = Literal["open", "claimed", "waiting", "completed", "failed", "expired", "cancelled"]
 ExecutionStatus = Literal["running", "paused", "completed", "failed", "cancelled"]
+#: A writer can put a reference to any value in the place of an object.
+_Metadata = Annotated[dict[str, Any], BeforeValidator(lambda it: it if isinstance(it, dict) else {"value": it})]
 
 
 class _Model(BaseModel):
@@ -59,7 +65,7 @@ class Message(_Model):
     message_type: str
     content: Any
     correlation_id: str | None = None
-    metadata: dict[str, Any]
+    metadata: _Metadata
     timestamp: datetime
 
 
@@ -107,19 +113,45 @@ class Manifest(_Model):
     description: str | None
     capabilities: list[Annotated[str, BeforeValidator(lambda it: it["name"] if isinstance(it, dict) else it)]]
     online_status: Literal["online", "offline"]
-    metadata: dict[str, Any]
+    cluster_concurrency: int | None = None
+    metadata: _Metadata
 
 
 class Part(_Model):
-    """A text, JSON data, a small file or a link that accompanies a task or its result. Set one of the first four."""
+    """A text, JSON data, a file or a link that accompanies a task or its result. Set one of the first five."""
 
     text: str | None = None
     data: Any = None
+    blob: File | None = None
     base64: str | None = None
     url: str | None = None
     filename: str | None = None
     media_type: str | None = None
-    metadata: dict[str, Any] | None = None
+    metadata: _Metadata | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_loaded(cls, fields: Any) -> Any:
+        """Puts a value that was loaded from a blob into the field for its type."""
+        if not isinstance(fields, dict):
+            return fields
+        if not isinstance(blob := fields.get("blob"), File | bytes | None) and not is_reference(blob):
+            fields = fields | {"blob": None, "data": blob}
+        return fields | {"text": fields["data"], "data": None} if _is_long_text(fields.get("data")) else fields
+
+    def _for_request(self) -> dict[str, Any]:
+        """`text` and `base64` cannot hold a reference, so large content travels in `data` or `blob`."""
+        fields = {name: value for name, value in self if value is not None}
+        if _is_long_text(self.text):
+            fields["data"] = fields.pop("text")
+        if _is_long_text(self.base64):
+            data = b64decode(fields.pop("base64"), validate=True)
+            fields["blob"] = File.from_bytes(data, media_type=self.media_type, name=self.filename)
+        return fields
+
+
+def _is_long_text(value: Any) -> bool:
+    return isinstance(value, str) and len(value.encode(errors="replace")) > LARGE_BYTES
 
 
 class TokenUsage(_Model):
@@ -153,6 +185,9 @@ class TaskInfo(_Model):
     #: The question that its agent waits on.
     question: Any
     attempts: list[Attempt]
+    concurrency_key: str | None = None
+    #: Its place in the queue of its key.
+    waiting_for: str | None = None
 
     @property
     def has_ended(self) -> bool:
@@ -174,6 +209,7 @@ class Execution(_Model):
     output: Any
     error: Annotated[str | None, BeforeValidator(lambda it: it["message"] if isinstance(it, dict) else it)]
     parent_id: str | None = None
+    concurrency_key: str | None = None
     labels: dict[str, str] = Field(default_factory=dict)
     started_at: datetime
     completed_at: datetime | None

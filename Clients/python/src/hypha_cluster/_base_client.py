@@ -1,0 +1,123 @@
+"""The part of the async client that does not depend on any service of the cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import weakref
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any, Literal
+
+from ._events import AsyncEventStream, Subscription
+from ._file import File, is_reference
+from ._loop import in_thread
+from ._transport import Nodes, Transport
+from ._values import Duration, present, seconds
+from .errors import NotFound
+
+
+class BaseClient:
+    """A caller's identity and connections, requests to any route, and files. See `AsyncClient`."""
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        agent: str | None = None,
+        token: str | None = None,
+        ack: str = "peer",
+        retry_timeout: Duration = 60,
+    ) -> None:
+        gateway = os.environ.get("HYPHA_GATEWAY") if nodes is None else None
+        nodes = (os.environ.get("HYPHA_NODES") or "http://127.0.0.1:5000") if nodes is None else nodes
+        self._transport = Transport(
+            Nodes(nodes.split(",") if isinstance(nodes, str) else nodes, gateway),
+            agent or os.environ.get("HYPHA_AGENT"),
+            os.environ.get("HYPHA_TOKEN") if token is None else token,
+            ack,
+            seconds(retry_timeout),
+        )
+        self._holder: str | None = None
+        self._subscriptions: set[Subscription] = set()
+        self._streams: weakref.WeakSet[AsyncEventStream] = weakref.WeakSet()
+        #: Whether this client runs on the I/O loop, where a handler must not block.
+        self._isolates_handlers = False
+        #: The task whose `client` this is.
+        self._assignment: Mapping[str, Any] = {}
+
+    async def _name(self, default: str | None = None) -> str:
+        """The client's agent, or else the holder of its token."""
+        if not self._transport.agent and self._transport.token and self._holder is None:
+            me = await self._transport.json("GET", "/api/access/me")
+            self._holder = me["agent_id"] or me["subject"]
+        if name := self._transport.agent or self._holder or default:
+            return name
+        raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')
+
+    async def _source(self) -> str:
+        return await self._name("python")
+
+    async def aclose(self) -> None:
+        """Ends the client's subscriptions and event streams, and closes its connections."""
+        for subscription in list(self._subscriptions):
+            subscription.close()
+        for stream in list(self._streams):
+            await stream.aclose()
+        await self._transport.nodes.close()
+
+    # Any route
+
+    async def request(
+        self,
+        method: Literal["GET", "POST", "PUT", "PATCH", "DELETE"],
+        path: str,
+        body: Any = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        idempotent: bool | None = None,
+        timeout: Duration = 90,
+    ) -> Any:
+        """Sends a request to any route, and returns its JSON. By default, only a POST is not `idempotent`."""
+        idempotent = method != "POST" if idempotent is None else idempotent
+        response = await self._transport.send(method, path, body, params, idempotent=idempotent, timeout=seconds(timeout))
+        return await self._transport.load(response)
+
+    async def paginate(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
+        """Yields the items on all pages of any list."""
+        async for item in self._transport.pages(path, **params):
+            yield item
+
+    # Files
+
+    def file(self, reference: File | Mapping[str, Any] | str) -> File:
+        """Returns the file for a reference or a digest, to be read through this client. This sends no request."""
+        if isinstance(reference, File):
+            reference = reference.reference
+        fields = {"$blob": reference} if isinstance(reference, str) else dict(reference)
+        if not is_reference(fields):
+            raise ValueError(f"expected sha256: and 64 hexadecimal digits, or a reference with them, found {reference!r}")
+        return File(fields, self._transport)
+
+    async def upload(
+        self, source: bytes | str | os.PathLike[str] | File, *, media_type: str | None = None, name: str | None = None
+    ) -> File:
+        """Uploads bytes, or the file at a path. The cluster deletes it unless a value refers to it within an hour."""
+        if isinstance(source, File):
+            file = File(source._fields | present(media_type=media_type, name=name), source._source)
+        elif isinstance(source, str | os.PathLike):
+            file = File.from_path(source, media_type=media_type, name=name)
+        else:
+            file = File.from_bytes(source, media_type=media_type, name=name)
+        # This computes the digest.
+        uploaded = await in_thread(self.file, file)
+        await self._transport.failover(lambda node: self._transport.upload(node, file, self._transport.ack))
+        return uploaded
+
+    async def download(self, file: File | Mapping[str, Any] | str, path: str | os.PathLike[str]) -> None:
+        """Saves a file, given as for `file`, to a path. See `File.asave`."""
+        await self.file(file).asave(path)
+
+    async def delete_blob(self, file: File | Mapping[str, Any] | str) -> None:
+        """Deletes an upload at once, if it exists. Raises `Conflict` while a value refers to it."""
+        with contextlib.suppress(NotFound):
+            await self._transport.json("DELETE", f"/api/blobs/{self.file(file).digest}")
