@@ -6,6 +6,10 @@
 /**
  * A client of a Hypha cluster. It uses one node until that fails, and then the next. It reads its own writes at any node, and
  * never repeats a request that could take effect twice. Methods reject with `APIError` or `ClusterUnreachable`.
+ *
+ * Inputs, results, checkpoints, questions, answers, events, messages and context values pass through `store` and `resolve`, so
+ * they can be large and hold binary data. If an item of a stream, mailbox or list cannot be resolved, it arrives with its
+ * references, and the error goes to `onError`. `request` and `paginate` leave values as they are.
  */
 export class Client {
   /** `nodes` is a list of URLs, or a string with commas. The default is HYPHA_NODES, the page's origin or http://127.0.0.1:5000. */
@@ -20,6 +24,25 @@ export class Client {
   ): Promise<T>;
   /** Yields the items on all pages of any list. */
   paginate<T = unknown>(path: string, params?: Params): AsyncIterableIterator<T>;
+
+  /**
+   * Stores a file as a blob. Write the reference into a value within the nodes' `--blob-grace`, or the blob is deleted.
+   *
+   * After the loss of a node, the upload starts again at the next. A stream cannot be read twice, so that rejects with
+   * `TransferError` unless you pass a function that opens a new one. A browser reads a stream into memory first, but not a `File`.
+   */
+  upload(data: string | Binary | Chunks | (() => Chunks | Promise<Chunks>), options?: UploadOptions): Promise<BlobReference>;
+  /** Returns the bytes of a blob, given by its reference or digest. */
+  download(blob: BlobReference | string, options?: DownloadOptions): Promise<Uint8Array>;
+  /** Like `download`, but yields chunks. After the loss of a node, both continue at another with the next byte. */
+  stream(blob: BlobReference | string, options?: DownloadOptions): AsyncIterableIterator<Uint8Array>;
+  /**
+   * Returns a value in which binary data is replaced by references. If more than 64 KiB of JSON remain, its large fields move
+   * into blobs too, or else the whole value. A `Blob` or `File` becomes a reference to a file.
+   */
+  store(value: unknown, options?: { signal?: AbortSignal }): Promise<unknown>;
+  /** Loads the moved values in a value, and its bytes as `Uint8Array`. References to files stay, for you to download. */
+  resolve<T = unknown>(value: unknown, options?: { signal?: AbortSignal }): Promise<T>;
 
   /** Publishes an event. Events with the same `id`, a UUID, count as one. */
   publish<T = null>(topic: string, type: string, data?: T, options?: { id?: string; correlationId?: string }): Promise<BusEvent<T>>;
@@ -56,8 +79,14 @@ export class Client {
   /** Returns an entry of the shared context, or null. The default namespace is `global`. */
   getContext<T = unknown>(key: string, options?: { namespace?: string }): Promise<ContextEntry<T> | null>;
   setContext<T>(key: string, value: T, options?: { namespace?: string; ttlMs?: number }): Promise<ContextEntry<T>>;
-  /** Yields the entries of a namespace, or those that match a full-text `search`, best first. */
-  listContext<T = unknown>(options?: { namespace?: string; search?: string }): AsyncIterableIterator<ContextEntry<T>>;
+  /** Yields the entries of a namespace by key, or those that match a full-text `search`, best first. `desc` reverses the order. */
+  listContext<T = unknown>(
+    options?: { namespace?: string; search?: string; prefix?: string; order?: "asc" | "desc" },
+  ): AsyncIterableIterator<ContextEntry<T>>;
+  /** Deletes a key, if it is set. */
+  deleteContext(key: string, options?: { namespace?: string }): Promise<void>;
+  /** Deletes all keys of a namespace, or those with a prefix, and returns their number. */
+  clearContext(namespace: string, options?: { prefix?: string }): Promise<number>;
 
   /** Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`. */
   postTask(description: string, input?: unknown, options?: TaskOptions): Promise<TaskInfo>;
@@ -67,6 +96,10 @@ export class Client {
   answer(id: string, answer: {}): Promise<void>;
   /** Cancels a task, and interrupts its agent. */
   cancelTask(id: string): Promise<TaskInfo>;
+  /** Deletes a task, if it exists. Its id can then run again. Rejects with the status 409 if it has not ended. */
+  deleteTask(id: string): Promise<void>;
+  /** Deletes the matching tasks that ended before a time, and returns their number. */
+  deleteTasks(before: Date, options?: { status?: TaskInfo["status"]; capability?: string; agent?: string }): Promise<number>;
   /**
    * Registers the client's agent, and calls `handler` for posted tasks and workflow steps until `signal` is aborted. It waits
    * for an unreachable cluster, but rejects if the cluster refuses the agent.
@@ -80,10 +113,14 @@ export class Client {
   start(
     workflow: string,
     input?: unknown,
-    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number },
+    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number; concurrencyKey?: string },
   ): Promise<Execution>;
   /** Waits for the output of an execution. Rejects with `ExecutionFailed`, or with a `TimeoutError` while the execution continues. */
   result<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<Out>;
+  /** Like `deleteTask`, for an execution and its descendants. */
+  deleteExecution(id: string): Promise<void>;
+  /** Deletes the matching executions that ended before a time, and returns their number. `label` is `KEY` or `KEY=VALUE`. */
+  deleteExecutions(before: Date, options?: { workflow?: string; status?: Execution["status"]; label?: string }): Promise<number>;
   /** Yields the pending approvals, of all executions or of one. */
   approvals(execution?: string, options?: { workflow?: string }): AsyncIterableIterator<Approval>;
   /** Approves as the client's agent. The workflow receives `data`. */
@@ -106,6 +143,8 @@ export interface Task {
   readonly parts: Part[];
   readonly metadata: Record<string, unknown>;
   readonly conversationId: string | null;
+  /** Do not wait for new work with this key: it cannot begin until this task has ended. */
+  readonly concurrencyKey: string | null;
   /** The parent for the agent's spans (W3C Trace Context). */
   readonly traceparent: string | null;
   /** The latest checkpoint of this or an earlier attempt, or null. */
@@ -161,6 +200,45 @@ export class NonRetryableError extends Error {
   constructor(message?: string);
 }
 
+/** A transfer has failed, and another node would not help: a stream cannot be repeated, or a moved value is invalid or too large. */
+export class TransferError extends Error {
+  private constructor();
+}
+
+/** A reference to a blob. You can put it at any depth of a value (docs/reference/blobs.md). */
+export interface BlobReference {
+  /** `sha256:` and the digest of the bytes. */
+  $blob: string;
+  size?: number;
+  media_type?: string;
+  /** The writer of the reference has chosen it, so do not use it as a path. */
+  name?: string;
+  /** Set if the blob holds a value that `resolve` loads. */
+  encoding?: "json" | "bytes";
+}
+
+export type Binary = Uint8Array | ArrayBuffer | Blob;
+export type Chunks = AsyncIterable<Uint8Array | string> | ReadableStream<Uint8Array>;
+
+export interface UploadOptions {
+  /** By default the type of a `Blob`, text/plain for a string, or else application/octet-stream. */
+  mediaType?: string;
+  /** By default the name of a `File`. */
+  name?: string;
+  /** The node refuses bytes that have another digest. */
+  digest?: string;
+  ack?: ClientOptions["ack"];
+  signal?: AbortSignal;
+}
+
+export interface DownloadOptions {
+  /** The offset of the first byte. Beyond the blob, it gets the status 416. */
+  start?: number;
+  /** The offset after the last byte; by default the end of the blob. */
+  end?: number;
+  signal?: AbortSignal;
+}
+
 export interface ClientOptions {
   /** The name under which the client acts; by default HYPHA_AGENT. */
   agent?: string;
@@ -170,7 +248,9 @@ export interface ClientOptions {
   ack?: "local" | "peer" | "majority" | `${number}` | `mem:${number}`;
   /** How long to retry a request while no node can handle it; by default 60,000. */
   retryTimeoutMs?: number;
-  /** Receives the errors of subscriptions and workers, and must not throw. By default they go to `console.error`. */
+  /** The most bytes that `resolve` loads for one value; by default 64 MiB. */
+  maxLoadedBytes?: number;
+  /** Receives the errors of subscriptions, workers and unresolved items, and must not throw. By default they go to `console.error`. */
   onError?: (error: unknown) => void;
 }
 
@@ -186,7 +266,7 @@ export interface TaskOptions {
   id?: string;
   to?: string;
   capability?: string;
-  parts?: readonly Part[];
+  parts?: readonly Part<BlobReference | Binary>[];
   metadata?: Record<string, unknown>;
   /** The maximum number of attempts; by default 3. */
   attempts?: number;
@@ -194,6 +274,8 @@ export interface TaskOptions {
   timeoutMs?: number;
   priority?: number;
   strict?: boolean;
+  /** Your tasks and executions with the same key run one at a time, in order, in the whole cluster. */
+  concurrencyKey?: string;
 }
 
 export interface WorkOptions {
@@ -201,6 +283,8 @@ export interface WorkOptions {
   description?: string;
   /** The number of tasks at a time; by default 1. */
   concurrency?: number;
+  /** The number of tasks at a time for all workers of this agent together; by default unlimited. */
+  clusterConcurrency?: number;
   /** Makes the worker take no new tasks. `work` resolves when the running ones have ended. */
   signal?: AbortSignal;
 }
@@ -255,10 +339,11 @@ export interface ContextEntry<T = unknown> {
   expires_at?: string | null;
 }
 
-/** A text, JSON data, a small file or a link that accompanies a task or its result. Set one of the first four fields. */
-export interface Part {
+/** A text, JSON data, a file or a link that accompanies a task or its result. Set one of the first five fields. */
+export interface Part<Content = BlobReference> {
   text?: string;
   data?: unknown;
+  blob?: Content;
   base64?: string;
   url?: string;
   filename?: string;
@@ -272,6 +357,7 @@ export interface TaskInfo<Out = unknown> {
   status: "open" | "claimed" | "waiting" | "completed" | "failed" | "expired" | "cancelled";
   result: Out | null;
   result_parts?: Part[];
+  concurrency_key?: string;
   /** Why its last attempt has failed. */
   reason: string | null;
   /** The agent's open question, or null. */
@@ -283,7 +369,9 @@ export interface Execution {
   id: string;
   workflow: string;
   status: "running" | "paused" | "completed" | "failed" | "cancelled";
+  /** It may hold references to moved values, which `result` loads. */
   output: unknown;
+  concurrency_key?: string;
   error: { message: string } | null;
   started_at: string;
   completed_at: string | null;
