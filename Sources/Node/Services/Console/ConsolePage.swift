@@ -12,6 +12,7 @@ package enum ConsolePage {
         "routes.js": PackageResources.routes_js,
         "format.js": PackageResources.format_js,
         "ui.js": PackageResources.ui_js,
+        "blobs.js": PackageResources.blobs_js,
         "charts.js": PackageResources.charts_js,
         "health.js": PackageResources.health_js,
         "describe.js": PackageResources.describe_js,

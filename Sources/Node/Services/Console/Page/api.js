@@ -72,10 +72,30 @@ export const parse = (text) => (/[:,[]\s*-?\d{16}/.test(text) ? parseKeeping(tex
 /** For data that is written back. Every number stays as it is, so `1.0` does not become `1`. */
 export const parseExactly = (text) => parseKeeping(text, (value, source) => String(value) !== source);
 
-async function send(node, method, path, { body, headers, timeoutMs = TIMEOUT_MS }) {
+/** Reads a body into a `Blob`, which the browser can keep on its disk. */
+async function readBinary(response, { maxBytes = Infinity, onProgress }, onChunk) {
+  let receivedBytes = 0;
+  const transform = (chunk, output) => {
+    onChunk();
+    onProgress((receivedBytes += chunk.length));
+    if (receivedBytes > maxBytes) output.terminate();
+    else output.enqueue(chunk);
+  };
+  const blob = await new Response(response.body.pipeThrough(new TransformStream({ transform }))).blob();
+  if (receivedBytes > maxBytes) throw new APIError("This is too large to show. Download it.", 413);
+  return blob;
+}
+
+async function send(node, method, path, { body, headers, binary, timeoutMs = TIMEOUT_MS }) {
+  binary?.signal.throwIfAborted();
   const timeout = new AbortController();
   const abort = () => timeout.abort();
-  const timer = setTimeout(abort, timeoutMs);
+  let timer = setTimeout(abort, timeoutMs);
+  const restartTimer = () => {
+    clearTimeout(timer);
+    timer = setTimeout(abort, timeoutMs);
+  };
+  binary?.signal.addEventListener("abort", abort, { signal: timeout.signal });
   if (node === nodes[0]) onLeave(abort, timeout.signal);
   try {
     const response = await fetch(node + path.text, {
@@ -86,8 +106,9 @@ async function send(node, method, path, { body, headers, timeoutMs = TIMEOUT_MS 
       cache: "no-store",
       signal: timeout.signal,
     });
-    return { response, text: await response.text() };
-  } catch {
+    return binary && response.ok ? { blob: await readBinary(response, binary, restartTimer) } : { response, text: await response.text() };
+  } catch (error) {
+    if (error instanceof APIError || binary?.signal.aborted) throw error;
     throw new APIError(method === "GET" ? "No node responds." : "The node did not respond. Check whether the change was made.", 0);
   } finally {
     clearTimeout(timer);
@@ -99,13 +120,15 @@ async function send(node, method, path, { body, headers, timeoutMs = TIMEOUT_MS 
  * Sends a request, and returns its `data`, its `text`, its `etag` and the cursor of the `next` page. Throws an `APIError`.
  *
  * A read that gets no response is repeated at up to two other nodes, unless `at` names its node. A write is never repeated.
+ * With the option `binary: {signal, onProgress, maxBytes}`, `data` is a `Blob`, and the timeout applies to each of its chunks.
  */
 export async function request(method, path, options = {}) {
   if (!path.isValid) throw new APIError("A browser cannot request an object with this name. Use the command line.", 400);
   for (let attempt = 1; ; attempt += 1) {
     const node = options.at ?? nodes[0];
     try {
-      const { response, text } = await send(node, method, path, options);
+      const { response, text, blob } = await send(node, method, path, options);
+      if (blob) return { data: blob };
       const data = response.headers.get("Content-Type")?.includes("json") && text ? parse(text) : text;
       if (!response.ok) throw new APIError(data?.message ?? `HTTP ${response.status}`, response.status);
       const next = response.headers.get("Link")?.match(/[?&]cursor=([^&>]+)/)?.[1];

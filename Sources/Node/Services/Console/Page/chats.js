@@ -1,10 +1,11 @@
 // Chats as conversations.
 
 import { api } from "./api.js";
+import { files } from "./blobs.js";
 import { h } from "./dom.js";
-import { clock, excerpt, line, plural, shortId } from "./format.js";
+import { clock, excerpt, isOnlyReference, line, plural, shortId } from "./format.js";
 import { use, useList } from "./store.js";
-import { agentLink, badge, card, code, empty, facts, heading, link, muted, pager, separated, show, table, when } from "./ui.js";
+import { agentLink, badge, card, code, empty, facts, heading, json, link, muted, pager, separated, show, table, when } from "./ui.js";
 
 const title = (chat) => line(chat.topic || shortId(chat.id), 100);
 
@@ -17,7 +18,8 @@ function message(one) {
     h("span.avatar", { "aria-hidden": "true", style: { "--hue": hue(one.from) } }, [...one.from.slice(0, 2)][0]?.toUpperCase()),
     h("div", {},
       h("div.sender", {}, h("strong", {}, agentLink(one.from)), one.is_private && [" ", badge("private")], " ", muted(clock(one.timestamp))),
-      h("p.bubble", {}, text.length > 10_000 ? [text.slice(0, 10_000), "… ", link(["events", one.id], "Show all")] : text)));
+      !isOnlyReference(one.content) && h("p.bubble", {}, text.length > 10_000 ? [text.slice(0, 10_000), "… ", link(["events", one.id], "Show all")] : text),
+      files(one.content, json)));
 }
 
 function speaker(turn) {

@@ -16,11 +16,15 @@ const SVG_TAGS = new Set(["svg", "g", "path", "line", "circle", "text"]);
  *
  * `props` has attributes, handlers such as `onclick`, a `style` object, more classes in `class`, and a `key` that
  * identifies the element among its siblings. For a form field, `value` sets the content only when it changes.
+ * `onvisible` receives the element and whether it is in the viewport, whenever that changes.
  * Null and false children are left out, and other values become text.
  */
 export const h = (selector, props, ...children) => new Description(selector, props, children);
 
+const viewport = new IntersectionObserver((changes) => changes.forEach(({ target, isIntersecting }) => target.onvisible?.(target, isIntersecting)));
+
 function setProp(element, name, value, selector) {
+  if (name === "onvisible") viewport.observe(element);
   if (name.startsWith("on")) element[name] = value;
   else if (name === "value") element.value = value ?? "";
   else if (name === "style") for (const property in value) element.style.setProperty(property, value[property]);

@@ -1,12 +1,12 @@
 // Events: their history with a live tail, one event, and traces as trees.
 
-import { api, currentNode, onLeave, parse, token } from "./api.js";
+import { api, currentNode, onLeave, parse, request, token } from "./api.js";
 import { span } from "./charts.js";
 import { describe, topicOf } from "./describe.js";
 import { h } from "./dom.js";
 import { clock, duration, line, shortId } from "./format.js";
 import { href, hrefWith } from "./routes.js";
-import { invalidate, list, use, useHandle, useResource } from "./store.js";
+import { invalidate, list, use, useCostly, useHandle, useResource } from "./store.js";
 import { agentLink, badge, code, empty, executionLink, facts, filters, guarded, heading, invalid, json, link, muted, pager, show } from "./ui.js";
 
 /** The rows of one page, and the events of each kind that are searched for one page if there are words to match. */
@@ -161,7 +161,10 @@ function traceTree({ id, root_node, execution_id }) {
   ];
 }
 
+/** The trace of an execution has the details of all its descendants, so it is rarely refreshed. */
+const useTrace = (id) => useCostly(`trace ${id}`, () => request("GET", api`/api/traces/${id}`), ({ execution_id }) => execution_id, 3_000);
+
 export const traceView = ({ segments: [id = ""] }) => [
   heading(`Trace ${shortId(id)}`, { section: [link(["events"], "Events")] }),
-  h("div.card.stack", {}, show(use(api`/api/traces/${id}`, { everyMs: 3_000 }), traceTree)),
+  h("div.card.stack", {}, show(useTrace(id), traceTree)),
 ];

@@ -6,8 +6,8 @@ import { h } from "./dom.js";
 import { clock, count, elapsed, line, plural, shortId } from "./format.js";
 import { graph, timeline } from "./graph.js";
 import { go, href, hrefWith } from "./routes.js";
-import { use, useGrant, useList, write } from "./store.js";
-import { logLines, taskDetail, useTask } from "./tasks.js";
+import { use, useGrant, useList, useWorkList, write } from "./store.js";
+import { concurrencyKey, logLines, taskDetail, useTask } from "./tasks.js";
 import {
   agentLink, badge, button, card, confirm, empty, executionLink, facts, filters, heading, invalid, json, jsonField, link, muted, notify, pager, parseField,
   separated, show, table, tabs, when,
@@ -26,7 +26,8 @@ export const executionTable = (executions) =>
   table(executions, ({ id }) => id, {
     Status: ({ status }) => badge(status),
     Execution: (run) => h("a", { href: href(["executions", run.id]) }, name(run), " ", muted(shortId(run.id))),
-    "Result.fill.wide": (run) => (run.error ? h("span.error", {}, line(run.error.message)) : run.output !== null && muted(line(run.output))),
+    "Result.fill.wide": ({ error, details_error, output }) =>
+      error || details_error ? h("span.error", {}, line(error?.message ?? details_error)) : output !== null && muted(line(output)),
     "Started.number": ({ started_at }) => when(started_at),
     "Duration.number.wide": (run) => elapsed(run.started_at, run.completed_at),
   });
@@ -176,7 +177,7 @@ function itemDetail(execution, { step, call, title }, children, query, everyMs) 
 }
 
 function steps(execution, query, everyMs) {
-  const children = useList(api`/api/executions`.with({ parent_id: execution.id }), { limit: MAX_CHILDREN, everyMs });
+  const children = useWorkList(api`/api/executions`.with({ parent_id: execution.id }), { limit: MAX_CHILDREN, everyMs });
   return show(children, (all) => {
     const items = execution.steps.flatMap((step) => [stepItem(step), ...(step.kind === "task" ? callItems(step, all) : [])]);
     const selected = Object.assign(selection(execution, items, query), { isSelected: true });
@@ -200,6 +201,7 @@ function summary(execution) {
       Duration: elapsed(execution.started_at, execution.completed_at),
       Deadline: !isOver(execution) && when(execution.deadline_at),
       "Started by": line(execution.author, 60),
+      "Concurrency key": concurrencyKey("executions", execution),
       Tokens: tokens && count(tokens),
       Parent: execution.parent_id && executionLink(execution.parent_id),
       "Fork of": execution.fork_of && executionLink(execution.fork_of),

@@ -3,7 +3,7 @@
 import { api } from "./api.js";
 import { h } from "./dom.js";
 import { executionTable, executionView } from "./execution.js";
-import { useList } from "./store.js";
+import { useWorkList } from "./store.js";
 import { code, empty, filters, heading, pager, show } from "./ui.js";
 
 const STATUSES = [["", "Any"], "running", "paused", "completed", "failed", "cancelled"];
@@ -13,13 +13,16 @@ export const noExecutions = () =>
 
 export function executionsView({ segments: [id], query }) {
   if (id) return executionView(id, query);
-  const { status, workflow, label, parent_id, until, cursor } = query;
+  const { status, workflow, label, parent_id, concurrency_key, until, cursor } = query;
   const end_at = Number.isNaN(Date.parse(until)) ? until : new Date(until).toISOString();
-  const executions = useList(api`/api/executions`.with({ status, workflow, label, parent_id, end_at }), { cursor });
-  const isFiltered = status || workflow || label || parent_id || until || cursor;
+  const executions = useWorkList(api`/api/executions`.with({ status, workflow, label, parent_id, concurrency_key, end_at }), { cursor });
+  const isFiltered = status || workflow || label || parent_id || concurrency_key || until || cursor;
   return [
     heading("Executions"),
-    filters({ status: ["Status", STATUSES], workflow: ["Workflow", "its exact name"], label: ["Label", "KEY=VALUE"], until: ["Started before", "2026-01-31 12:00"] }),
+    filters({
+      status: ["Status", STATUSES], workflow: ["Workflow", "its exact name"], label: ["Label", "KEY=VALUE"], until: ["Started before", "2026-01-31 12:00"],
+      concurrency_key: ["Concurrency key", "held or awaited"],
+    }),
     h("div.card", {},
       show(executions, executionTable, isFiltered ? empty("No execution matches.", "Change or clear the filters.") : noExecutions()),
       pager(executions)),

@@ -42,9 +42,25 @@ export function clock(time) {
   return (date.toDateString() === new Date().toDateString() ? "" : `${day(date)} `) + date.toTimeString().slice(0, 8);
 }
 
+const REFERENCE_FIELDS = ["$blob", "size", "media_type", "name", "encoding", "contains"];
+
+export const isReference = (value) => typeof value?.$blob === "string" && /^sha256:[\da-f]{64}$/.test(value.$blob);
+
+/** Whether a description can replace a value. Further fields beside `$blob` must stay visible, for example to an approver. */
+export const isOnlyReference = (value) => isReference(value) && Object.keys(value).every((key) => REFERENCE_FIELDS.includes(key));
+
+/** The `name` of a blob, without a path or characters that could disguise its extension, and its type and size as `details`. */
+export function describeFile({ $blob, name, media_type, size, encoding }) {
+  const printable = (text) => (typeof text === "string" ? text.slice(-120).replace(/\p{C}/gu, "").trim() : "");
+  return {
+    name: printable(name).split(/[/\\]/).at(-1) || $blob.slice("sha256:".length).slice(0, 12) + (encoding === "json" ? ".json" : ""),
+    details: [printable(media_type), Number.isSafeInteger(size) && size >= 0 && bytes(size)].filter(Boolean),
+  };
+}
+
 /**
- * A text as it is, and any other value as JSON. The result is cut after `length + 1` characters, and the work stops there, so
- * that a huge value from an agent costs no more than a small one.
+ * A text as it is, and any other value as JSON in which files are described. The result is cut after `length + 1`
+ * characters, and the work stops there, so that a huge value from an agent costs no more than a small one.
  */
 export function excerpt(value, length, indent = "") {
   if (typeof value === "string") return value.slice(0, length + 1);
@@ -53,6 +69,11 @@ export function excerpt(value, length, indent = "") {
   const add = (item, margin) => {
     if (typeof item !== "object" || item === null || JSON.isRawJSON?.(item)) {
       text += typeof item === "string" ? quoted(item) : JSON.stringify(item ?? null);
+      return;
+    }
+    if (isOnlyReference(item)) {
+      const { name, details } = describeFile(item);
+      text += `<file ${[name, ...details].join(", ")}>`;
       return;
     }
     const [isArray, start] = [Array.isArray(item), text.length];

@@ -6,6 +6,9 @@ import { api, request, setToken } from "./api.js";
 
 /** The most pages that one list follows. A filter can make the node return many short ones. */
 const MAX_PAGES = 20;
+/** A node reads finished work from its disk. More than `FEW_FINISHED` items are read only every `REREAD_MS`, or after a change. */
+const [FEW_FINISHED, REREAD_MS] = [10, 30_000];
+const UNFINISHED = ["open", "claimed", "waiting", "running", "paused"];
 
 const resources = new Map();
 let [draw, isScheduled] = [() => {}, false];
@@ -31,7 +34,7 @@ async function load(resource) {
   const [version, began] = [(resource.version += 1), Date.now()];
   let state;
   try {
-    state = await resource.fetch();
+    state = await resource.fetch(resource.state);
   } catch (error) {
     // During an outage the last data is more useful than an error, and the health line reports the outage.
     state = [0, 503].includes(error.status) && resource.state.data !== undefined ? { ...resource.state, isStale: true } : { error };
@@ -46,7 +49,7 @@ async function load(resource) {
   invalidate();
 }
 
-/** The state of the resource `key`. `fetch` returns a new state, and is called again `everyMs` after each result. */
+/** The state of the resource `key`. `fetch` turns the last state into a new one, and is called again `everyMs` after each result. */
 export function useResource(key, fetch, everyMs = 2_000) {
   const isNew = !resources.has(key);
   if (isNew) resources.set(key, { state: {}, version: 0 });
@@ -77,6 +80,26 @@ export async function list(path, { limit = 50, cursor, maxPages = MAX_PAGES } = 
 
 export const useList = (path, { everyMs, ...options } = {}) =>
   useResource(`list ${path.with(options).text}`, () => list(path, options), everyMs);
+
+/** A resource that is costly to read. For `REREAD_MS`, its data is kept for as long as `canKeep` accepts it. */
+export function useCostly(key, fetch, canKeep, everyMs) {
+  const refresh = async (last) =>
+    !last.isStale && Date.now() - last.readAt < REREAD_MS && (await canKeep(last.data)) ? last : { ...(await fetch()), readAt: Date.now() };
+  return useResource(key, refresh, everyMs);
+}
+
+/** A list of tasks or executions. If many have finished, it polls only the newest item and the unfinished ones, until those change. */
+export function useWorkList(path, { everyMs, ...options } = {}) {
+  const digest = (items) => JSON.stringify(items.map(({ id, status, attempts }) => [id, status, attempts?.length]));
+  const beginsWith = async (items, status) =>
+    items.length === 0 || digest((await list(path.with({ status }), { ...options, limit: items.length })).data) === digest(items);
+  const isUnchanged = async (items) => {
+    if (items.filter(({ status }) => !UNFINISHED.includes(status)).length <= FEW_FINISHED) return false;
+    const unfinished = UNFINISHED.map((status) => beginsWith(items.filter((item) => item.status === status), status));
+    return (await Promise.all([beginsWith(items.slice(0, 1)), ...unfinished])).every(Boolean);
+  };
+  return useCostly(`work ${path.with(options).text}`, () => list(path, options), isUnchanged, everyMs);
+}
 
 /** Whether the viewer has a grant such as `write task refund`. It only hides actions; the node decides. */
 export function useGrant(grant) {

@@ -1,9 +1,10 @@
 // Tasks: the list of posted ones, and the attempts at one task or step with their logs and model calls.
 
 import { api } from "./api.js";
+import { files } from "./blobs.js";
 import { h } from "./dom.js";
 import { clock, count, dollars, elapsed, line, shortId } from "./format.js";
-import { use, useGrant, useList, write } from "./store.js";
+import { use, useGrant, useList, useWorkList, write } from "./store.js";
 import {
   agentLink, badge, button, code, confirm, empty, executionLink, facts, field, filters, heading, json, link, muted, pager, separated, show, table, when,
 } from "./ui.js";
@@ -14,6 +15,9 @@ const [MAX_LINES, MAX_ATTEMPTS] = [300, 50];
 
 const isOpen = ({ status }) => ["open", "claimed", "waiting"].includes(status);
 export const useTask = (id, everyMs) => use(api`/api/tasks/${id}`, { everyMs });
+
+/** Links to the work that holds the same key or waits for it. */
+export const concurrencyKey = (section, { concurrency_key }) => concurrency_key && link([section], line(concurrency_key), { concurrency_key });
 
 export const taskTable = (tasks) =>
   table(tasks, ({ id }) => id, {
@@ -29,7 +33,7 @@ export function logLines(lines, showsAgent) {
   return h("ol.logs", { tabindex: 0, "aria-label": "Log lines" }, lines.map((one) =>
     h("li", { key: one.id, class: ["error", "warn"].includes(one.level) && `is-${one.level}` },
       h("time", {}, clock(one.created_at)), h("b", {}, one.level),
-      h("span", {}, showsAgent && [agentLink(one.agent_id), " "], one.message.slice(0, 16_000), one.metadata !== null && [" ", muted(line(one.metadata, 500))]))));
+      h("span", {}, showsAgent && [agentLink(one.agent_id), " "], one.message.slice(0, 16_000), one.metadata !== null && [" ", muted(line(one.metadata, 500)), files(one.metadata, json)]))));
 }
 
 const modelCalls = (calls) =>
@@ -68,7 +72,8 @@ function question(task) {
       action: "Send",
       run: ({ text }) => write("POST", api`/api/tasks/${task.id}/input`, { text }),
     });
-  return h("div.note", {}, "The agent asks: ", line(task.question, 2_000), " ", useGrant(`write task ${task.workflow ?? task.id}`) && button("Answer", answer));
+  return h("div.note", {}, "The agent asks: ", line(task.question, 2_000), " ",
+    useGrant(`write task ${task.workflow ?? task.id}`) && button("Answer", answer), files(task.question, json));
 }
 
 /** The input of a task and its attempts, the newest first. */
@@ -80,6 +85,7 @@ export function taskDetail(id, everyMs) {
     const hasOwnReason = task.reason && task.reason !== task.attempts.at(-1)?.error && task.status !== "completed";
     return [
       isOpen(task) && task.question != null && question(task),
+      task.waiting_for && task.waiting_for !== task.reason && h("p.note", {}, "The task waits: ", line(task.waiting_for, 2_000)),
       hasOwnReason && h(isOpen(task) ? "p.note" : "p.problem", {}, isOpen(task) && "The task waits: ", line(task.reason, 2_000)),
       task.attempts.slice(-MAX_ATTEMPTS).reverse().map((attempt, at) => attemptDetail(task, attempt, logs.data ?? [], at === 0)),
       logs.error && h("p.muted", {}, `The logs cannot be read: ${logs.error.message}`),
@@ -109,21 +115,22 @@ function taskView(id) {
         "Posted by": agentLink(task.created_by),
         Execution: task.execution_id && executionLink(task.execution_id),
         Skills: line(task.skills_required.join(", ")),
+        "Concurrency key": concurrencyKey("tasks", task),
         Deadline: when(task.deadline_at),
       }),
       taskDetail(id, 1_000)),
   ];
 }
 
-export function tasksView({ segments: [id], query: { status, agent_id, skill, cursor } }) {
+export function tasksView({ segments: [id], query: { status, agent_id, skill, concurrency_key, cursor } }) {
   if (id) return taskView(id);
-  const tasks = useList(api`/api/tasks`.with({ status, agent_id, skill }), { cursor });
-  const none = status || agent_id || skill || cursor
+  const tasks = useWorkList(api`/api/tasks`.with({ status, agent_id, skill, concurrency_key }), { cursor });
+  const none = status || agent_id || skill || concurrency_key || cursor
     ? empty("No task matches.", "Change or clear the filters.")
     : empty("No task has been posted.", ["An agent posts one with ", code("POST /api/tasks"), ". The steps of workflows are under Executions. To see samples, run:"], "hypha demo");
   return [
     heading("Tasks"),
-    filters({ status: ["Status", STATUSES], agent_id: ["Agent", "its exact id"], skill: ["Skill", "its exact name"] }),
+    filters({ status: ["Status", STATUSES], agent_id: ["Agent", "its exact id"], skill: ["Skill", "its exact name"], concurrency_key: ["Concurrency key", "held or awaited"] }),
     h("div.card", {}, show(tasks, taskTable, none), pager(tasks)),
   ];
 }

@@ -1,8 +1,9 @@
 // The building blocks that all views share.
 
 import { parseExactly } from "./api.js";
+import { files, save } from "./blobs.js";
 import { h } from "./dom.js";
-import { count, excerpt, line, relative, shortId } from "./format.js";
+import { count, excerpt, isOnlyReference, line, relative, shortId } from "./format.js";
 import { currentRoute, go, href, hrefWith } from "./routes.js";
 import { invalidate } from "./store.js";
 
@@ -106,7 +107,7 @@ export const fields = (pairs) => h("dl.fields", {}, pairs.map(([name, content]) 
  */
 export function outline(value, text = (string) => line(string, MAX_TEXT)) {
   let remaining = MAX_ENTRIES;
-  const isNested = (item) => typeof item === "object" && item !== null && !JSON.isRawJSON?.(item);
+  const isNested = (item) => typeof item === "object" && item !== null && !JSON.isRawJSON?.(item) && !isOnlyReference(item);
   const render = (item, depth) => {
     if (typeof item === "string") return item.trim() ? text(item) : muted("empty");
     if (!isNested(item)) return item === null ? muted("none") : line(item);
@@ -122,27 +123,24 @@ export function outline(value, text = (string) => line(string, MAX_TEXT)) {
       keys.length > shown.length && h("p.muted", {}, `and ${count(keys.length - shown.length)} more`),
     ];
   };
-  return render(value, 0);
+  return [render(value, 0), files(value, json)];
 }
 
 export const tile = (name, value, address, note) =>
   h("a.tile", { href: address }, h("span", {}, name), h("strong", {}, value ?? "–"), h("small", {}, note));
 
-/** A JSON value or a text, up to `length` characters. */
+/** A JSON value or a text, up to `length` characters, and its files. */
 export function json(value, label, length = MAX_SHOWN) {
   const text = excerpt(value, length, "  ");
   return h("div.value", { key: label },
     h("h3", {}, label),
-    h("pre", { tabindex: 0, role: "group", "aria-label": label }, text.length > length ? `${text}…` : text),
-    text.length > length && button("Download the whole value", () => download(value)));
+    !isOnlyReference(value) && h("pre", { tabindex: 0, role: "group", "aria-label": label }, text.length > length ? `${text}…` : text),
+    text.length > length && button("Download the whole value", () => download(value)),
+    files(value, json));
 }
 
 /** Saves a whole JSON value or text as a file. */
-export function download(value) {
-  const address = URL.createObjectURL(new Blob([excerpt(value, Infinity)], { type: "application/octet-stream" }));
-  Object.assign(document.createElement("a"), { href: address, download: "value.txt" }).click();
-  URL.revokeObjectURL(address);
-}
+export const download = (value) => save(typeof value === "string" ? value : JSON.stringify(value), "value.txt");
 
 /** Links that set one query parameter. */
 export function tabs(label, parameter, choices, current = currentRoute().query[parameter] ?? "") {
