@@ -18,6 +18,7 @@ LIBRARIES = ROOT / "Sources/Node/CLISupport/Libraries"
 FILES = ["hypha.mjs", "hypha.d.mts"]
 PRELUDE = """
 import assert from "node:assert/strict";
+import { createHash, randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -166,7 +167,7 @@ def test_outcomes_of_tasks(three, run):
           refused: () => { throw new NonRetryableError("never"); },
           bigint: () => 1n,
           function: () => () => {},
-          huge: () => "x".repeat(20 << 20),
+          dangling: () => ({ $blob: `sha256:${"0".repeat(64)}` }),
           unanswered: (task) => task.ask("Anybody?", { timeoutMs: 50 }).catch((error) => error.name),
         };
         await register("outcomes");
@@ -183,7 +184,7 @@ def test_outcomes_of_tasks(three, run):
         assert.deepEqual([tasks.resumed.result, tasks.unanswered.result], [{ page: 7 }, "TimeoutError"]);
         const lines = await all(ada.paginate("/api/logs", { agent_id: "outcomes" }));
         assert(lines.some((line) => line.level === "error" && /RangeError.*crash.*test.mjs/s.test(line.message)));
-        for (const name of ["refused", "bigint", "function", "huge"]) {
+        for (const name of ["refused", "bigint", "function", "dangling"]) {
           assert.deepEqual([name, tasks[name].status, tasks[name].attempts.length], [name, "failed", 1]);
           assert.match(tasks[name].reason, name === "refused" ? /never/ : /cannot be stored/);
         }
@@ -239,6 +240,146 @@ def test_rejected_and_cancelled_executions(three, run):
     """)
 
 
+def test_transfers_stream_and_fail_over(make_cluster, run):
+    run(make_cluster(3).start(), """
+        const piece = randomBytes(1_000_003);
+        let opened = 0;
+        async function* open() {
+          opened += 1;
+          for (let n = 0; n < 24; n++) {
+            if (opened === 1 && n === 3) process.kill(pids[0], "SIGKILL");
+            yield piece;
+          }
+        }
+        const file = await ada.upload(open, { name: "a.bin", ack: "mem:2" });
+        assert.deepEqual([opened > 1, file.size, file.name], [true, 24 * piece.length, "a.bin"]);
+        // A stream that the dead node has not read is still whole.
+        const text = await bob.upload(new Blob(["seven ants"]).stream());
+        for (const [range, expected] of [[{}, "seven ants"], [{ start: 6 }, "ants"], [{ start: 1, end: 5 }, "even"], [{ end: 0 }, ""]]) {
+          assert.equal(Buffer.from(await bob.download(text.$blob, range)).toString(), expected);
+        }
+        assert.equal((await bob.download(await bob.upload(""))).length, 0);
+
+        const [hash, chunks] = [createHash("sha256"), connect("eva").stream(file)];
+        hash.update((await chunks.next()).value);
+        process.kill(pids[1], "SIGKILL");
+        for await (const chunk of chunks) hash.update(chunk);
+        assert.equal(`sha256:${hash.digest("hex")}`, file.$blob);
+    """)
+
+
+def test_failed_transfers(make_cluster, run):
+    run(make_cluster(1, extra=("--blob-size", "8MiB")).start(), """
+        const [unknown, huge] = [`sha256:${"0".repeat(64)}`, new Uint8Array(9 << 20)];
+        await assert.rejects(ada.upload(huge), { status: 413 });
+        await assert.rejects(ada.upload("a", { digest: unknown }), { status: 400 });
+        await assert.rejects(ada.upload(async function* () { yield "a"; throw new RangeError("unreadable"); }), RangeError);
+        await assert.rejects(ada.upload({ a: 1 }), TypeError);
+        assert.deepEqual(await all(ada.paginate("/api/blobs")), []);
+        await assert.rejects(ada.download(unknown), { status: 404 });
+        await assert.rejects(ada.download("../agents"), TypeError);
+        const broken = { $blob: (await ada.upload("not JSON")).$blob, encoding: "json" };
+        await assert.rejects(ada.download(broken, { start: 99 }), { status: 416 });
+        await assert.rejects(ada.download(broken, { signal: AbortSignal.abort() }), { name: "AbortError" });
+        await assert.rejects(connect("eva", nodes, { maxLoadedBytes: 4 }).resolve(broken), /maxLoadedBytes/);
+
+        for (const content of [broken, "next"]) await ada.send("bob", content);
+        assert.deepEqual((await bob.receive({ limit: 2 })).map((it) => it.content), [broken, "next"]);
+        assert.deepEqual(errors.map((error) => error.name), ["TransferError"]);
+        await register("bob");
+        const working = bob.work(() => huge, { signal: stop.signal });
+        for (const [input, attempts, reason] of [[broken, 1, /not JSON/], [1, 3, /cannot be stored/]]) {
+          const task = await ada.waitForTask((await ada.postTask("fail", input, { to: "bob", attempts })).id);
+          assert.deepEqual([task.status, task.attempts.length], ["failed", 1]);
+          assert.match(task.reason, reason);
+        }
+        stop.abort();
+        await working;
+
+        // The remainder of a stream must not become a blob.
+        const server = createServer((request) => request.once("data", () => request.socket.destroy()));
+        await once(server.listen(0, "127.0.0.1"), "listening");
+        const client = connect("ada", [`127.0.0.1:${server.address().port}`, ...nodes]);
+        await assert.rejects(client.upload(new Blob(["once"]).stream()), { name: "TransferError", message: /pass a function/ });
+        server.close();
+    """)
+
+
+def test_large_and_binary_values_arrive_unchanged(three, run):
+    run(three, """
+        const [text, file, worker] = ["é".repeat(600_000), await ada.upload("a file"), connect("echo", nodes[1])];
+        const value = { kind: "report", pages: [text, file], image: Uint8Array.of(0, 255) };
+        const stored = await ada.store(value);
+        assert.deepEqual([stored.kind, stored.image.encoding, stored.pages.contains], ["report", "bytes", [{ $blob: file.$blob }]]);
+        const nested = await ada.store([text, stored]);
+        assert.deepEqual([nested.contains.length, await worker.resolve(nested)], [3, [text, value]]);
+
+        const events = await worker.events("large");
+        await ada.publish("large", "t", value);
+        assert.deepEqual((await events.next()).value.data, value);
+        await events.return();
+        await ada.send("echo", value);
+        assert.deepEqual((await worker.receive({ waitMs: 20_000 }))[0].content, value);
+        await ada.setContext("large", value);
+        assert.deepEqual((await ada.getContext("large")).value, value);
+        assert.deepEqual((await all(ada.listContext({ prefix: "large" })))[0].value, value);
+
+        await register("echo");
+        const working = worker.work(async (input, task) => {
+          if (task.executionId) return input;
+          if (task.lastCheckpoint) return [task.lastCheckpoint, task.parts[0], await worker.download(task.parts[1].blob), await task.ask(input)];
+          await task.checkpoint(input);
+          throw new Error("again");
+        }, { signal: stop.signal });
+        const { id } = await ada.postTask("echo", value, { to: "echo", parts: [{ text }, { blob: value.image }] });
+        assert.deepEqual((await ada.waitForTask(id)).question, value);
+        await ada.answer(id, text);
+        assert.deepEqual((await ada.waitForTask(id)).result, [value, { text }, value.image, text]);
+        await ada.request("PUT", "/api/workflows/echo", { steps: [{ id: "a", agent: "echo", input: "{{input}}" }] });
+        assert.deepEqual(await ada.result((await ada.start("echo", value)).id), value);
+        stop.abort();
+        await working;
+        assert.deepEqual(errors.map((error) => error.message), ["again"]);
+    """)
+
+
+def test_context_prefixes_concurrency_keys_and_deletion(one, run):
+    run([one], """
+        const [namespace, later] = ["threads", new Date(Date.now() + 3_600_000)];
+        const keys = async (options) => (await all(ada.listContext({ namespace, ...options }))).map((it) => it.key);
+        for (const key of ["a/1", "a/2", "b/1", "c"]) await ada.setContext(key, 1, { namespace });
+        assert.deepEqual(await keys({ prefix: "a/", order: "desc" }), ["a/2", "a/1"]);
+        for (const key of ["c", "c", "", "."]) await ada.deleteContext(key, { namespace });
+        assert.deepEqual([await ada.clearContext(namespace, { prefix: "a/" }), await keys()], [2, ["b/1"]]);
+        assert.deepEqual([await ada.clearContext(namespace), await keys()], [1, []]);
+
+        await register("bob");
+        await ada.request("PUT", "/api/workflows/turn", { steps: [{ id: "a", agent: "bob", input: "{{input}}" }] });
+        const [log, options] = [[], { concurrencyKey: "chat" }];
+        for (const id of ["t1", "t2"]) await ada.postTask(id, id, { id, to: "bob", ...options });
+        for (const id of ["e1", "e2"]) await ada.start("turn", id, { id, ...options });
+        const working = bob.work(async (input, task) => {
+          log.push(`${task.concurrencyKey} ${input}`);
+          if (input === "t1") await once(task.signal, "abort");
+          log.push("end");
+        }, { concurrency: 4, clusterConcurrency: 3, signal: stop.signal });
+        await until(() => log.length);
+        assert.equal((await ada.request("GET", "/api/agents/bob")).cluster_concurrency, 3);
+        await assert.rejects(ada.deleteTask("t1"), { status: 409 });
+        await ada.cancelTask("t1");
+        await ada.result("e2");
+        assert.deepEqual(log, ["t1", "t2", "e1", "e2"].flatMap((id) => [`chat ${id}`, "end"]));
+        stop.abort();
+        await working;
+
+        await ada.deleteTask("t1");
+        await ada.deleteExecution("e1");
+        assert.deepEqual([await ada.deleteTasks(new Date(1_000)), await ada.deleteExecutions(later, { status: "failed" })], [0, 0]);
+        assert.deepEqual([await ada.deleteTasks(later, { agent: "bob" }), await ada.deleteExecutions(later, { workflow: "turn" })], [1, 1]);
+        assert.deepEqual(errors, []);
+    """)
+
+
 def test_only_safe_requests_are_retried(run):
     run([], """
         let replies, requests;
@@ -289,6 +430,15 @@ def test_a_page_from_another_origin(make_cluster, project):
                 for await (const entry of client.paginate("/api/context/global", { limit: 1 })) await client.publish("a", entry.key);
                 return [(await events.next()).value.type, (await events.next()).value.type].sort();
             })""".replace("NODE_URL", node.url)) == ["x", "y"]
+            assert page.run("""import("./hypha.mjs").then(async ({ Client }) => {
+                const client = new Client("NODE_URL");
+                const file = new File(["seven ants"], "a.txt", { type: "text/plain" });
+                await client.setContext("form", { file, text: "x".repeat(2_000_000) });
+                const { value } = await client.getContext("form");
+                const copies = await Promise.all(Array.from({ length: 8 }, () => client.upload(file.stream())));
+                const part = await client.download(copies[7], { start: 6 });
+                return [value.file.name, value.file.media_type, value.text.length, new TextDecoder().decode(part)];
+            })""".replace("NODE_URL", node.url)) == ["a.txt", "text/plain", 2_000_000, "ants"]
         finally:
             page.close()
 
@@ -325,6 +475,10 @@ def test_the_declarations_accept_and_reject_usage(project):
         for await (const approval of client.approvals()) await client.approve(approval);
         const sum: number = await client.result<number>((await client.start("sum", [1])).id);
         await client.request("GET", "/health").catch((error: unknown) => error instanceof APIError && error.code.length);
+        const blob = await client.upload(() => new Blob(["a"]).stream(), { name: "a.txt" });
+        for await (const chunk of client.stream(blob, { start: 1 })) await client.postTask("read", blob, { parts: [{ blob: chunk }] });
+        // @ts-expect-error: not binary data
+        await client.upload({ a: 1 });
         // @ts-expect-error: unknown option
         await client.postTask("text", null, { skill: "writing" });
         // @ts-expect-error: the entry may be null
