@@ -331,7 +331,7 @@ def test_large_and_binary_values_arrive_unchanged(three, run):
           await task.checkpoint(input);
           throw new Error("again");
         }, { signal: stop.signal });
-        const { id } = await ada.postTask("echo", value, { to: "echo", parts: [{ text }, { blob: value.image }] });
+        const { id } = await ada.postTask("echo", value, { to: "echo", strict: true, parts: [{ text }, { blob: value.image }] });
         assert.deepEqual((await ada.waitForTask(id)).question, value);
         await ada.answer(id, text);
         assert.deepEqual((await ada.waitForTask(id)).result, [value, { text }, value.image, text]);

@@ -281,7 +281,8 @@ class Blobs {
     async function* read() {
       try {
         const stream = typeof data === "function" ? await data() : data;
-        if (stream === lastStream && lastError) {
+        if (!stream?.[Symbol.asyncIterator]) throw new TypeError("data: expected a text, binary data or an iterable stream");
+        if (stream === lastStream) {
           throw new TransferError(`${lastError.message}; to retry uploads, pass a function that opens the stream`, { cause: lastError });
         }
         for await (const chunk of (lastStream = stream)) {
@@ -669,13 +670,16 @@ export class Client {
   }
 
   async postTask(description, input, options = {}) {
-    const { id = newId(), to, capability, metadata, attempts, timeoutMs, priority, strict, concurrencyKey } = options;
+    const { id = newId(), to, capability, parts, metadata, attempts, timeoutMs, priority, strict, concurrencyKey } = options;
     const assignment = { created_by: this.#source, assigned_to: to, skills_required: capability && [capability] };
     const settings = { max_attempts: attempts, timeout_ms: timeoutMs, priority, strict, concurrency_key: concurrencyKey };
-    const upload = { ack: strict ? "majority" : undefined };
-    const task = { id, description, input: await this.#blobs.store(input, upload), metadata, ...assignment, ...settings };
-    const parts = options.parts && (await Promise.all(options.parts.map((part) => this.#blobs.storePart(part, upload))));
-    return this.#resolveTask(await this.#transport.post("/api/tasks", { ...task, parts }));
+    const store = async (ack) => ({
+      input: await this.#blobs.store(input, { ack }),
+      parts: parts && (await Promise.all(parts.map((part) => this.#blobs.storePart(part, { ack })))),
+    });
+    // A cluster without data directories refuses the level `majority`.
+    const content = await (strict ? store("majority").catch((error) => (error.status === 409 ? store() : Promise.reject(error))) : store());
+    return this.#resolveTask(await this.#transport.post("/api/tasks", { id, description, metadata, ...content, ...assignment, ...settings }));
   }
 
   async #resolveTask({ result, question, ...task }) {

@@ -61,7 +61,7 @@ async function redeliver(group, letter, id) {
   const { timestamp, origin, replica, seq, stamp, signals, ...event } = stored;
   confirm({
     title: "Redeliver this event",
-    body: [h("p", {}, "It is published again under a new id, so all subscribers of ", code(line(stored[kind])), " receive it, not only this group."), json(event, "Event")],
+    body: () => [h("p", {}, "It is published again under a new id, so all subscribers of ", code(line(stored[kind])), " receive it, not only this group."), json(event, "Event")],
     action: "Redeliver",
     run: () => write("POST", api`/api/events`, { ...event, id }),
   });

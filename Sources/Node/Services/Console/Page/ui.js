@@ -183,7 +183,7 @@ export function notify(text, isError = false) {
 
 /**
  * Opens a dialog. `run` receives the values of the fields in `body`, and the dialog closes when it succeeds. If it throws,
- * the dialog shows the error and keeps the input.
+ * the dialog shows the error and keeps the input. A `body` that loads data, such as files, must be a function.
  */
 export function confirm({ title, body, action, kind = "primary", run }) {
   dialog = { title, body, action, kind, run, key: Math.random() };
@@ -226,7 +226,7 @@ function renderDialog(open) {
   };
   return h("dialog", { key: open.key, "aria-label": open.title, onclose },
     h("form", { onsubmit: submit },
-      h("h2", {}, open.title), open.body, open.error && problem(open.error),
+      h("h2", {}, open.title), typeof open.body === "function" ? guarded(open.body) : open.body, open.error && problem(open.error),
       h("div.actions", {}, button("Close", ({ target }) => target.closest("dialog").close()), h("button", { class: open.kind }, open.action))));
 }
 
