@@ -55,6 +55,7 @@ def test_every_view_of_a_value_shows_its_files(page, one):
     call(one, "POST", "/api/executions?wait_ms=0", {"id": "check", "input": value, "steps": [{"id": "ok", "approve": {"question": "Fine?"}}]})
     call(one, "PUT", "/api/context/files/chart", {"value": value})
     event = call(one, "POST", "/api/events", {"topic": "charts", "type": "drawn", "source": "ada", "data": value})
+    call(one, "PUT", "/api/agents/ada", {})
     assert one.request("POST", "/api/chats", json={"id": "art", "chat_type": "group"}, headers=ada).ok
     assert one.request("POST", "/api/chats/art/messages", json={"content": image}, headers=ada).ok
     page.set_viewport_size(PHONE)
