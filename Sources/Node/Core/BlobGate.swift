@@ -122,8 +122,10 @@ extension NodeCore {
     private mutating func resume(_ inputs: [BlobGate.Held], _ reaction: inout Reaction) {
         for held in inputs {
             let bytes = held.bytes
+            engine.currentRequest.heldSince = held.since
             resume(held.input, bytes.span.bytes, &reaction)
         }
+        engine.currentRequest.heldSince = nil
     }
 
     @inline(never) private mutating func resume(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {

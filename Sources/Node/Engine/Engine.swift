@@ -118,6 +118,7 @@ package struct Engine: ~Copyable, Sendable {
         documents = DocumentMap(containers: declarations.containerKinds.map(\.prefix))
         documents.referenceChanges = []
         blobs = BlobStore(hasFiles: settings.isDurable, seed: XXH64.avalanche(wallMilliseconds ^ settings.epoch << 48))
+        blobs.comparison.startedMs = wallMilliseconds
         startedAt = now
         awakeSince = now
         origin = JSONText.canonical(settings.name)

@@ -94,6 +94,51 @@ struct BlobStoreTests {
         #expect(!node.store.isBehind)
     }
 
+    @Test("A later request's search does not take the result from an earlier request")
+    func concurrentReaders() {
+        let node = Bench(hasFile: false)
+        let start = node.context.now
+        #expect(node.status() == nil)
+        _ = node.run() + node.miss() + node.miss() + node.run(afterMs: 1)
+        #expect([node.status(), node.status(since: start)] == [nil, 404])
+    }
+
+    @Test("A loss is reported once if it lasts, and ends with a new reference")
+    func lossReport() {
+        let node = Bench(hasFile: false)
+        node.refer()
+        _ = node.run() + node.miss() + node.miss()
+        let reports = [1, 2, 20_000, 40_000].map { node.store.takeLossToReport(now: Instant(milliseconds: $0)) }
+        #expect(reports == [nil, nil, digest, nil])
+        node.refer()
+        #expect(node.store.lost.isEmpty)
+    }
+
+    @Test("Large transfers do not block a small one that a client waits for")
+    func largeTransfers() {
+        let node = Bench(hasFile: false)
+        for byte in UInt8(0)..<20 {
+            node.store.fetches.hurry(BlobDigest(bytes: Array(repeating: byte, count: 32)), bytes: 1 << 30)
+        }
+        #expect(node.run().count == 12)
+        #expect(node.status() == nil)
+        #expect(node.run().count == 1)
+    }
+
+    @Test("Only the oldest node is exempt, and only while its peers report backlogs", arguments: [UInt64(1), 3])
+    func exemption(startedMs: UInt64) {
+        var comparison = BacklogComparison()
+        comparison.startedMs = startedMs
+        func isExempt(at ms: UInt64) -> Bool {
+            _ = comparison.advance(
+                isBehind: true, me: ReplicaID(1), peers: [ReplicaID(2)], now: Instant(milliseconds: ms))
+            return comparison.isExempt
+        }
+        #expect([isExempt(at: 0), isExempt(at: 5_000)] == [false, false])
+        comparison.noteReport(of: ReplicaID(2), startedMs: 2, now: Instant(milliseconds: 5_000))
+        #expect([isExempt(at: 6_000), isExempt(at: 9_000)] == [startedMs == 1, false])
+    }
+
     @Test("Garbage is deleted once its removal is stable, and a reader does not fetch it back")
     func collection() {
         let node = Bench(hasFile: true)
@@ -150,7 +195,8 @@ struct BlobStoreTests {
     @Test("Frames about copies survive their encoding")
     func frames() throws {
         let vector = VersionVector([ReplicaID(3): 7])
-        for frame in [CopyFrame.request(BlobTicket(9), vector, [digest]), .confirmation(BlobTicket(9), vector)] {
+        let request = CopyFrame.request(BlobTicket(9), vector, [digest], largestBytes: 300)
+        for frame in [request, .confirmation(BlobTicket(9), vector), .backlog(startedMs: 5)] {
             var bytes: [UInt8] = []
             frame.encode(into: &bytes)
             let decoded = try CopyFrame(bytes.span.bytes)

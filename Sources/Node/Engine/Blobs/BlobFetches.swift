@@ -12,6 +12,8 @@ import Gossip
 struct BlobFetches: Sendable {
     /// The number of concurrent background transfers. As many again are reserved for those that a client waits for.
     static let concurrency = 8
+    /// Blobs that are known to be larger get only half of the reserved transfers, so that they cannot block small ones.
+    private static let largeBytes: UInt64 = 8 << 20
     private static let firstPauseMs: UInt64 = 250, longestPauseMs: UInt64 = 60_000
 
     struct Source: Sendable {
@@ -32,7 +34,7 @@ struct BlobFetches: Sendable {
 
         var phase = Phase.queued
         var writer: ReplicaID?
-        var isUrgent = false
+        var isUrgent = false, isLarge = false
         var pauseMs = firstPauseMs
         /// The progress of the current round.
         var startedAt: Instant?, tried: [ReplicaID] = [], failure = BlobFailure.notFound
@@ -46,7 +48,8 @@ struct BlobFetches: Sendable {
 
     private var fetches: [BlobDigest: Fetch] = [:]
     /// These may also list fetches that have ended or changed their phase.
-    private var urgent: ArraySlice<BlobDigest> = [], background: ArraySlice<BlobDigest> = [], timers = Heap<Timer>()
+    private var urgent: ArraySlice<BlobDigest> = [], large: ArraySlice<BlobDigest> = []
+    private var background: ArraySlice<BlobDigest> = [], timers = Heap<Timer>()
     private var running = 0
 
     var wake: Instant? { timers.min?.at }
@@ -60,15 +63,13 @@ struct BlobFetches: Sendable {
     }
 
     /// Fetches a blob before those that nobody waits for. `holder` is a peer that probably has it.
-    mutating func hurry(_ digest: BlobDigest, holder: ReplicaID? = nil) {
+    mutating func hurry(_ digest: BlobDigest, holder: ReplicaID? = nil, bytes: UInt64 = 0) {
         var fetch = fetches[digest] ?? Fetch()
         fetch.writer = holder ?? fetch.writer
-        if fetch.phase != .running, !fetch.isUrgent {
-            fetch.phase = .queued
-            urgent.append(digest)
-        }
-        fetch.isUrgent = true
+        let wasUrgent = exchange(&fetch.isUrgent, with: true)
+        if bytes > Self.largeBytes { fetch.isLarge = true }
         fetches[digest] = fetch
+        if fetch.phase != .running, !wasUrgent { enqueue(digest) }
     }
 
     /// Ends a pause, because a peer may have the blob now.
@@ -84,7 +85,8 @@ struct BlobFetches: Sendable {
 
     private mutating func enqueue(_ digest: BlobDigest) {
         fetches[digest]?.phase = .queued
-        if fetches[digest]?.isUrgent == true { urgent.append(digest) } else { background.append(digest) }
+        guard let fetch = fetches[digest], fetch.isUrgent else { return background.append(digest) }
+        if fetch.isLarge { large.append(digest) } else { urgent.append(digest) }
     }
 
     /// Takes the result of a transfer; nil for a success.
@@ -140,6 +142,7 @@ struct BlobFetches: Sendable {
     }
 
     private mutating func dequeue() -> BlobDigest? {
+        if running < 3 * Self.concurrency / 2, let digest = large.popFirst() { return digest }
         if running < 2 * Self.concurrency, let digest = urgent.popFirst() { return digest }
         return running < Self.concurrency ? background.popFirst() : nil
     }

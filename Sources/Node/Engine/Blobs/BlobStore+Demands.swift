@@ -67,7 +67,6 @@ extension BlobStore {
             throw Self.error(for: miss, isNowhere: isNowhere, isReferenced: entry.references > 0)
         }
         if listing == .done, entry.file != .removing, demands.fetching.count < BlobDemands.maximumFetches {
-            demands.misses[digest] = nil
             demands.fetching.insert(digest)
             fetches.hurry(digest)
             schedule()

@@ -14,6 +14,8 @@ package struct BlobStore: Sendable {
     static let cacheMs: UInt64 = 2_000
     /// The most blobs that one call of `advance` handles in each of its steps, and the most unfinished removals.
     private static let batch = 1_024
+    /// How long a loss lasts before it is logged. A start replays events that were evicted, and whose blobs are gone.
+    private static let lossDelayMs: UInt64 = 10_000
 
     /// The state of the node that the decisions depend on.
     struct Context {
@@ -34,6 +36,8 @@ package struct BlobStore: Sendable {
 
     enum Listing: Sendable { case due, running, done }
 
+    private enum LossReport: Sendable { case none, due(Instant), done }
+
     struct Counters: Sendable { var fetched = 0, fetchedBytes = 0, damaged = 0, collected = 0 }
 
     package private(set) var table = BlobTable()
@@ -44,12 +48,14 @@ package struct BlobStore: Sendable {
     private var scrub: BlobScrub
     var demands = BlobDemands()
     var copies = CopyRequests()
+    var comparison = BacklogComparison()
     /// The blobs whose references or file have changed since they were reconciled.
     private var changed: [BlobDigest] = []
     /// The missing blobs that are older than the latest link, and that a reachable peer may have.
     private var backlog: Set<BlobDigest> = []
     /// The referenced blobs that no member has.
     private(set) var lost: Set<BlobDigest> = []
+    private var lossReport = LossReport.none
     /// The hybrid time at which this node had the entries that it lacked when its latest link opened; nil until then.
     var caughtUpAtMs: UInt64?
     private var linkedAt: Instant?
@@ -84,6 +90,19 @@ package struct BlobStore: Sendable {
             && !lost.contains(entry.digest)
     }
 
+    /// Returns a lost blob, once for each period in which there are some.
+    mutating func takeLossToReport(now: Instant) -> BlobDigest? {
+        switch lossReport {
+        case _ where lost.isEmpty: lossReport = .none
+        case .none: lossReport = .due(now.advanced(milliseconds: Self.lossDelayMs))
+        case .due(let time) where time <= now:
+            lossReport = .done
+            return lost.min()
+        case .due, .done: break
+        }
+        return nil
+    }
+
     func holds(_ digest: BlobDigest) -> Bool { table[digest].file == .intact }
 
     mutating func schedule() { wake = Instant(microseconds: 0) }
@@ -100,6 +119,7 @@ package struct BlobStore: Sendable {
 
     private mutating func update(_ digest: BlobDigest, _ change: (inout BlobTable.Entry) -> Void = { _ in }) {
         table.update(digest, change)
+        if !lost.isEmpty, !table[digest].isMissing { lost.remove(digest) }
         if listing == .done { changed.append(digest) }
         schedule()
     }
@@ -112,6 +132,8 @@ package struct BlobStore: Sendable {
         update(digest) { ($0.references, $0.lastReference) = ($0.references + 1, max($0.lastReference, stamp)) }
         collector.noteReference(digest, at: stamp, isLatest: old.lastReference < stamp)
         guard old.lastReference < stamp, listing == .done else { return }
+        // The writer may have uploaded the blob again.
+        lost.remove(digest)
         fetches.retry(digest)
         if old.references > 0 { notices.append(.referenced(digest)) }
     }
@@ -221,7 +243,7 @@ package struct BlobStore: Sendable {
         startFetches(context)
         if context.mayDelete { collect(context) }
         jobs += scrub.next(in: table, now: now).map { .verify($0) }
-        let hasTimers = !collector.isIdle || !demands.contents.isEmpty || !copies.isIdle
+        let hasTimers = !collector.isIdle || !demands.contents.isEmpty || !copies.isIdle || !backlog.isEmpty
         wake = [wake, fetches.wake, scrub.wake, hasTimers ? nextExpiry : nil].compactMap { $0 }.min()
     }
 
@@ -234,7 +256,6 @@ package struct BlobStore: Sendable {
         }
         fetches.cancel(digest)
         backlog.remove(digest)
-        lost.remove(digest)
         if entry.isGarbage { collector.noteGarbage(digest, .init(at: context.now, stampMs: context.stampMs)) }
     }
 

@@ -36,10 +36,6 @@ struct CopyRequests: Sendable {
     var version: UInt64 = 0
     /// The request by which a leaving node learns that a peer has all of its blobs.
     var departure: BlobTicket?
-    /// The request by which a node that lacks blobs learns whether all its peers lack some too.
-    var comparison: (ticket: BlobTicket, dueAt: Instant)?
-    /// The result of the last comparison.
-    var arePeersBehind = false
     /// Whether a request or a confirmation waits for log entries.
     var awaitsEntries = false
 
@@ -48,33 +44,44 @@ struct CopyRequests: Sendable {
 
 enum CopyFrame: Equatable {
     /// Without digests, it stands for all blobs that the receiver refers to.
-    case request(BlobTicket, VersionVector, [BlobDigest])
+    case request(BlobTicket, VersionVector, [BlobDigest], largestBytes: UInt64)
     case confirmation(BlobTicket, VersionVector)
+    /// The sender is behind (`BacklogComparison`).
+    case backlog(startedMs: UInt64)
 
     static let type = Frame.FrameType(rawValue: 40)
 
     func encode(into out: inout [UInt8]) {
         switch self {
-        case .request(let ticket, let vector, let digests):
+        case .request(let ticket, let vector, let digests, let largestBytes):
             out.append(0)
             out.append(varint: ticket.rawValue)
             vector.encode(into: &out)
+            out.append(varint: largestBytes)
             for digest in digests { out += digest.bytes }
         case .confirmation(let ticket, let vector):
             out.append(1)
             out.append(varint: ticket.rawValue)
             vector.encode(into: &out)
+        case .backlog(let startedMs):
+            out.append(2)
+            out.append(varint: startedMs)
         }
     }
 
     init(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
-        let (kind, ticket) = (try cursor.u8(bytes), BlobTicket(try cursor.varint(bytes)))
-        let vector = try VersionVector(&cursor, bytes)
-        var digests: [BlobDigest] = []
-        while cursor.remaining > 0 { digests.append(try BlobDigest(&cursor, bytes)) }
-        guard kind == 0 || kind == 1 && digests.isEmpty else { throw .badValue(field: "kind") }
-        self = kind == 0 ? .request(ticket, vector, digests) : .confirmation(ticket, vector)
+        switch try cursor.u8(bytes) {
+        case 0:
+            let (ticket, vector) = (BlobTicket(try cursor.varint(bytes)), try VersionVector(&cursor, bytes))
+            let largestBytes = try cursor.varint(bytes)
+            var digests: [BlobDigest] = []
+            while cursor.remaining > 0 { digests.append(try BlobDigest(&cursor, bytes)) }
+            self = .request(ticket, vector, digests, largestBytes: largestBytes)
+        case 1: self = .confirmation(BlobTicket(try cursor.varint(bytes)), try VersionVector(&cursor, bytes))
+        case 2: self = .backlog(startedMs: try cursor.varint(bytes))
+        default: throw .badValue(field: "kind")
+        }
     }
 }
 
@@ -93,8 +100,9 @@ extension Engine {
     mutating func receive(_ frame: CopyFrame, from peer: ReplicaID, _ reaction: inout Reaction) {
         blobs.schedule()
         switch frame {
+        case .backlog(let startedMs): blobs.comparison.noteReport(of: peer, startedMs: startedMs, now: reaction.now)
         case .confirmation(let ticket, let vector): blobs.copies.outgoing[ticket]?.unread[peer] = vector
-        case .request(let ticket, let vector, let digests):
+        case .request(let ticket, let vector, let digests, let largestBytes):
             let deadline = reaction.now.advanced(milliseconds: 2 * CopyRequests.repeatMs)
             if let at = blobs.copies.incoming.firstIndex(where: { $0.ticket == ticket && $0.peer == peer }) {
                 blobs.copies.incoming[at].deadline = deadline
@@ -103,7 +111,9 @@ extension Engine {
                     .init(peer: peer, ticket: ticket, digests: digests, vector: vector, deadline: deadline))
             }
             guard blobs.listing == .done else { return }
-            for digest in digests where !blobs.holds(digest) { blobs.fetches.hurry(digest, holder: peer) }
+            for digest in digests where !blobs.holds(digest) {
+                blobs.fetches.hurry(digest, holder: peer, bytes: largestBytes)
+            }
         }
     }
 
@@ -137,7 +147,8 @@ extension Engine {
         }
         guard request.nextAttempt <= reaction.now else { return request }
         request.nextAttempt = reaction.now.advanced(milliseconds: CopyRequests.repeatMs)
-        let frame = CopyFrame.request(ticket, request.vector, request.digests)
+        let largest = request.digests.map { blobs.table[$0].size }.max() ?? 0
+        let frame = CopyFrame.request(ticket, request.vector, request.digests, largestBytes: UInt64(clamping: largest))
         for peer in request.asksAll ? blobSources.map(\.node) : cluster.mesh.linkedPeers
         where !request.holders.contains(peer) && request.unread[peer] == nil {
             send(CopyFrame.type, to: peer, until: request.nextAttempt, &reaction, frame.encode)
@@ -149,23 +160,6 @@ extension Engine {
         if cluster.log.hasRead(vector) { return true }
         blobs.copies.awaitsEntries = true
         return false
-    }
-
-    /// After a partition, all nodes may lack blobs. The one with the lowest id then stays healthy, so that a load
-    /// balancer has a node to use.
-    mutating func compareBlobBacklogs(now: Instant) {
-        guard blobs.isBehind, let lowest = cluster.mesh.linkedPeers.min(), replica < lowest else {
-            (blobs.copies.comparison, blobs.copies.arePeersBehind) = (nil, false)
-            return
-        }
-        if let (ticket, dueAt) = blobs.copies.comparison {
-            let isConfirmed = blobs.copies.outgoing[ticket]?.holders.isEmpty != true
-            if isConfirmed || now >= dueAt { blobs.copies.arePeersBehind = !isConfirmed }
-            guard now >= dueAt else { return }
-        }
-        let dueAt = now.advanced(milliseconds: 1_000)
-        let deadline = dueAt.advanced(milliseconds: CopyRequests.repeatMs)
-        blobs.copies.comparison = (requestCopies(of: [], until: deadline, now: now), dueAt)
     }
 
     /// Delays this node's departure until a peer has its blobs.

@@ -53,11 +53,10 @@ extension Engine {
     @inline(never) mutating func advanceBlobs(_ reaction: inout Reaction) {
         countDocumentReferences()
         currentRequest.blobs = []
-        compareBlobBacklogs(now: reaction.now)
         if !blobs.copies.isIdle { advanceCopyRequests(&reaction) }
-        let hadLost = !blobs.lost.isEmpty
         blobs.advance(blobContext(now: reaction.now))
-        if !hadLost, let digest = blobs.lost.min() {
+        compareBlobBacklogs(&reaction)
+        if let digest = blobs.takeLossToReport(now: reaction.now) {
             reaction.log(
                 .warning,
                 "no member has the blob \(digest), which a stored value refers to; upload it again or delete that "
@@ -125,9 +124,11 @@ extension Engine {
         meter.charge(steps: 20 * digests.count)
         // Other readers follow the reference on the caller's behalf, and the response shows whether the blob exists.
         for digest in digests { try check(.read, .blob, digest.description) }
+        let start = currentRequest.heldSince ?? now
         // Report a failed search before one that is still running.
-        for digest in digests.filter({ blobs.demands.misses[$0] != nil }) + digests {
-            do throws(NodeError) { _ = try blobs.require(digest, since: Instant(microseconds: 0)) } catch {
+        let failed = digests.filter { blobs.demands.misses[$0].map { $0.miss.startedAt >= start } ?? false }
+        for digest in failed + digests {
+            do throws(NodeError) { _ = try blobs.require(digest, since: start) } catch {
                 throw error.code == .notFound ? NodeError(.unknownBlob, error.message, field: "$blob") : error
             }
         }

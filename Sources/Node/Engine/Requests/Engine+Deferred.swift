@@ -107,7 +107,8 @@ extension Engine {
             // A coordinator names its last entry even if it has written nothing for this request.
             if cluster.log.head(of: entry.log, in: deferral.applied) < entry.sequence { events.isNew = true }
         }
-        currentRequest.blobs = deferral.blobs
+        let interrupted = exchange(&currentRequest.blobs, with: deferral.blobs)
+        defer { currentRequest.blobs = interrupted }
         holdReply(goal, written, events, for: deferral.caller.owner, &reaction)
     }
 

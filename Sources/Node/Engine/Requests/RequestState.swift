@@ -1,4 +1,5 @@
 import CRDT
+import Gossip
 import JSON
 
 /// The request that the engine is working on. The core sets it up before a handler runs, and resets it afterwards.
@@ -11,6 +12,8 @@ package struct RequestState: Sendable {
     package var partialDenial: NodeError?
     /// The blobs that the request refers to, in its body or in its puts. Its acknowledgement level covers them.
     var blobs: [BlobDigest] = []
+    /// When the request has arrived, if it has then waited for blobs. Earlier searches for them do not count.
+    package var heldSince: Instant?
 
     /// Discards the blobs of earlier work.
     @inline(__always) package mutating func beginWrite() { if !blobs.isEmpty { blobs = [] } }

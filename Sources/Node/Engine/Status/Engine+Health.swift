@@ -105,7 +105,7 @@ extension Engine {
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
     package var problem: HealthProblem? { serviceProblem ?? historyProblem ?? blobProblem }
 
-    private var blobProblem: HealthProblem? { blobs.isBehind && !blobs.copies.arePeersBehind ? .copyingBlobs : nil }
+    private var blobProblem: HealthProblem? { blobs.isBehind && !blobs.comparison.isExempt ? .copyingBlobs : nil }
 
     /// Whether this node may lack archived events of which a peer has the only copy. An operator who sees it healthy
     /// may replace that peer. The node still serves, votes and coordinates.
