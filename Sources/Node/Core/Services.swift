@@ -25,6 +25,7 @@ enum Services {
         Votes.self,
         Spending.self,
         IDReservations.self,
+        ReadBarrier.self,
         Permits.self,
         Workflows.self,
         // It assigns the steps that `Workflows` has offered in the same turn.

@@ -116,6 +116,33 @@ struct PermitTests {
         #expect(act("claim", "b").status == 200)
     }
 
+    @Test("Heartbeats keep the key of a cancelled task")
+    mutating func slowStop() throws {
+        postTwo()
+        let token = try claim("a")
+        #expect(world.taskResponse(0, .delete("/api/tasks/a")).status == 200)
+        for _ in 0..<3 {
+            world.run(milliseconds: 5_000)
+            #expect(act("heartbeat", "a", token).status == 409)
+        }
+        #expect(act("claim", "b").status == 409)
+        world.run(milliseconds: 10_100)
+        #expect(act("claim", "b").status == 200)
+    }
+
+    @Test("A task follows one that another node has accepted but not replicated yet", arguments: 0..<3)
+    mutating func order(first: Int) throws {
+        let (second, terms) = ((first + 1) % 3, #"{"created_by":"boss","description":"d",\#(Self.key)}"#)
+        world.silent = [first]
+        let earlier = try #require(world.taskResponse(first, .post("/api/tasks"), terms).object["id"] as? String)
+        #expect(world.task(second, .post("/api/tasks"), terms, as: 9) == nil)
+        world.run(milliseconds: 200)
+        world.silent = []
+        world.run(milliseconds: 1_000)
+        let later = try #require(world.responses(second, to: 9).first?.object["id"] as? String)
+        #expect(act("claim", later).message.contains("which task \(earlier) holds"))
+    }
+
     @Test("The limit of an agent counts an earlier claim, and a retry delay frees the slot")
     mutating func limit() throws {
         postTwo("")
@@ -127,8 +154,15 @@ struct PermitTests {
         #expect(act("claim", "b").status == 200)
     }
 
-    @Test("One id that is posted at three nodes at once is created once")
-    mutating func sameID() {
+    @Test(
+        "One id that is posted at three nodes at once is created once, whichever have just seen a change",
+        arguments: 0..<8)
+    mutating func sameID(changed: Int) {
+        world.run(milliseconds: 6_000)
+        for node in 0..<3 where changed >> node & 1 == 1 {
+            world.nodes[node].core.engine.notifications.occurrences.append(.membersChanged)
+            _ = world.send(node, .get("/health"))
+        }
         for node in 0..<3 {
             world.begin(.post("/api/tasks"), by: "boss", #"{"id":"t","description":"d"}"#, at: node, id: 9)
         }

@@ -112,7 +112,10 @@ class Attempt:
             except Conflict:
                 # The claim has ended. Unless the task has too, this attempt's result may still be the first.
                 if await self.has_ended():
-                    return on_end()
+                    on_end()
+                    # Further heartbeats keep the concurrency key until the function has stopped.
+                    if not self.assignment.get("confirms_stop"):
+                        return
                 pause = 1
             except HyphaError:
                 pause = min(pause, 0.5)

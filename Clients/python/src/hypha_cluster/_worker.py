@@ -30,7 +30,7 @@ _RETURN_TIME = 7.0
 #: How long a stopping worker waits for assignments that were already on their way, in seconds.
 _ARRIVAL_TIME = 0.05
 #: How long the cluster keeps the concurrency key of a cancelled task whose agent has not stopped, in seconds.
-_STOP_TIME = 10.0
+_STOP_TIME = 600.0
 
 
 class Observer:

@@ -81,10 +81,13 @@ public final class AssignedTask: Sendable {
         }
     }
 
+    /// Whether other work waits until the handler has returned, even after a cancellation.
+    var confirmsStop: Bool { json["confirms_stop"] == .bool(true) }
+
     /// Lets the next task with the same concurrency key or agent start, after the handler of a withdrawn task has returned.
     /// A task that has not ended may have moved to another worker, whose attempt a report would end.
     func confirmStop() async {
-        guard json["confirms_stop"] == .bool(true), await isOver() else { return }
+        guard confirmsStop, await isOver() else { return }
         // The node notes the report, and then refuses it.
         try? await report("fail", ["lost": .bool(true)])
     }

@@ -154,15 +154,20 @@ public actor Worker {
     private static func run(_ handler: Handler, on task: AssignedTask, onEnd: @escaping @Sendable () async -> Void)
         async -> Result<JSONValue, TaskFailure>
     {
-        await withTaskGroup(of: Void.self) { group in
-            group.addTask { if await task.keepLease() { await onEnd() } }
-            defer { group.cancelAll() }
-            do {
-                try await task.loadMovedValues()
-                return .success(try await handler(task))
-            } catch {
-                return .failure(error as? TaskFailure ?? TaskFailure("\(error)"))
+        // Not a child task, because the heartbeats of a cancelled handler keep its concurrency key until it returns.
+        let heartbeats = Task {
+            while await task.keepLease() {
+                await onEnd()
+                guard task.confirmsStop else { return }
+                try await Task.sleep(for: .seconds(1))
             }
+        }
+        defer { heartbeats.cancel() }
+        do {
+            try await task.loadMovedValues()
+            return .success(try await handler(task))
+        } catch {
+            return .failure(error as? TaskFailure ?? TaskFailure("\(error)"))
         }
     }
 

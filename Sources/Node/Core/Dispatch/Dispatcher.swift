@@ -160,12 +160,17 @@ struct Dispatcher: Sendable {
                 return try settle(last, job, body, &engine, &reaction)
             }
             let kept = wait.next == nil ? body.array : []
-            // A request that has waited before keeps its place, even if its owner's share has shrunk since.
-            if !job.hasWaited, let refusal = parked.pool.refusal(of: job, bytes: kept.count) {
+            let refusal: String? =
+                switch wait.pool {
+                // A request that has waited before keeps its place, even if its owner's share has shrunk since.
+                case .general: job.hasWaited ? nil : parked.pool.refusal(of: job, bytes: kept.count)
+                case .peers: parked.peerPool.refusal(of: job, bytes: kept.count)
+                }
+            if let refusal {
                 counters.waitsRefused += 1
                 throw .poolIsFull("too many requests are waiting at this node", refusal)
             }
-            job.hasWaited = true
+            if wait.pool == .general { job.hasWaited = true }
             if job.call.startedAt == reaction.now { counters.waits += 1 }
             if let next = wait.next { job.resume(with: next) }
             job.stopped = wait.stopped
@@ -173,7 +178,7 @@ struct Dispatcher: Sendable {
             parked.add(
                 ParkedRequests.Entry(
                     job: job, body: kept, keys: wait.keys, isLongPoll: wait.isLongPoll,
-                    due: min(retryAt ?? deadline, deadline)))
+                    due: min(retryAt ?? deadline, deadline), pool: wait.pool))
             return nil
         }
     }

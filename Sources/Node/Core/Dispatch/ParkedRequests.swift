@@ -1,6 +1,7 @@
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Requests that wait for a change or a timeout (`Response.wait`).
 ///
@@ -18,6 +19,7 @@ struct ParkedRequests: Sendable {
         let keys: [WaitKey]
         let isLongPoll: Bool
         let due: Instant
+        var pool = Outcome.Wait.Pool.general
     }
 
     private var entries: [UInt64: Entry] = [:]
@@ -30,6 +32,7 @@ struct ParkedRequests: Sendable {
     private var byRequest: [RequestID: UInt64] = [:]
     private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var pool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
+    private(set) var peerPool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
 
     var levels: [Level] {
         let remedy = "let clients use streams instead of long polls, or spread them over more nodes"
@@ -72,7 +75,10 @@ struct ParkedRequests: Sendable {
     }
 
     private mutating func count(_ entry: Entry, _ sign: Int) {
-        pool.count(entry.job, bytes: entry.body.count, sign)
+        switch entry.pool {
+        case .general: pool.count(entry.job, bytes: entry.body.count, sign)
+        case .peers: peerPool.count(entry.job, bytes: entry.body.count, sign)
+        }
         for case .correlation in entry.keys { correlations += sign }
     }
 
@@ -108,7 +114,7 @@ struct ParkedRequests: Sendable {
 
     func checkInvariants() {
         precondition(deadlines.count == entries.count, "\(entries.count) parked requests, \(deadlines.count) deadlines")
-        precondition(pool.count == entries.count, "the counts of parked requests have drifted")
+        precondition(pool.count + peerPool.count == entries.count, "the counts of parked requests have drifted")
         let indexed = byRequest.count + bySession.values.reduce(0) { $0 + $1.count }
         precondition(indexed == entries.count, "\(entries.count) parked requests, \(indexed) of them with a client")
     }

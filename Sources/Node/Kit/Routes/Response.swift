@@ -29,6 +29,9 @@ package enum Outcome {
     }
 
     package struct Wait {
+        /// The limits that a wait counts toward. Long polls cannot fill the pool of short waits for peers.
+        package enum Pool: Sendable { case general, peers }
+
         package let keys: [WaitKey]
         /// The time limit, counted from `Call.startedAt`.
         package let ms: Int
@@ -36,6 +39,7 @@ package enum Outcome {
         package var retryAt: Instant?
         /// Whether the wait ends early once the client has closed its side.
         package var isLongPoll = true
+        package var pool = Pool.general
         package var timeout: () throws -> Outcome
         /// If set, the waiting request is resumed by calling this instead of running the route's handler again.
         package var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
@@ -119,10 +123,12 @@ package struct Response<Body: JSONRepresentable> {
         return Self(outcome: .wait(wait))
     }
 
-    /// A short wait before a handler's first write. The core runs the handler again when a key changes and at `time`, also
+    /// A short wait for peers, before a handler's first write. The core runs the handler again when a key changes and at `time`, also
     /// if the client closes its sending side. After `ms`, the request fails with the error.
     package static func retry(after keys: [WaitKey], orAt time: Instant, ms: Int, else error: NodeError) -> Self {
-        Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms, retryAt: time, isLongPoll: false) { throw error }))
+        Self(
+            outcome: .wait(
+                Outcome.Wait(keys: keys, ms: ms, retryAt: time, isLongPoll: false, pool: .peers) { throw error }))
     }
 
     /// Sets the body of the 503 that this wait ends with if the node stops.

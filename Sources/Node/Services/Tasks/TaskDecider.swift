@@ -48,6 +48,7 @@ struct TaskDecider: Sendable {
     /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers
     /// would otherwise never end.
     static let maximumLosses = 10
+    static let executionWasCancelled = "its execution was cancelled"
 
     private(set) var state: TaskState
     let cluster: ClusterView
@@ -433,7 +434,7 @@ struct TaskDecider: Sendable {
             effects.append(.publish(expired))
         } else if let claimed {
             if state.isCancelledBySource {
-                end(claimed, "its execution was cancelled", into: &effects)
+                end(claimed, Self.executionWasCancelled, into: &effects)
             } else if state.isAmbiguous {
                 reopenAmbiguous(into: &effects)
             } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {

@@ -22,7 +22,8 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var question: TaskQuestion?
     /// By the node of the agent and that of the claim: the token of a claim that did not reach its agent.
     private(set) var returned: [String: FencingToken] = [:]
-    private(set) var stopped: FencingToken?
+    /// See `TaskField.stopping` and `TaskField.stopped`.
+    private(set) var stoppingMs: UInt64 = 0, stopped: FencingToken?
     /// The time of the last write, in milliseconds since the Unix epoch.
     private(set) var updatedMs: UInt64 = 0
 
@@ -69,6 +70,7 @@ package struct TaskRecord: Equatable, Sendable {
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.question.name: question = try value(TaskQuestion.jsonType)
+            case TaskField.stopping.name: stoppingMs = try value(.count)
             case TaskField.stopped.name: stopped = try value(FencingToken.jsonType)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)
             case TaskField.posterRating.name: posterRating = try value(TaskRating.jsonType)

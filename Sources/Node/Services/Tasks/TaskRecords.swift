@@ -34,6 +34,8 @@ enum TaskField {
     static let question = Stored(.task, "question", TaskQuestion.jsonType)
     /// By node: the token of a claim that did not reach its agent there.
     static let returned = Table(.task, "back", FencingToken.jsonType)
+    /// The time of the last heartbeat for an interrupted attempt, in milliseconds since the Unix epoch.
+    static let stopping = Stored<UInt64>(.task, "stopping", .count)
     /// The first token of an interrupted attempt whose agent has stopped (`TaskRecord.interruptedAttempt`).
     static let stopped = Stored(.task, "stopped", FencingToken.jsonType)
     /// The name of the shared counter that holds the reserved reward.

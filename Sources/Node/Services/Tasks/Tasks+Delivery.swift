@@ -31,7 +31,7 @@ struct Assignment: JSONView {
             .omittingNull,
         .computed(
             "confirms_stop", { $0.confirmsStop ? true : nil }, .optional(.bool),
-            "After `cancel`, send `fail` once the work has stopped. Other tasks wait for that."
+            "After `cancel`, send heartbeats until the work has stopped, and then `fail`. Other tasks wait for that."
         ).omittingNull,
         .computed("metadata", \.input.metadata, .optional(.object)).omittingNull,
         .computed(

@@ -192,7 +192,9 @@ extension Tasks {
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
         case .suspend(let calls): return try decide(.suspend(agent, try token, until: calls), state, &tx)
-        case .heartbeat: return try decide(.heartbeat(agent, try token), state, &tx)
+        case .heartbeat:
+            try noteHeartbeat(of: agent, try token, in: state, &tx)
+            return try decide(.heartbeat(agent, try token), state, &tx)
         case .checkpoint(let value):
             let claim = try Self.claim(of: agent, report.body.token, in: state)
             var decider = Self.decider(of: state, decides: true, &tx)

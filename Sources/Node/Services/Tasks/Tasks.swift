@@ -17,7 +17,7 @@ package struct Tasks: Service {
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/",
-                TaskField.payments.prefix, TaskField.stopped.name, MovedDetails.prefix,
+                TaskField.payments.prefix, TaskField.stopping.name, TaskField.stopped.name, MovedDetails.prefix,
             ])
         ],
         reports: [
@@ -103,9 +103,10 @@ package struct Tasks: Service {
             try tx.checkIsNotDenied(.write, .agent, agent)
             try tx.check(.write, .agent, agent)
         }
-        // A task with a reward was forwarded to the coordinator of its id.
-        if !request.terms.id.isEmpty, terms.reward == 0, !tx.documents.exists(DocumentKind.task.name(terms.id)),
-            let wait: Response<TaskView> = try IDReservations.wait(toCreate: terms.id, of: .task, &tx)
+        // A task with an id and a reward was forwarded to the coordinator of its id.
+        let id = request.terms.id.isEmpty ? nil : terms.id
+        if id == nil || terms.reward == 0, !tx.documents.exists(DocumentKind.task.name(terms.id)),
+            let wait = try Response<TaskView>.waitToCreate(.task, id: id, concurrencyKey: terms.concurrencyKey, &tx)
         {
             return wait
         }

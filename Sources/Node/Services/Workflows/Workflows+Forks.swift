@@ -90,8 +90,8 @@ extension Workflows {
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
         let new = request.newID ?? Name(tx.newID().text)
-        if request.newID != nil,
-            let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: new, of: .execution, &tx)
+        if let wait = try Response<ExecutionView>.waitToCreate(
+            .execution, id: request.newID, concurrencyKey: terms.concurrencyKey, &tx)
         {
             return wait
         }

@@ -318,8 +318,8 @@ package struct Workflows: Service {
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
-        if request.id != nil,
-            let wait: Response<ExecutionView> = try IDReservations.wait(toCreate: id, of: .execution, &tx)
+        if let wait = try Response<ExecutionView>.waitToCreate(
+            .execution, id: request.id, concurrencyKey: terms.concurrencyKey, &tx)
         {
             return wait
         }

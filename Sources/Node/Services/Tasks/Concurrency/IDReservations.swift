@@ -10,47 +10,57 @@ import Kit
 /// coordinator. A second node is refused, waits for the first one's document, and then handles its request as a retry.
 /// The request is not forwarded, so the work is still written and coordinated by the node that has received it.
 ///
-/// Reservations are kept only in memory, and availability comes first: a node continues without one if the coordinator is
-/// unreachable or silent. Two starts then merge as after a partition.
+/// While members change, two nodes may choose different coordinators. At least one of them has then just seen a change,
+/// and that one *claims* the id from all its peers instead (Ricart, Agrawala, 1981). A peer that grants a claim does not
+/// create the document, even with a reservation. Of two nodes that claim, the one with the lower id wins.
+///
+/// All this is kept only in memory, and availability comes first: a node does not wait for a peer that is unreachable or
+/// silent. Two starts may then merge as after a partition.
 ///
 /// A frame is the byte of a `Message`, followed by the name of the document.
 package struct IDReservations: Service {
-    private enum Message: UInt8 { case request, granted, taken }
+    private enum Message: UInt8 { case reserve, claim, reserved, yielded, taken }
 
     private struct Request: Sendable {
-        /// The time of the last response, or before that of the first attempt.
-        var heardAt: Instant
+        /// `reserve` or `claim`.
+        let message: Message
+        let startedAt: Instant
         var nextAttempt: Instant
-        var isGranted = false
+        var grantedBy: Set<ReplicaID> = []
+        /// By peer: the time of the first attempt since its last response.
+        var unanswered: [ReplicaID: Instant] = [:]
+
+        init(_ message: Message, at now: Instant) { (self.message, startedAt, nextAttempt) = (message, now, now) }
     }
 
     static let frame = Frame.FrameType(rawValue: 41)
     private static let retryMs: UInt64 = 100
-    /// How long a node waits for a response, and how long it may use a reservation.
+    /// How long a node waits for a response.
     private static let patienceMs: UInt64 = 1_000
-    /// How long a coordinator keeps a reservation. Its holder may have lost its client, or may have died.
-    private static let reservedMs: UInt64 = 3_000
+    /// How long a node may use a grant, and how long its peer keeps to it. The node may have lost its client, or have died.
+    private static let usableMs: UInt64 = 2_000, grantedMs: UInt64 = 3_000
     /// How long a client waits for a document that another node is known to create.
     private static let waitMs = 5_000
-    /// How long a silent coordinator is not waited for. The failure detector takes over in the meantime.
+    /// How long a silent peer is not waited for. The failure detector takes over in the meantime.
     private static let silenceMs: UInt64 = 5_000
+    /// How long nodes may disagree about coordinators after a change.
+    private static let disagreementMs: UInt64 = 5_000
 
-    /// By document: the reservations that this node has granted, and those that it has requested.
+    /// By document: the reservations and the claims that this node has granted, and its own requests.
     private var reservations: [Name: (node: ReplicaID, until: Instant)] = [:]
+    private var yieldedUntil: [Name: Instant] = [:]
     private var requests: [Name: Request] = [:]
     private var silentUntil: [ReplicaID: Instant] = [:]
-    private var nextSweep = Instant(microseconds: 0)
+    private var claimsUntil = Instant(microseconds: 0), nextSweep = Instant(microseconds: 0)
 
     package init() {}
 
-    /// Nil if this node may create the document now. Otherwise the handler must return this response, and runs again later.
-    package static func wait<Body>(toCreate id: Name, of kind: DocumentKind, _ tx: inout Transaction) throws(NodeError)
+    /// Nil if this node may create the document now.
+    static func wait<Body>(toCreate id: Name, of kind: DocumentKind, _ tx: inout Transaction) throws(NodeError)
         -> Response<Body>?
     {
-        guard !tx.cluster.isOnlyMember else { return nil }
-        try tx.checkMemory()
         let (document, coordinator) = (Name(kind.name(id)), tx.cluster.coordinator(of: id.text, preferred: nil))
-        guard try !tx.with(Self.self, { $0.reserve(document, at: coordinator, &$1) }) else { return nil }
+        guard try !tx.with(Self.self, { $0.acquire(document, coordinator: coordinator, &$1) }) else { return nil }
         return .retry(
             after: [.document(kind, id), granted(document)], orAt: tx.now.advanced(milliseconds: retryMs), ms: waitMs,
             else: .unavailable(
@@ -60,33 +70,65 @@ package struct IDReservations: Service {
 
     private static func granted(_ document: Name) -> WaitKey { .condition("id reserved", document) }
 
+    // MARK: - Requesting
+
     /// Returns whether this node may continue.
-    private mutating func reserve(_ document: Name, at coordinator: ReplicaID, _ tx: inout Transaction) -> Bool {
+    private mutating func acquire(_ document: Name, coordinator: ReplicaID, _ tx: inout Transaction) -> Bool {
         let now = tx.now
         sweep(now)
-        guard coordinator != tx.cluster.me else { return decide(document, for: coordinator, tx) == .granted }
-        var request = requests.removeValue(forKey: document) ?? Request(heardAt: now, nextAttempt: now)
-        let isOld = now.milliseconds(since: request.heardAt) >= Self.patienceMs
-        if request.isGranted, !isOld { return true }
-        if request.isGranted {
-            request = Request(heardAt: now, nextAttempt: now)
-        } else if isOld {
-            silentUntil[coordinator] = now.advanced(milliseconds: Self.silenceMs)
+        guard yieldedUntil[document] == nil else { return false }
+        let earlier = requests.removeValue(forKey: document)
+        // A large cluster has no link between most of its nodes.
+        let claims = earlier?.message == .claim || now < claimsUntil && !tx.cluster.stability.isLargeCluster
+        if !claims, coordinator == tx.cluster.me { return reserve(document, for: coordinator, tx) == .reserved }
+        var request = Request(claims ? .claim : .reserve, at: now)
+        if let earlier, earlier.message == request.message, now.milliseconds(since: earlier.startedAt) < Self.usableMs {
+            request = earlier
         }
-        if request.nextAttempt <= now {
-            guard Self.send(.request, document, to: coordinator, &tx) else { return true }
-            request.nextAttempt = now.advanced(milliseconds: Self.retryMs)
+        let (peers, isDue) = (claims ? tx.cluster.linkedPeers : [coordinator], request.nextAttempt <= now)
+        if isDue { request.nextAttempt = now.advanced(milliseconds: Self.retryMs) }
+        var isWaiting = false
+        for peer in peers where !request.grantedBy.contains(peer) {
+            if isDue {
+                guard Self.send(request.message, document, to: peer, &tx) else { continue }
+                request.unanswered[peer] = request.unanswered[peer] ?? now
+            }
+            if now.milliseconds(since: request.unanswered[peer] ?? now) >= Self.patienceMs {
+                silentUntil[peer] = now.advanced(milliseconds: Self.silenceMs)
+            }
+            if silentUntil[peer] == nil, tx.cluster.member(peer)?.state != .suspect { isWaiting = true }
         }
-        guard silentUntil[coordinator] == nil, tx.cluster.member(coordinator)?.state == .alive else { return true }
-        requests[document] = request
-        return false
+        if isWaiting { requests[document] = request }
+        return !isWaiting
     }
 
-    private mutating func decide(_ document: Name, for node: ReplicaID, _ tx: borrowing Transaction) -> Message {
+    private mutating func receive(
+        _ response: Message, about document: Name, from peer: ReplicaID, _ tx: inout Transaction
+    ) {
+        silentUntil[peer] = nil
+        guard var request = requests[document] else { return }
+        request.unanswered[peer] = nil
+        if response == (request.message == .claim ? .yielded : .reserved) {
+            request.grantedBy.insert(peer)
+            tx.wake(Self.granted(document))
+        }
+        requests[document] = request
+    }
+
+    // MARK: - Granting
+
+    private mutating func reserve(_ document: Name, for node: ReplicaID, _ tx: borrowing Transaction) -> Message {
         if tx.documents.exists(document.text) { return .taken }
-        if let held = reservations[document], held.node != node, tx.now < held.until { return .taken }
-        reservations[document] = (node, tx.now.advanced(milliseconds: Self.reservedMs))
-        return .granted
+        if let held = reservations[document], held.node != node { return .taken }
+        reservations[document] = (node, tx.now.advanced(milliseconds: Self.grantedMs))
+        return .reserved
+    }
+
+    private mutating func giveWay(_ document: Name, to peer: ReplicaID, _ tx: borrowing Transaction) -> Message {
+        if tx.documents.exists(document.text) { return .taken }
+        if requests[document]?.message == .claim, tx.cluster.me < peer { return .taken }
+        (requests[document], yieldedUntil[document]) = (nil, tx.now.advanced(milliseconds: Self.grantedMs))
+        return .yielded
     }
 
     /// Drops the entries that have expired, and the requests that no client repeats.
@@ -94,6 +136,7 @@ package struct IDReservations: Service {
         guard nextSweep <= now else { return }
         nextSweep = now.advanced(milliseconds: Self.patienceMs / 4)
         reservations = reservations.filter { now < $0.value.until }
+        yieldedUntil = yieldedUntil.filter { now < $0.value }
         requests = requests.filter { now < $0.value.nextAttempt.advanced(milliseconds: Self.patienceMs / 2) }
         silentUntil = silentUntil.filter { now < $0.value }
     }
@@ -106,27 +149,33 @@ package struct IDReservations: Service {
 
     /// Once a document exists, it keeps its id by itself.
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        guard !reservations.isEmpty || !requests.isEmpty, case .document(let kind, let id) = change else { return }
+        guard case .document(let kind, let id) = change,
+            !reservations.isEmpty || !requests.isEmpty || !yieldedUntil.isEmpty
+        else { return }
         let document = Name(kind.name(id))
-        if tx.documents.exists(document.text) { (reservations[document], requests[document]) = (nil, nil) }
+        guard tx.documents.exists(document.text) else { return }
+        (reservations[document], requests[document], yieldedUntil[document]) = (nil, nil, nil)
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        if case .linked(let peer, _) = occurrence { silentUntil[peer] = nil }
-        guard case .frame(Self.frame, let peer, let bytes) = occurrence else { return }
-        guard let message = bytes.first.flatMap(Message.init), bytes.count <= 1 + DocumentMap.maximumNameBytes else {
-            return tx.cluster.closeLink(to: peer, "malformed frame about the reservation of an id")
-        }
-        let document = Name(bytes: bytes.dropFirst())
-        switch message {
-        case .request:
-            sweep(tx.now)
-            Self.send(decide(document, for: peer, tx), document, to: peer, &tx)
-        case .granted, .taken:
+        switch occurrence {
+        case .linked(let peer, _), .unlinked(let peer):
             silentUntil[peer] = nil
-            requests[document]?.heardAt = tx.now
-            requests[document]?.isGranted = message == .granted
-            if message == .granted { tx.wake(Self.granted(document)) }
+            fallthrough
+        case .membersChanged: claimsUntil = tx.now.advanced(milliseconds: Self.disagreementMs)
+        case .frame(Self.frame, let peer, let bytes):
+            guard let message = bytes.first.flatMap(Message.init), bytes.count <= 1 + DocumentMap.maximumNameBytes
+            else {
+                return tx.cluster.closeLink(to: peer, "malformed frame about the reservation of an id")
+            }
+            let document = Name(bytes: bytes.dropFirst())
+            sweep(tx.now)
+            switch message {
+            case .reserve: Self.send(reserve(document, for: peer, tx), document, to: peer, &tx)
+            case .claim: Self.send(giveWay(document, to: peer, tx), document, to: peer, &tx)
+            case .reserved, .yielded, .taken: receive(message, about: document, from: peer, &tx)
+            }
+        default: break
         }
     }
 }

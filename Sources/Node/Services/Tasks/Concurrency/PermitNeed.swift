@@ -13,8 +13,10 @@ package enum PermitNeed: Comparable, Sendable {
 }
 
 extension TaskRecord {
-    /// How long an agent has to stop after its task was taken away, in milliseconds.
-    static let stoppingMs: UInt64 = 10_000
+    /// How long an agent has to stop after its task was taken away, and after each further heartbeat, in milliseconds.
+    static let stopGraceMs: UInt64 = 10_000
+    /// The limit with heartbeats, so that a handler that never stops does not keep its key forever.
+    static let stopLimitMs: UInt64 = 600_000
 
     /// For a task that has ended: the attempt that was running at that time, until its agent reports that it has stopped.
     var interruptedAttempt: TaskAttempt? {
@@ -26,6 +28,7 @@ extension TaskRecord {
         case .cancelled, .expired, .superseded: break
         // The result of an earlier attempt has ended this one.
         case .open where result?.atMs == decision.atMs: break
+        case .open where decision.reason == TaskDecider.executionWasCancelled: break
         case .open, .waiting, .failed: return nil
         }
         return attempts.last { $0.token == decision.firstToken && $0.error == decision.reason }
@@ -34,7 +37,9 @@ extension TaskRecord {
     /// The need of a task that has ended. The agent of a strict one may be cut off, so it has its whole lease.
     package func permitNeed(afterEndAt endMs: UInt64, isStrict: Bool) -> PermitNeed {
         guard let attempt = interruptedAttempt, let leaseMs = decision?.lease.untilMs else { return .over }
-        return .stopping(untilMs: isStrict ? leaseMs : min(leaseMs, (attempt.endedMs ?? endMs) + Self.stoppingMs))
+        let endMs = min(attempt.endedMs ?? endMs, endMs)
+        let silentMs = isStrict ? leaseMs : min(leaseMs, endMs + Self.stopGraceMs)
+        return .stopping(untilMs: max(silentMs, min(stoppingMs + Self.stopGraceMs, endMs + Self.stopLimitMs)))
     }
 }
 
@@ -43,7 +48,7 @@ extension TaskState {
     func need(for permit: Permit) -> PermitNeed {
         guard !status.isFinal else {
             guard permit.state != .waiting, permit.resource == .key || last == permit.name else { return .over }
-            return record.permitNeed(afterEndAt: offer?.endedMs ?? record.updatedMs, isStrict: terms.strict)
+            return record.permitNeed(afterEndAt: offer?.endedMs ?? endedMs ?? record.updatedMs, isStrict: terms.strict)
         }
         if permit.resource == .key || claimed?.agent == permit.name { return .ongoing }
         guard isAvailable else { return .over }

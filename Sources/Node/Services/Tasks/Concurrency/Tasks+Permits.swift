@@ -102,7 +102,8 @@ extension Tasks {
 
     /// Whether other work may be waiting for a task's agent to stop.
     func runsUnderPermit(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
-        !Self.permits(of: .task(state.id), tx).isEmpty || concurrencyKey(of: state, tx) != nil
+        guard Self.permits(of: .task(state.id), tx).isEmpty else { return true }
+        return state.offer != nil && concurrencyKey(of: state, tx) != nil
     }
 
     /// The key under which a task runs: its own, or that of the first execution of its tree.
@@ -115,10 +116,28 @@ extension Tasks {
     /// Records that the agent of an interrupted attempt has stopped. Its last report shows that, even if it is refused.
     func noteStop(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: inout Transaction) throws(NodeError)
     {
+        guard let attempt = awaitedAttempt(of: agent, token, in: state, tx) else { return }
+        try put(TaskField.stopped.set(attempt.token), in: state, isLimited: false, &tx)
+    }
+
+    /// Records that the agent of an interrupted attempt is still busy. Its heartbeat shows that, although it is refused.
+    func noteHeartbeat(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        guard awaitedAttempt(of: agent, token, in: state, tx) != nil,
+            state.record.stoppingMs + TaskRecord.stopGraceMs / 4 <= tx.nowMs
+        else { return }
+        try put(TaskField.stopping.set(tx.nowMs), in: state, isLimited: false, &tx)
+    }
+
+    /// An agent's attempt at a task that has ended, if other work may be waiting for it to stop.
+    private func awaitedAttempt(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: borrowing Transaction)
+        -> TaskAttempt?
+    {
         guard state.status.isFinal, let attempt = state.record.interruptedAttempt, attempt.covers(agent, token),
             runsUnderPermit(state, tx)
-        else { return }
-        try put(TaskField.stopped.set(attempt.token), in: state, isLimited: false, &tx)
+        else { return nil }
+        return attempt
     }
 
     mutating func recheckPermits(of work: Permit.Work, _ tx: borrowing Transaction) {
