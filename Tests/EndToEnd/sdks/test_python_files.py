@@ -28,7 +28,7 @@ VALUE = {"text": TEXT, "image": PNG, "page": 1}
 class Page(pydantic.BaseModel, frozen=True, extra="allow"):
     image: bytes = pydantic.Field(max_length=10)
     caption: str | bytes = ""
-    seal: pydantic.Base64Bytes = b"\xfe"
+    seal: pydantic.Base64Bytes = pydantic.Field(default_factory=lambda: b"\xfe")
     original: File | None = None
 
 
@@ -104,7 +104,7 @@ def test_agents_take_and_return_bytes_and_files(hypha_node, tmp_path):
     def write(data: bytes) -> File:
         (path := tmp_path / "out.pdf").write_bytes(data)
         file = File.from_path(path)
-        if not data:
+        if data == b"temporary":
             path.unlink()
         return file
 
@@ -116,7 +116,7 @@ def test_agents_take_and_return_bytes_and_files(hypha_node, tmp_path):
         file = client.execute(write, given)
         assert (file.name, file.media_type, file.read()) == ("out.pdf", "application/pdf", PNG)
     with pytest.raises(errors.ExecutionFailed, match=r"cannot read .*out\.pdf"):
-        client.execute(write, b"")
+        client.execute(write, b"temporary")
 
 
 def test_every_value_of_a_task_may_be_large(hypha_node):
