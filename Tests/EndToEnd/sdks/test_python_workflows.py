@@ -336,7 +336,7 @@ def test_finished_calls_beyond_the_memory_are_kept_while_the_workflow_waits(tmp_
         measure = cluster.stub("measure", len)
         cluster.serve(long)
         approval = cluster.wait_for_approval(cluster.client.start(long, None, id="e").id)
-        assert len(list(cluster.client.executions(parent="e"))) == 40
+        assert len(list(cluster.client.executions(parent="e", status="completed"))) == 40
         cluster.client.approve(approval)
         assert cluster.client.result("e") == len(measure.inputs) == 40
 
