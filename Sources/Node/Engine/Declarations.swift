@@ -26,6 +26,8 @@ package struct Declarations: Sendable {
     /// Document kinds that record running work. All their fields are charged to the owner of the work, whoever writes
     /// them. Their service keeps them within a part of the memory, so they do not count towards that owner's share.
     package var workKinds: [DocumentKind] = []
+    /// The kinds whose fields move into blobs once they are finished. Nothing else removes one of their fields.
+    package var movingKinds: [DocumentKind] = []
     /// For the kinds that clients cannot delete: their contents and how long they stay, for the error at a share.
     package var lifetimes: [DocumentKind: String] = [:]
     /// Document kinds that operators can write at the memory limit, because they manage the cluster with them.
@@ -38,13 +40,15 @@ package struct Declarations: Sendable {
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
-        limits: [CountLimit] = [], workKinds: [DocumentKind] = [], managementKinds: [DocumentKind] = [],
+        limits: [CountLimit] = [], workKinds: [DocumentKind] = [], movingKinds: [DocumentKind] = [],
+        managementKinds: [DocumentKind] = [],
         lifetimes: [DocumentKind: String] = [:], evictsBlocks: Bool = false
     ) {
         self.evictsBlocks = evictsBlocks
         (self.limits, self.workKinds, self.lifetimes) = (limits, workKinds, lifetimes)
         self.managementKinds += managementKinds
         self.reportedFields = reportedFields
+        self.movingKinds = movingKinds
         self.reports += reports
         self.interpretations = interpretations
         self.revocations = revocations
@@ -56,6 +60,7 @@ package struct Declarations: Sendable {
         containerKinds += other.containerKinds
         erasableKinds += other.erasableKinds
         reportedFields.merge(other.reportedFields) { $1 }
+        movingKinds += other.movingKinds
         for report in other.reports where !reports.contains(report) { reports.append(report) }
         interpretations.merge(other.interpretations) { $1 }
         revocations = other.revocations ?? revocations

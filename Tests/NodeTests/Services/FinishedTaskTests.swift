@@ -102,6 +102,35 @@ struct FinishedTaskTests {
         }
     }
 
+    @Test("A majority stops waiting for an absent member before the memory is full", arguments: [2, 3])
+    func absentMember(size: Int) {
+        var world = cluster(size)
+        world.cutOff = [1]
+        world.run(milliseconds: 10_000)
+        world.finishTask()
+        #expect(!world.hasMoved())
+        for id in ["u", "v", "w"] { world.finishTask(id) }
+        #expect(world.hasMoved() == (size == 3))
+        world.cutOff = []
+        world.run(milliseconds: 45_000)
+        #expect(world.hasMoved(at: 1))
+        #expect(world.readTask(at: 1).text.contains(large))
+    }
+
+    @Test("Equal terms from an absent member do not conflict with those that have moved")
+    func equalTerms() {
+        var world = cluster(3)
+        world.cutOff = [2]
+        world.run(milliseconds: 10_000)
+        for id in ["t", "u", "v", "w"] { world.finishTask(id) }
+        #expect(world.hasMoved())
+        #expect(world.postTask(2).status == 201)
+        world.cutOff = []
+        world.run(milliseconds: 20_000)
+        let reports = world.taskResponse(0, .get("/api/events/topic/\(SystemTopic.cluster)")).text
+        #expect(reports.contains("cluster.healed") && !reports.contains("overwritten_field"))
+    }
+
     @Test("A move neither brings back a deleted task, nor ends a new one with its id", arguments: [false, true])
     func concurrentDeletion(isPostedAgain: Bool) {
         var world = cluster(3)

@@ -151,13 +151,22 @@ extension Engine {
             let scope = settings.tenant.map { "of the tenant \($0)" } ?? "at this node"
             throw refusal(
                 Self.memoryName,
-                "the limit of \(limit) bytes for documents and signals \(scope) is reached; \(Self.memoryRemedy)")
+                "the limit of \(limit) bytes for documents and signals \(scope) is reached; \(Self.memoryRemedy)"
+                    + absenceRemedy)
         case .shareUsed(let share):
             throw refusal(
                 Self.memoryName,
                 "\(rights.owner.name.shown) has filled its share of \(share) bytes of --documents-bytes; "
-                    + remedy(for: rights.owner, atShare: share))
+                    + remedy(for: rights.owner, atShare: share) + absenceRemedy)
         }
+    }
+
+    /// Names a member whose absence may keep finished work in memory; empty if there is none.
+    private var absenceRemedy: String {
+        guard let away = cluster.awayMembers.first(where: { cluster.membership.member($0.replica) != nil }),
+            declarations.movingKinds.contains(where: { documents.usage(ofKind: $0.rawValue).count > 0 })
+        else { return "" }
+        return "; finished work stays in memory longer while \(away.name.shown) is away, so bring it back or remove it"
     }
 
     /// The way back from a full share. It names the lifetime of everything that the owner cannot delete.

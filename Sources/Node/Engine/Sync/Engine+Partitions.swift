@@ -70,6 +70,8 @@ extension Engine {
             isConcurrent(own.stamp, context: context)
         else { return }
         if let earlier, earlier.own.stamp == own.stamp, earlier.rival > stamp { return }
+        // A value that has moved into a blob cannot be compared here.
+        if own.hash == nil, declarations.movingKinds.contains(kind) { return notePartialHeal() }
         let theirs = Self.summary(of: value, at: stamp)
         let (kept, lost) = stamp > own.stamp ? (theirs, own) : (own, theirs)
         let plain = Conflict(
@@ -101,6 +103,10 @@ extension Engine {
             guard let (kind, _) = DocumentKind.split(Array(write.document.utf8).span.bytes),
                 declarations.isReported(kind, write.field)
             else { continue }
+            if write.kept == nil || write.lost == nil, declarations.movingKinds.contains(kind) {
+                notePartialHeal()
+                continue
+            }
             let conflict = Conflict(
                 kind: .overwrittenField, subject: write.document, detail: write.field, kept: Self.shown(write.kept),
                 lost: Self.shown(write.lost))

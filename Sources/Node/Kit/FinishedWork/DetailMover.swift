@@ -19,6 +19,8 @@ package struct DetailMover: Sendable {
     private static let delayMs: UInt64 = 30_000
     /// There is no delay while finished work takes more than `--documents-bytes` divided by this number.
     private static let memoryParts = 64
+    /// Likewise, from this part on a majority stops waiting for absent members. Owners are refused at twice as much.
+    private static let urgentMemoryParts = 16
     /// The memory of a field beyond its name and value.
     private static let fieldOverheadBytes = 96
     private static let batchCount = 256, batchBytes = 8 << 20
@@ -56,7 +58,7 @@ package struct DetailMover: Sendable {
     private var referenced: [(move: Move, stamp: HybridTimestamp)] = []
     private var copying: [CopyingBatch] = []
 
-    private enum Pause: Sendable { case reading, backingOff }
+    private enum Pause: Sendable { case reading, awaitingMember, backingOff }
     /// No batch begins during a pause.
     private var pause: (reason: Pause, until: Instant)?
     private var backoffMs = pollMs
@@ -112,6 +114,7 @@ package struct DetailMover: Sendable {
         }
         (sizes[key], bytes) = (size, bytes + size)
         if before == nil || wasSetAside, !inFlight.contains(key) { enqueue(key, afterMs: Self.delayMs, from: tx.now) }
+        if pause?.reason == .awaitingMember, !awaitsMember(tx) { pause = nil }
         wake = .earliest(wake, nextBatch(tx))
     }
 
@@ -139,6 +142,13 @@ package struct DetailMover: Sendable {
         bytes > tx.settings.documentsBytes / Self.memoryParts
     }
 
+    /// A member that misses a move has no copy for a moment after its return. That is better only than refusing new work.
+    private func awaitsMember(_ tx: borrowing Transaction) -> Bool {
+        guard tx.cluster.isWaitingForMember else { return false }
+        guard tx.cluster.areMostMembersPresent else { return true }
+        return bytes <= tx.settings.documentsBytes / Self.urgentMemoryParts
+    }
+
     /// When the next batch can begin. It waits a moment longer than its first document, so that it has several.
     private func nextBatch(_ tx: borrowing Transaction) -> Instant? {
         guard writing.isEmpty, copying.count < Self.maximumCopyingBatches, let first = waiting.wake else { return nil }
@@ -153,9 +163,9 @@ package struct DetailMover: Sendable {
     }
 
     /// Pauses after a failure that would hit any document. Failures during the pause do not extend it.
-    private mutating func backOff(_ level: LogLevel, _ reason: String, _ tx: borrowing Transaction) {
+    private mutating func backOff(_ reason: String, _ tx: borrowing Transaction) {
         guard pause?.reason != .backingOff else { return }
-        if backoffMs == Self.pollMs { tx.log(level, "finished \(kind.rawValue)s stay in memory for now: \(reason)") }
+        if backoffMs == Self.pollMs { tx.log(.warning, "finished \(kind.rawValue)s stay in memory for now: \(reason)") }
         pause = (.backingOff, tx.now.advanced(milliseconds: backoffMs))
         backoffMs = min(2 * backoffMs, Self.longestPauseMs)
     }
@@ -182,7 +192,7 @@ package struct DetailMover: Sendable {
         if writing.isEmpty { requestCopies(tx) }
         for batch in exchange(&copying, with: []) { advance(batch, &tx) }
         guard let due = nextBatch(tx), due <= tx.now else { return false }
-        if tx.cluster.isWaitingForMember { backOff(.info, "a member is away", tx) }
+        if awaitsMember(tx) { pause = (.awaitingMember, tx.now.advanced(milliseconds: Self.pollMs)) }
         return pause == nil
     }
 
@@ -225,7 +235,7 @@ package struct DetailMover: Sendable {
     }
 
     private mutating func refer(to result: Result<BlobInfo, BlobFailure>, for move: Move, _ tx: inout Transaction) {
-        if case .failure(let failure) = result { backOff(.warning, failure.error.message, tx) }
+        if case .failure(let failure) = result { backOff(failure.error.message, tx) }
         // The blob may have been collected while this node's mode did not allow decisions.
         guard case .success(let info) = result, tx.blobs.table[info.digest].file == .intact, isCurrent(move, tx) else {
             return enqueue(move.key, afterMs: Self.delayMs, from: tx.now)
@@ -260,7 +270,7 @@ package struct DetailMover: Sendable {
     private mutating func advance(_ batch: CopyingBatch, _ tx: inout Transaction) {
         guard let holders = tx.blobs.copies(batch.ticket) else {
             for move in batch.moves { enqueue(move.key, afterMs: 0, from: tx.now) }
-            return backOff(.warning, "not all members have copied them; check their disks with `hypha health`", tx)
+            return backOff("not all members have copied them; check their disks with `hypha health`", tx)
         }
         let coverage = tx.cluster.coverage(by: holders, ofWriteAt: batch.stamp)
         guard coverage != .incomplete else { return copying.append(batch) }

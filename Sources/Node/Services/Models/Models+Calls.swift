@@ -79,7 +79,8 @@ extension Models {
                 id, status: 200, headers: [("Content-Type", contentType), ("Hypha-Replayed", "true")], body: body)
             remove(id, &tx)
         } catch {
-            throw CallError(error)
+            // The call keeps waiting while the details of a finished task are read.
+            if error != .blobIsSlow { throw CallError(error) }
         }
     }
 

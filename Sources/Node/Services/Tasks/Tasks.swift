@@ -27,7 +27,7 @@ package struct Tasks: Service {
         limits: [
             CountLimit(
                 "tasks", TaskIndex.maximum, of: [.task], remedy: "delete finished ones with DELETE /api/tasks")
-        ])
+        ], movingKinds: [.task])
     package static let reconcilers = [
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) },

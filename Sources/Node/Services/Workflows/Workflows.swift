@@ -26,7 +26,7 @@ package struct Workflows: Service {
         reports: [
             Report(executionTopic, on: .task, .nextSegment), Report(logTopic, on: .task, .nextSegment),
             Report(Spending.topic, on: .task),
-        ], limits: limits, workKinds: [.execution])
+        ], limits: limits, workKinds: [.execution], movingKinds: [.execution])
 
     package static let executionTopic = "hypha.executions."
     package static let logTopic = LogLine.topic
