@@ -30,7 +30,7 @@ def test_each_error_code_has_an_exception(openapi):
 def test_both_clients_have_the_same_methods():
     def methods(client):
         return {name.removeprefix("a") if name == "aclose" else name: list(inspect.signature(method).parameters)
-                for name, method in vars(client).items() if not name.startswith("_") or name == "__init__"}
+                for name, method in inspect.getmembers(client) if not name.startswith("_") or name == "__init__"}
     assert methods(Client) == methods(AsyncClient)
 
 
