@@ -162,6 +162,24 @@ def test_blobs_need_their_grants(shared):
     assert ada.get(path_of(data)).status_code == 404
 
 
+def test_only_the_uploader_ends_its_grace_period(shared):
+    node, data = shared[0], os.urandom(100)
+    ada, bob = shared.client("ada"), shared.client("bob")
+
+    def await_references(count: int):
+        def counts():
+            return [blob["reference_count"] for blob in shared.operator.ok("GET", "/api/blobs") if blob["digest"] == digest_of(data)]
+
+        poll(lambda: counts() == [count], 5, f"the blob has {count} references")
+
+    for client in ada, bob:
+        reference = upload(node, data, client.headers)
+    for client, uploads_left in (bob, 1), (ada, 0):
+        client.ok("PUT", "/api/context/grace/a", {"value": reference})
+        client.ok("DELETE", "/api/context/grace/a")
+        await_references(uploads_left)
+
+
 def test_a_revocation_ends_running_transfers(shared):
     node, tom, data = shared[0], shared.client("tom"), bytes(24 * MIB)
     upload(node, data, tom.headers)

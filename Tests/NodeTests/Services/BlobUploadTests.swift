@@ -41,7 +41,7 @@ struct BlobUploadTests {
         #expect(references(afterMs: 10_000) == [0, 0])
     }
 
-    @Test("A later reference ends the grace period, and an earlier one does not")
+    @Test("The uploader's later reference ends the grace period, and an earlier one does not")
     mutating func earlyEnd() {
         upload(at: 0)
         world.run(milliseconds: 100)

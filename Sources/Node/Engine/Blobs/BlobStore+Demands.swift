@@ -43,7 +43,7 @@ struct BlobDemands: Sendable {
 
 extension BlobStore {
     /// How long a blob is kept for a write that has not been applied here yet, such as a forwarded one.
-    private static let pinMs: UInt64 = 15_000
+    static let pinMs: UInt64 = 15_000
     /// How much later than this node a peer may collect the same blob.
     private static let collectionSkewMs: UInt64 = 120_000
 

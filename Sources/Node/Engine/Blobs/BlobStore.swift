@@ -47,6 +47,7 @@ package struct BlobStore: Sendable {
     var collector = BlobCollector()
     private var scrub: BlobScrub
     var demands = BlobDemands()
+    var referrers = BlobReferrers()
     var copies = CopyRequests()
     var comparison = BacklogComparison()
     /// The blobs whose references or file have changed since they were reconciled.

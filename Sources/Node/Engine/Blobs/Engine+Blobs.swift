@@ -133,7 +133,11 @@ extension Engine {
             }
         }
         if let value = try? JSONValue(request: body) { try checkSizes(in: value) }
-        for digest in digests { blobs.pin(digest, now: now) }
+        let (owner, atMs) = (currentRequest.caller.owner, max(cluster.stampMs(now), cluster.hybrid.last >> 16))
+        for digest in digests {
+            blobs.pin(digest, now: now)
+            blobs.referrers.note(owner, of: digest, atMs: atMs)
+        }
         currentRequest.blobs += digests
     }
 

@@ -7,9 +7,10 @@ import Kit
 /// their bytes.
 ///
 /// A blob lives while something refers to it, so an upload simply writes a reference: a field with the uploader's name in
-/// the document `upload/DIGEST`. The field expires after `--blob-grace`, or as soon as a later write refers to the blob,
-/// because it would otherwise outlive an erasure of that write. An expiry names the write that it ends, so it cannot end
-/// a concurrent upload of the same bytes.
+/// the document `upload/DIGEST`. The field expires after `--blob-grace`, or as soon as the uploader stores a reference,
+/// because it would otherwise outlive an erasure of that write. Other callers' references do not end it, since they may
+/// be gone before the uploader writes its own. An expiry names the write that it ends, so it cannot end a concurrent
+/// upload of the same bytes.
 package struct Blobs: Service {
     private static let kind = DocumentKind(rawValue: "upload")
 
@@ -47,15 +48,20 @@ package struct Blobs: Service {
     private static func expireUploads(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let fields = tx.documents.fields(of: kind.name(key))
         guard let digest = BlobDigest(key.text), let last = fields.map(\.stamp).max() else { return .onChange }
+        // Only the node that has admitted a write knows its caller, so this needs no coordinator.
+        let used = fields.filter { tx.blobs.isReferrer(Name($0.name), of: digest, since: $0.stamp) }
+        if !used.isEmpty, tx.blobs.table[digest].lastReference > last {
+            try end(used, of: digest, &tx)
+            return .onChange
+        }
         let (nowMs, graceMs) = (tx.nowMs, tx.settings.blobs.graceMs)
-        let isUsed = tx.blobs.table[digest].lastReference > last
-        let ended = fields.filter { isUsed || $0.wallMs + graceMs <= nowMs }
+        let ended = fields.filter { $0.wallMs + graceMs <= nowMs }
         guard !ended.isEmpty else { return NextCheck(atMs: fields.map { $0.wallMs + graceMs }.min(), isLive: false) }
         let uploadNode = tx.cluster.node(of: last.replica)
         guard tx.cluster.coordinator(of: kind.name(key), preferred: uploadNode) == tx.cluster.me else {
             return NextCheck(atMs: nil, isLive: true)
         }
-        if !isUsed, let doubtMs = tx.cluster.clockDoubtMs { return NextCheck(atMs: doubtMs, isLive: true) }
+        if let doubtMs = tx.cluster.clockDoubtMs { return NextCheck(atMs: doubtMs, isLive: true) }
         try end(ended, of: digest, &tx)
         return .onChange
     }
