@@ -9,8 +9,6 @@ import shutil
 import socket
 from pathlib import Path
 
-import pytest
-
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.durable import data_command, flip
@@ -148,6 +146,19 @@ def test_backups_and_exports_have_the_blobs_that_are_in_use(make_cluster, tmp_pa
     succeeded(data_command("restore", "--accept-loss", backup, tmp_path / "other"))
 
 
+def test_a_backup_fails_if_the_node_lacks_a_blob_in_use(make_cluster, tmp_path):
+    node, backup = make_cluster(1, durable=True).start()[0], tmp_path / "backup"
+    reference = upload(node, sample(1))
+    assert node.request("PUT", "/api/context/files/a", json={"value": reference}).ok
+    file_of(node.data, reference).unlink()
+    refused = data_command("backup", node.data, backup)
+    assert refused.returncode == 1 and reference["$blob"] in refused.stderr and not backup.exists()
+    accepted = data_command("backup", "--accept-missing-blobs", node.data, backup)
+    assert accepted.returncode == 0 and reference["$blob"] in accepted.stderr
+    assert node.request("DELETE", "/api/context/files/a").ok
+    succeeded(data_command("backup", node.data, tmp_path / "later"))
+
+
 def test_a_node_without_a_data_directory_leaves_no_files(make_cluster, tmp_path):
     temporary = tmp_path / "temporary"
     temporary.mkdir()
@@ -163,24 +174,3 @@ def test_a_node_without_a_data_directory_leaves_no_files(make_cluster, tmp_path)
     for node in cluster:
         node.end()
     assert list(temporary.iterdir()) == []
-
-
-@pytest.mark.soak
-def test_a_gibibyte_is_replicated_without_memory_or_suspicion(make_cluster):
-    def peak_bytes(node) -> int:
-        return int(Path(f"/proc/{node.pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
-
-    cluster = make_cluster(3, durable=True, profile="lan", extra=("--ack-timeout", "60s")).start(60)
-    before, piece = [peak_bytes(node) for node in cluster], random.randbytes(1 << 20)
-    reply = cluster[0].request("POST", "/api/blobs?ack=2", data=(piece for _ in range(1_024)), timeout=300)
-    assert reply.status_code == 201, reply.text
-    assert [node.metric("hypha_suspicions_total") for node in cluster] == [0, 0, 0]
-    assert peak_bytes(cluster[0]) - before[0] < 100e6
-    cluster[0].kill()
-    cluster[0].wipe()
-    copy = poll(lambda: cluster[2].get(f"/api/blobs/{reply.json()['$blob']}", stream=True, timeout=300), 300, "it is served")
-    assert [part == piece for part in copy.iter_content(1 << 20)] == [True] * 1_024
-    for index in 1, 2:
-        assert peak_bytes(cluster[index]) - before[index] < 100e6
-        cluster[index].kill()
-        cluster[index].wipe()

@@ -240,7 +240,8 @@ struct InvocationTests {
         ]
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
         let help = try #require(printed("data backup --help"))
-        #expect(help.contains("\n  DIR     A node's directory\n") && !help.contains("flags"))
+        #expect(help.contains("\n  DIR     A node's directory\n"))
+        #expect(printed("data check --help")?.contains("flags") == false)
         #expect(printed("data --help")?.contains("usage: hypha data restore [flags] SOURCE DIR\n") == true)
     }
 

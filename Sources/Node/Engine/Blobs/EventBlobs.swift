@@ -14,6 +14,9 @@ struct EventBlobs: Sendable {
 
     subscript(position: Int) -> [BlobDigest] { byPosition[position] ?? [] }
 
+    /// For each blob, the number of events in memory that refer to it.
+    var countsInMemory: [BlobDigest: Int] { byPosition.values.joined().reduce(into: [:]) { $0[$1, default: 0] += 1 } }
+
     /// Counts the references of the newest event.
     mutating func add(_ digests: [BlobDigest], at position: Int, _ stamp: HybridTimestamp, to store: inout BlobStore) {
         guard !digests.isEmpty, byPosition[position] == nil else { return }

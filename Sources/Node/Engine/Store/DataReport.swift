@@ -42,6 +42,9 @@ package struct DataReport: Sendable {
     package var missingHistory = EntrySet()
     /// The blobs that the documents and events refer to.
     package var blobReferences: Set<BlobDigest> = []
+    /// Those of documents and of the archive. The others may belong to events that the node has dropped from its memory,
+    /// which the log's files do not show.
+    package var requiredBlobs: Set<BlobDigest> = []
     package var documents = 0
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
@@ -61,7 +64,10 @@ package struct DataReport: Sendable {
         for file in try directory.files() { report.files.append(try look(at: file, &directory, &report.cluster)) }
         guard !report.files.isEmpty else { return report }
         let recovery = try Recovery.offline(&directory, secrets)
-        report.blobReferences = Set(recovery.engine.blobs.table.page(after: nil, limit: .max).map(\.digest))
+        let blobs = recovery.engine.blobs.table.page(after: nil, limit: .max)
+        let inEvents = recovery.engine.history.blobs.countsInMemory
+        report.blobReferences = Set(blobs.map(\.digest))
+        report.requiredBlobs = Set(blobs.filter { Int($0.references) > inEvents[$0.digest, default: 0] }.map(\.digest))
         report.replica = recovery.node
         (report.epoch, report.clusterID) = (recovery.epoch, recovery.clusterID)
         let log = recovery.engine.cluster.log

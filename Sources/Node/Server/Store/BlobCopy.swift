@@ -10,8 +10,8 @@ import Transport
 /// opens the log, and the new ones right afterwards. At the end it keeps those that the copied state refers to.
 struct BlobCopy {
     private static let pieceBytes = 1 << 20
-    /// How long to wait for a blob that the node lacks: in any case, and while the node is receiving a file.
-    private static let waitMs = (idle: 500, receiving: 30_000, step: 50)
+    /// How long to wait for a blob that the node lacks: since it was last seen receiving a file, and in total.
+    private static let waitMs = (idle: 1_000, total: 30_000, step: 50)
 
     private let source: BlobFolder
     private let target: BlobFolder
@@ -29,12 +29,16 @@ struct BlobCopy {
         }
         copied.formIntersection(referenced)
         let start = MonotonicClock.now()
-        while copied.count < referenced.count {
+        var lastProgress = start
+        while case let before = copied.count, before < referenced.count {
             var isReceiving = false
             try source.forEachName { if $0.hasSuffix(BlobDraft.suffix) { isReceiving = true } }
             try copy(referenced)
-            let limitMs = isReceiving ? Self.waitMs.receiving : Self.waitMs.idle
-            guard (MonotonicClock.now() - start) / 1_000 < limitMs else { return }
+            let now = MonotonicClock.now()
+            if isReceiving || copied.count > before { lastProgress = now }
+            guard (now - lastProgress) / 1_000 < Self.waitMs.idle, (now - start) / 1_000 < Self.waitMs.total else {
+                return
+            }
             usleep(UInt32(Self.waitMs.step * 1_000))
         }
     }

@@ -42,6 +42,7 @@ struct DataShowCommand: Command {
 struct DataBackupCommand: Command {
     var directory = ""
     var target = ""
+    var acceptsMissingBlobs = false
 
     static let page = HelpPage(
         name: "data backup", summary: "Copy the data directory of a running or stopped node, and check the copy.",
@@ -50,6 +51,12 @@ struct DataBackupCommand: Command {
             erased events, and the old values of context and memory. A copy that fails the check is removed.
             """,
         examples: [("data backup data/node-1 backups/monday", "a point-in-time copy")])
+    static var flags: [Flag<Self>] {
+        [
+            .toggle(
+                "accept-missing-blobs", \.acceptsMissingBlobs, "Succeed even if the node lacks blobs", variable: false)
+        ]
+    }
     static var operands: [Operand<Self>] {
         [
             Operand("DIR", \.directory, "A node's directory"),
@@ -58,7 +65,8 @@ struct DataBackupCommand: Command {
     }
 
     func run() throws {
-        let report = try DirectoryCopy.make(of: directory, at: target, as: .backup, acceptsLoss: false)
+        let report = try DirectoryCopy.make(
+            of: directory, at: target, as: .backup, acceptsLoss: false, requiresBlobs: !acceptsMissingBlobs)
         report.warnIfPartial(directory)
         printOutput(
             """

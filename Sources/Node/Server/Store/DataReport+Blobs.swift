@@ -29,6 +29,15 @@ extension DataReport {
         files.append(File(name: "\(BlobFolder.name)/", size: UInt64(intact.bytes), records: intact.count))
     }
 
+    /// Refuses a backup of `path` that lacks a blob which is certainly in use.
+    func requireBlobs(of path: String) throws(Problem) {
+        let missing = ([self] + tenants.map(\.report)).flatMap { $0.missingBlobs.intersection($0.requiredBlobs) }
+        guard let first = missing.min() else { return }
+        throw Problem(
+            "\(path) lacks \(missing.count) of the blobs that its data refers to, such as \(first); try again when the "
+                + "node has fetched them, back up another node, or pass --accept-missing-blobs")
+    }
+
     /// Prints a warning if the node or a tenant lacks blobs.
     func warnOfMissingBlobs(in path: String) {
         let missing = tenants.reduce(missingBlobs) { $0.union($1.report.missingBlobs) }

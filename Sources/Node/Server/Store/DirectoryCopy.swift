@@ -12,7 +12,8 @@ enum DirectoryCopy {
     /// Copies the current data files of `source` and its tenants to `target`, syncs them, and verifies the copy. The
     /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false. A backup omits erased data.
     static func make(
-        of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool
+        of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool,
+        requiresBlobs: Bool = false
     ) throws(Problem) -> DataReport {
         // Each step removes one path that the copy has created.
         var undo: [() -> Void] = []
@@ -33,6 +34,7 @@ enum DirectoryCopy {
                 copies.append(to)
             }
             if !report.isComplete, !acceptsLoss { throw refusal(report, source, target, purpose) }
+            if requiresBlobs { try report.requireBlobs(of: source) }
             // The node's own directory is marked last: until then, the whole copy counts as unfinished.
             for path in copies.reversed() {
                 let directory = try DirectoryPath.open(path)

@@ -31,6 +31,7 @@ extension DataReport {
         }
         file.entries = segment.eventCount
         blobReferences.formUnion(segment.blobs)
+        requiredBlobs.formUnion(segment.blobs)
         missingHistory = missingHistory.subtracting(segment.covered)
         for chunk in segment.blocks.map(\.chunk) + segment.indexChunks {
             let offset = segment.bodyOffset + chunk.lowerBound
