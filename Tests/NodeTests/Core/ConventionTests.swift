@@ -51,10 +51,11 @@ struct ConventionTests {
         #expect(operations.count > 130)
         let otherNames = ["agent_name", "duration", "timeout", "interval", "delay", "ttl", "deadline", "timestamp"]
         for operation in operations where !Self.isFixedBySEMP(operation) {
-            // OpenTelemetry fixes the shape of a trace with `format=otlp`. `$blob` must not collide with users' fields.
-            for (name, schema) in fields(of: operation) where !["resourceSpans", "$blob"].contains(name) {
+            // OpenTelemetry fixes the shape of a trace with `format=otlp`.
+            for (name, schema) in fields(of: operation) where name != "resourceSpans" {
                 let place: Comment = "\(name) in \(operation.method.rawValue) \(operation.path)"
-                #expect(name.wholeMatch(of: /[a-z][a-z0-9]*(_[a-z0-9]+)*/) != nil, place)
+                // The mark of a reference must not collide with users' fields.
+                #expect(name == "$blob" || name.wholeMatch(of: /[a-z][a-z0-9]*(_[a-z0-9]+)*/) != nil, place)
                 #expect(isInstant(schema) == name.hasSuffix("_at"), place)
                 #expect(!otherNames.contains(name) && !name.hasSuffix("_s") && !name.hasSuffix("_seconds"), place)
                 #expect(name != "agent" || operation.isEndless, place)

@@ -7,8 +7,6 @@ extension Request {
     /// every response of every test with this.
     func violation(status: UInt16, body: [UInt8]) -> String? {
         guard let operation = endpoint?.operation else { return nil }
-        // This reply admits an upload, and only the server sees it.
-        if operation.transfer == .upload, status == 204 { return nil }
         let declared = operation.allStatuses.filter { $0.code == status }
         guard !declared.isEmpty || status >= 400 else { return "the status \(status) is not declared" }
         guard declared.allSatisfy({ $0.mediaType == "application/json" }) else { return nil }
