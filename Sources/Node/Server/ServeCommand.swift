@@ -165,7 +165,7 @@ struct ServeCommand: Command, Equatable {
                 default: "half the disk", Read.size(0...1 << 52)),
             .value(
                 "blob-size", "SIZE", \.blobSize, "Maximum size of one blob", default: "1GiB",
-                Read.size(1 << 10...3 << 30)),
+                Read.size(1 << 10...BlobHeader.maximumSize)),
             .value(
                 "blob-bytes", "SIZE", \.blobBytes, "Disk space for all blobs", default: "a quarter of the disk",
                 Read.size(1 << 20...1 << 52)),

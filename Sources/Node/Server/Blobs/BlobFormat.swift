@@ -6,7 +6,8 @@ import Transport
 
 /// The properties of a blob. They are stored in its file, and travel with each copy.
 struct BlobHeader: Equatable, Sendable {
-    static let maximumMediaTypeBytes = 255
+    /// The highest `--blob-size`. A peer that announces more is faulty, and must not make this node's disk seem full.
+    static let maximumSize = 3 << 30
     /// The size limit of an encoded header, which also covers the fields that `BlobLayout` adds.
     static let maximumBytes = 4_096
 
@@ -26,7 +27,7 @@ struct BlobHeader: Equatable, Sendable {
 extension BlobHeader {
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         let (digest, size) = (try BlobDigest(&cursor, bytes), try cursor.u64(bytes))
-        guard size < 1 << 48 else { throw .badValue(field: "size") }
+        guard size <= Self.maximumSize else { throw .badValue(field: "size") }
         let owner = Owner(key: Name(try cursor.text(bytes, limit: Self.maximumBytes)))
         info = BlobInfo(digest: digest, size: Int(size), owner: owner)
         mediaType = try cursor.text(bytes, limit: Self.maximumBytes)

@@ -73,8 +73,7 @@ final class Download: ClientTransfer {
             guard size <= limit else {
                 throw Refusal(.tooLarge, "the blob has more than \(limit) bytes; download it from /api/blobs/\(digest)")
             }
-            contents.reserveCapacity(size)
-            while contents.count < size { contents += try reader.read(contents.count..<size) }
+            contents = try reader.readAll()
         } then: { [self] in
             transfers.counters.downloadedBytes += contents.count
             end()
