@@ -1,6 +1,20 @@
 /// Base64 with the URL-safe alphabet and without padding (RFC 4648, section 5).
 package enum Base64URL {
     private static let alphabet: StaticString = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+    private static let standardAlphabet: StaticString =
+        "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+
+    /// The value of each byte as a digit. Files have megabytes of random digits, on which branches are mispredicted.
+    private static let values = table(of: [alphabet], padding: invalid)
+    private static let valuesInEitherAlphabet = table(of: [alphabet, standardAlphabet], padding: ignored)
+    private static let ignored: UInt8 = 64, invalid: UInt8 = 65
+
+    private static func table(of alphabets: [StaticString], padding: UInt8) -> [UInt8] {
+        var table = [UInt8](repeating: invalid, count: 256)
+        for alphabet in alphabets { for value in 0..<64 { table[Int(alphabet.utf8Start[value])] = UInt8(value) } }
+        table[Int(UInt8(ascii: "="))] = padding
+        return table
+    }
 
     /// A streaming encoder. Call `finish` after the last byte to write the remaining bits.
     struct Writer {
@@ -32,19 +46,25 @@ package enum Base64URL {
 
     /// Encodes with the standard alphabet and with padding (RFC 4648, section 4).
     package static func padded(_ bytes: [UInt8]) -> String {
-        let digits = encode(bytes).utf8.map {
-            $0 == UInt8(ascii: "-") ? UInt8(ascii: "+") : $0 == UInt8(ascii: "_") ? UInt8(ascii: "/") : $0
+        let groups = (bytes.count + 2) / 3
+        return String(unsafeUninitializedCapacity: 4 * groups) { text in
+            for group in 0..<groups {
+                let count = min(3, bytes.count - 3 * group)
+                var bits = 0
+                for i in 0..<3 { bits = bits << 8 | (i < count ? Int(bytes[3 * group + i]) : 0) }
+                for i in 0..<4 {
+                    let digit = standardAlphabet.utf8Start[bits >> (18 - 6 * i) & 63]
+                    text[4 * group + i] = i <= count ? digit : UInt8(ascii: "=")
+                }
+            }
+            return 4 * groups
         }
-        return String(
-            decoding: digits + Array(repeating: UInt8(ascii: "="), count: (4 - digits.count % 4) % 4), as: UTF8.self)
     }
 
     /// Decodes text in either alphabet, with or without padding.
     package static func decode(any text: String) throws(DecodeError) -> [UInt8] {
-        let digits = text.utf8.filter { $0 != UInt8(ascii: "=") }.map { byte in
-            byte == UInt8(ascii: "+") ? UInt8(ascii: "-") : byte == UInt8(ascii: "/") ? UInt8(ascii: "_") : byte
-        }
-        return try decode(digits.span.bytes)
+        let digits = Array(text.utf8)
+        return try decode(digits.span.bytes, values: valuesInEitherAlphabet)
     }
 
     /// Writes the lowest `6 * digits` bits of `bits` as that many base64 digits, most significant first.
@@ -60,21 +80,18 @@ package enum Base64URL {
     /// Decodes the output of `encode`. Only the canonical encoding is accepted, so each byte string has exactly one
     /// text.
     package static func decode(_ text: RawSpan) throws(DecodeError) -> [UInt8] {
+        try decode(text, values: values)
+    }
+
+    private static func decode(_ text: RawSpan, values: [UInt8]) throws(DecodeError) -> [UInt8] {
         var out: [UInt8] = []
         out.reserveCapacity(text.byteCount / 4 * 3 + 2)
         var pending: UInt32 = 0
         var bits: UInt32 = 0
         for i in 0..<text.byteCount {
-            let byte = text.unsafeLoad(fromByteOffset: i, as: UInt8.self)
-            let digit: UInt8
-            switch byte {
-            case UInt8(ascii: "A")...UInt8(ascii: "Z"): digit = byte - UInt8(ascii: "A")
-            case UInt8(ascii: "a")...UInt8(ascii: "z"): digit = byte - UInt8(ascii: "a") + 26
-            case UInt8(ascii: "0")...UInt8(ascii: "9"): digit = byte - UInt8(ascii: "0") + 52
-            case UInt8(ascii: "-"): digit = 62
-            case UInt8(ascii: "_"): digit = 63
-            default: throw .badValue(field: "base64url")
-            }
+            let digit = values[Int(text.unsafeLoad(fromByteOffset: i, as: UInt8.self))]
+            guard digit != invalid else { throw .badValue(field: "base64url") }
+            guard digit != ignored else { continue }
             pending = pending << 6 | UInt32(digit)
             bits += 6
             if bits >= 8 {
