@@ -33,7 +33,7 @@ struct BlobCopier {
             do {
                 try await copy(blob)
                 return nil
-            } catch let error as APIError where [400, 403, 404, 413, 415].contains(error.status) {
+            } catch let error as APIError where [400, 403, 404, 413, 415].contains(error.status) || error.isLostBlob {
                 return error.message
             } catch  where error is TransferError || (error as? APIError)?.status ?? 0 >= 500 {
                 guard .now < deadline else { return "\(error)" }
@@ -43,10 +43,20 @@ struct BlobCopier {
         }
     }
 
-    private func copy(_ blob: BlobReference) async throws {
+    /// - Throws: A 403, because without the grant to read a blob, the target would refuse the whole event.
+    private func isAtTarget(_ blob: BlobReference) async throws -> Bool {
         var probe = target
         probe.retryTimeout = .zero
-        if (try? await probe.download(blob, range: 0..<1, maximumBytes: 1)) != nil { return }
+        do {
+            _ = try await probe.download(blob, range: 0..<1, maximumBytes: 1)
+            return true
+        } catch  where (error as? APIError)?.status != 403 {
+            return false
+        }
+    }
+
+    private func copy(_ blob: BlobReference) async throws {
+        if try await isAtTarget(blob) { return }
         let file = try LocalFile.temporary()
         let served = try await source.stream(
             blob, maximumBytes: LocalFile.maximumBytes, receive: { try file.append($0) })

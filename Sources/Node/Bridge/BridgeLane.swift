@@ -58,7 +58,10 @@ package final class BridgeLane: Sendable {
             while let message = next {
                 if let event = event(in: message) {
                     events.append(try await copier.copyBlobs(of: event))
-                    bytes += event.encoded().count
+                    // Blobs count too, so that an event does not wait for the copies of hundreds of later ones.
+                    bytes += event.referencedBlobs.reduce(event.encoded().count) {
+                        $0 + min($1.size ?? .max, Self.maximumBytes)
+                    }
                 }
                 next =
                     events.count < Self.maximumEvents && bytes < Self.maximumBytes

@@ -22,6 +22,9 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
         self.status = status ?? Int(ErrorCode(rawValue: code)?.status ?? 400)
     }
 
+    /// Whether all members have responded, and none has the blob. Unlike other errors with 503, waiting does not help.
+    package var isLostBlob: Bool { status == 503 && message.hasPrefix("no member has an intact copy") }
+
     /// The message, followed by the HTTP status.
     public var description: String { "\(message) (HTTP \(status))" }
 }

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import requests
 
+from support.blob_requests import MIB, blob_files, upload
 from support.bridges import Bridge, jobs
 from support.cluster import clean_environment, hypha_binary, poll
 from support.machines import environment
@@ -189,3 +190,36 @@ def test_blobs_cross_before_their_event_and_a_refused_one_is_marked(make_cluster
     assert refused["missing_blob"] == large["$blob"] and "--blob-size" in refused["reason"] and large["$blob"] in log
     assert copied == outer
     assert [there[0].get(f"/api/blobs/{blob['$blob']}").content for blob in (outer, inner)] == contents[:2]
+
+
+@pytest.mark.parametrize("reason", ["intact copy", "read blob"])
+def test_an_event_crosses_without_a_lost_or_forbidden_blob(make_cluster, reason):
+    here = make_cluster(1, durable=True, extra=("--cluster", "here")).start()
+    there = make_cluster(1, extra=("--cluster", "there")).start()
+    here[0].emit({"topic": "jobs.build", "type": "t", "source": "ada", "data": upload(here[0], b"scan")})
+    grants = ["relay topic >", "read topic >", "read cluster status", "read context >", "write context >", "write blob >"]
+    if reason == "intact copy":
+        grants.append("read blob >")
+        blob_files(here[0])[0].unlink()
+    token = there[0].post("/api/access/tokens", {"subject": "bridge", "grants": grants}).json()["token"]
+    bridge = Bridge(here, there, "--topic", "jobs.>", "--only", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
+    try:
+        [id] = poll(lambda: jobs(there[0]), 15, "the event has crossed")
+    finally:
+        print(bridge.stop())
+    assert reason in there[0].get(f"/api/events/{id}").json()["data"]["reason"]
+
+
+def test_a_bridge_waits_until_the_target_has_space_for_a_blob(make_cluster):
+    here = make_cluster(1, extra=("--cluster", "here")).start()
+    there = make_cluster(1, extra=("--cluster", "there", "--blob-bytes", "16MiB")).start()
+    filler, blob = upload(there[0], bytes(12 * MIB)), upload(here[0], bytes(5 * MIB))
+    here[0].emit({"topic": "jobs.build", "type": "t", "source": "ada", "data": blob})
+    bridge = Bridge(here, there, "--topic", "jobs.>", "--only", "send", "--all")
+    try:
+        assert any("cannot copy the blob" in line for line in bridge.process.stderr)
+        assert there[0].request("DELETE", f"/api/blobs/{filler['$blob']}").ok
+        [id] = poll(lambda: jobs(there[0]), 30, "the event has crossed")
+    finally:
+        bridge.stop()
+    assert there[0].get(f"/api/events/{id}").json()["data"] == blob
