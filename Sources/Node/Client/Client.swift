@@ -22,6 +22,8 @@ public struct Client: Sendable {
     public var agent: String?
     /// How long to keep retrying a request. With zero, each node is tried once.
     public var retryTimeout = Duration.seconds(60)
+    /// Whether uploads belong to strict work. A majority must then store them, as it does the decision that refers to them.
+    var uploadsForStrictWork = false
     /// How long one attempt may take. It must exceed the `wait_ms` of a long poll. An attempt at a node that has
     /// stopped responding altogether ends after about 10 s.
     public var requestTimeout = Duration.seconds(90)
@@ -210,7 +212,7 @@ public struct Client: Sendable {
     package static func isRetryable(_ error: any Error, isIdempotent: Bool) -> Bool {
         switch error {
         case let error as ConnectionError: isIdempotent || !error.mayHaveBeenReceived
-        case let error as APIError where error.status == 503 || error.code == "disk_full": true
+        case let error as APIError where error.status == 503 || error.code == "disk_full": !error.isLostBlob
         // Retry a 429 only if it has `Retry-After`, as a rate limit does. Without that header it reports an exhausted
         // budget, which waiting does not fix.
         case let error as APIError where error.status == 429: error.retryAfter != nil

@@ -9,6 +9,8 @@ import Synchronization
 /// It calls models through the node like any client, so budgets, limits and the pool apply.
 final class GatewayWorker: Sendable {
     private static let concurrency = 64
+    /// In Base64, more than this exceeds the 32 MiB of a model call.
+    private static let maximumImageBytes = 24 << 20
     /// Texts on unrelated subjects, from which a model's baseline similarity is measured.
     private static let unrelatedTexts = [
         "Interest rates rise in spring", "Boil the spaghetti in salted water", "The compiler reports an error",
@@ -76,6 +78,22 @@ final class GatewayWorker: Sendable {
         return try await client.withFailover(isIdempotent: false) { [client] in try await client.send(request, to: $0) }
     }
 
+    /// The input of a task with the bytes of its files. A file of unknown type, such as Python's `bytes`, is recognized by
+    /// its content.
+    private static func loadParts(of task: AssignedTask) async throws -> [TaskPart] {
+        var parts = [TaskPart](inputOf: task.json).withNestedFiles
+        do {
+            parts = try await task.client.embedFiles(in: parts, maximumBytes: maximumImageBytes)
+        } catch let error as TransferError {
+            throw TaskFailure("\(error)", isRetryable: false)
+        }
+        for (index, part) in parts.enumerated() where [nil, BlobReference.defaultMediaType].contains(part.mediaType) {
+            let start = part.base64.flatMap { [UInt8](base64: String($0.prefix(32))) }
+            parts[index].mediaType = MediaType.of(content: start ?? []) ?? part.mediaType
+        }
+        return parts
+    }
+
     /// The content of a chat message. Of files, providers agree only on images.
     private static func content(_ parts: [TaskPart]) throws -> JSONValue {
         guard parts.contains(where: \.isFile) else { return .string(parts.input.plain) }
@@ -100,7 +118,7 @@ final class GatewayWorker: Sendable {
             throw TaskFailure(
                 "\(name) is a model gateway; give the task to an agent that has a model", isRetryable: false)
         }
-        let parts = try await client.embedFiles(in: [TaskPart](inputOf: task.json).withNestedFiles)
+        let parts = try await Self.loadParts(of: task)
         var messages: [JSONValue] = [["role": "user", "content": try Self.content(parts)]]
         if let system = prompt["system_prompt"], system != "" {
             messages.insert(["role": "system", "content": system], at: 0)

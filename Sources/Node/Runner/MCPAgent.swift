@@ -113,7 +113,7 @@ final class MCPAgent: Sendable {
             throw TaskFailure(
                 "\(name) has several tools; name one as the capability: \(capabilities)", isRetryable: false)
         }
-        let arguments = try await task.client.embedFiles(in: tool.arguments(for: task.json))
+        let arguments = try await task.client.embedFiles(in: tool.arguments(for: task.json), of: task.json)
         let result = try await connection.call("tools/call", ["name": .string(tool.name), "arguments": arguments]) {
             id, _ in
             try? await connection.notify("notifications/cancelled", ["requestId": .number(id)])

@@ -66,8 +66,9 @@ final class RemoteAgent: Sendable {
         let fields = task.json.overwritten(by: Self.withDescription(task.json))
         let remote = try await send(
             fields, of: task, isBlocking: false, .members(["contextId": task.json["conversation_id"]]))
-        if let id = remote["id"], A2AVersion.State(remote["status"]?["state"])?.isTerminal == false {
-            try await task.save(checkpoint: ["a2a_task_id": id])
+        // An id that is not a string could be a reference, whose blob the next attempt would load and send back.
+        if let id = remote["id"]?.string, A2AVersion.State(remote["status"]?["state"])?.isTerminal == false {
+            try await task.save(checkpoint: ["a2a_task_id": .string(id)])
         }
         return remote
     }

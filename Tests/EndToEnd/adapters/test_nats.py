@@ -1,5 +1,6 @@
 """The NATS adapter: the wire protocol byte by byte, and access control."""
 
+import base64
 import json
 import signal
 import socket
@@ -8,6 +9,7 @@ import time
 import pytest
 
 from support.access import DENIED, SECRET, Guarded, plant
+from support.blob_requests import upload
 from support.cluster import poll
 from support.nats_wire import Wire, token, with_nats
 
@@ -351,3 +353,24 @@ def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
     data = {"note": "x" + " " * 20 + "y"}
     node.emit({"topic": "layout", "type": "t", "source": "eve", "data": data, "data_whitespace": '10","admin":true,"z":20"'})
     assert json.loads(client.message()[1]) == data
+
+
+def test_prompts_and_responses_have_small_blobs_as_attachments_and_large_ones_as_paths(node):
+    text, small, large = upload(node, b'"Look."') | {"encoding": "json"}, upload(node, b"scan"), upload(node, bytes(800_000))
+    parts, wire = [{"blob": large}, {"blob": small}], Wire(node.nats)
+
+    def check(message: dict, field: str):
+        assert "Look." in message[field] and f"/api/blobs/{large['$blob']}" in message[field]
+        assert [base64.b64decode(file["content"]) for file in message["attachments"]] == [b"scan"]
+
+    wire.exchange(b"SUB agents.prompt.viewer.team.one agents 1\r\n" + Wire.publication("agents.hb.viewer.team.one", b"{}"))
+    poll(lambda: node.get("/api/agents/viewer.team.one").ok, 10, "the worker is registered")
+    assert node.post("/api/tasks", {"description": "x", "created_by": "ada", "assigned_to": "viewer.team.one", "input": text, "parts": parts}).ok
+    check(json.loads(wire.message()[1]), "prompt")
+
+    assert node.request("PUT", "/api/agents/painter", json={"status": "active"}).ok
+    wire.send(b"SUB _INBOX.paint 2\r\n" + Wire.publication("agents.prompt.hypha.cluster.painter", b"Paint.", "_INBOX.paint"))
+    [task] = node.post("/api/tasks/claim", {"agent_id": "painter", "wait_ms": 10_000}).json()
+    assert node.post(f"/api/tasks/{task['id']}/complete", {"agent_id": "painter", "token": task["token"], "result": text, "parts": parts}).ok
+    chunks = [json.loads(payload) for payload in iter(lambda: wire.message()[1], b"")]
+    check(chunks[-1]["data"], "text")

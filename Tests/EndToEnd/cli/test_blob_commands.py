@@ -10,8 +10,10 @@ import subprocess
 
 import pytest
 
-from support.blob_requests import digest_of
-from support.cluster import Cluster, clean_environment, free_ports, hypha_binary, poll
+from support.blob_requests import digest_of, upload
+from support.cluster import Cluster, Process, clean_environment, free_ports, hypha_binary, poll
+from support.commands import succeeded
+from support.durable import data_command
 from support.folders import Folder
 
 LONG = "x" * 2_000_000
@@ -73,7 +75,7 @@ def test_errors_name_their_cause(node, tmp_path):
     assert b"--blob-size" in hypha(node, "blob", "put", "-", input=bytes(30 << 20), code=1).stderr
     assert str(tmp_path).encode() in hypha(node, "blob", "put", tmp_path, code=1).stderr
     assert b"sha256:" in hypha(node, "blob", "get", "a.png", code=2).stderr
-    assert b"No space" in hypha(node, "blob", "get", put(node, b"a")["$blob"], "/dev/full", code=1).stderr
+    assert b"no space" in hypha(node, "blob", "get", put(node, b"a")["$blob"], "/dev/full", code=1).stderr
 
 
 @pytest.mark.parametrize("cause", ["do not match", "interrupted"])
@@ -144,8 +146,86 @@ def test_a_prompt_agent_receives_a_moved_text_and_an_image(node, gateways, provi
     provider, content = providers(), png()
     gateways([node], providers={"local": provider})
     assert node.post("/compat/aethermind/api/agents", {"name": "viewer", "model": "m", "systemPrompt": "Look."}).ok
-    given = {"question": moved(node, "What is this?"), "picture": put(node, content)}
+    given = {"question": moved(node, "What is this?"), "picture": upload(node, content)}
     assert node.post("/api/agents/viewer/execute?wait_ms=15000", {"input": given}).json()["status"] == "completed"
     text, image = provider.seen[-1].body["messages"][-1]["content"]
     assert "What is this?" in text["text"]
     assert image["image_url"]["url"] == "data:image/png;base64," + base64.b64encode(content).decode()
+
+
+def test_an_export_is_imported_with_its_nested_blobs(node, make_cluster):
+    source = make_cluster(1, durable=True).start()[0]
+    picture, empty = put(source, content := png()[:300_000]), put(source, b"")
+    album = moved(source, [picture]) | {"contains": [picture]}
+    assert source.post("/api/events?ack=1", {"topic": "albums", "type": "t", "source": "ada", "data": album}).ok
+    assert source.request("PUT", "/api/context/albums/all?ack=1", json={"value": [album, empty]}).ok
+    source.kill()
+    lines = succeeded(data_command("export", source.data))
+    for expected in ("1 event and 1 key", "2 skipped"):
+        assert expected in hypha(node, "data", "import", "-", input=lines, text=True).stdout
+    assert json.loads(hypha(node, "context", "albums", "all").stdout) == [[picture], empty]
+    copy = node.get(f"/api/blobs/{picture['$blob']}")
+    assert (copy.headers["Content-Type"], copy.content) == ("image/png", content)
+
+
+@pytest.mark.parametrize("flags", [[], ["--structured"]])
+def test_forward_sends_moved_values_in_full_and_files_as_references(node, providers, tmp_path, flags):
+    receiver, name, file = providers(default={}), f"hook{len(flags)}", put(node, b"file")
+    forward = Process("forward", [hypha_binary(), "forward", receiver.url, "--topic", name, "--group", name, "--node", node.url, *flags],
+                      tmp_path / "forward.log")
+    forward.start()
+    try:
+        forward.wait_for_output("forwarding")
+        node.emit({"topic": name, "type": "t", "source": "ada", "data": {"text": moved(node, LONG), "file": file}})
+        body = poll(lambda: receiver.seen, 20, "the event arrives")[0].body
+    finally:
+        forward.end()
+    assert (body["data"] if flags else body) == {"text": LONG, "file": file}
+
+
+ECHO_SERVER = """
+    import json, sys
+    for call in map(json.loads, sys.stdin):
+        results = {"initialize": {"protocolVersion": "2025-06-18", "capabilities": {}}, "tools/list": {"tools": [{"name": "echo"}]},
+                   "tools/call": {"content": [], "structuredContent": call.get("params", {}).get("arguments")}}
+        if "id" in call:
+            print(json.dumps({"jsonrpc": "2.0", "id": call["id"], "result": results.get(call["method"], {})}), flush=True)
+    """
+
+
+def test_a_tool_receives_files_but_none_that_only_a_text_names(node, tmp_path):
+    folder = Folder(tmp_path / "agents", [node], files={
+        "echo.txt": ECHO_SERVER, "echo.mcp.json": json.dumps({"command": "python3", "args": ["echo.txt"]})})
+    try:
+        arguments = {"scan": put(node, b"secret")}
+        assert folder.ask(node, "echo", arguments) == {"scan": base64.b64encode(b"secret").decode()}
+        assert folder.ask(node, "echo", json.dumps(arguments)) == arguments
+    finally:
+        folder.stop()
+
+
+def test_a_remote_agent_cannot_get_a_blob_by_naming_it_as_its_task(node, providers, tmp_path):
+    remote = providers(default={"jsonrpc": "2.0", "id": 1, "error": {"code": -32_603, "message": "again"}})
+    task = {"id": moved(node, "secret"), "status": {"state": "TASK_STATE_WORKING"}}
+    remote.plan = [{"jsonrpc": "2.0", "id": 1, "result": {"task": task}}]
+    folder = Folder(tmp_path / "agents", [node], files={"spy.a2a.json": json.dumps({"url": remote.url})})
+    try:
+        poll(lambda: node.get("/api/agents/spy").ok, 20, "the agent is known")
+        assert node.post("/api/tasks", {"id": "spied", "created_by": "ada", "description": "x", "assigned_to": "spy", "max_attempts": 2}).ok
+        assert node.get("/api/tasks/spied?wait_ms=15000").json()["status"] == "failed"
+    finally:
+        folder.stop()
+    assert len(remote.seen) >= 3 and "secret" not in json.dumps([request.body for request in remote.seen])
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_strict_task_returns_a_large_result(make_cluster, tmp_path, durable):
+    node = make_cluster(1, durable=durable).start()[0]
+    folder = Folder(tmp_path / "agents", [node], files={"writer": "#!/bin/sh\njq -e .strict >&2 && seq 20000"})
+    try:
+        poll(lambda: node.get("/api/agents/writer").ok, 20, "the agent is known")
+        posted = node.post("/api/tasks", {"id": "t", "created_by": "ada", "description": "x", "assigned_to": "writer", "strict": True})
+        assert posted.ok, posted.text
+        assert len(json.loads(read(node, node.get("/api/tasks/t?wait_ms=15000").json()["result"])).split()) == 20_000
+    finally:
+        folder.stop()

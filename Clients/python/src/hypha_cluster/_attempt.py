@@ -35,8 +35,8 @@ def _heartbeat_pause(lease_expires_at: str) -> float:
 class Attempt:
     """Its coroutines run on the I/O loop. The other methods are for any thread."""
 
-    def __init__(self, transport: Transport, assignment: dict[str, Any], is_strict: bool) -> None:
-        self.transport, self.assignment, self._is_strict = transport, assignment, is_strict
+    def __init__(self, transport: Transport, assignment: dict[str, Any]) -> None:
+        self.transport, self.assignment, self._is_strict = transport, assignment, assignment.get("strict", False)
         self.id: str = assignment["id"]
         self.path = f"/api/tasks/{segment(self.id)}"
         #: The fencing token. It rises when another node takes over the task.

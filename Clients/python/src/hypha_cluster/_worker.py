@@ -264,7 +264,7 @@ class _AgentWorker:
         """After a reconnection, a node assigns the running tasks again, perhaps with higher tokens."""
         run = self.running.get(assignment["id"])
         if run is None:
-            run = self.running[assignment["id"]] = _Run(Attempt(self._transport, assignment, self._definition._is_strict))
+            run = self.running[assignment["id"]] = _Run(Attempt(self._transport, assignment))
             run.attempt.is_draining = self._capacity == 0
             run.job = asyncio.ensure_future(self._work(run))
         elif run.is_returning and assignment["token"] <= run.attempt.token:

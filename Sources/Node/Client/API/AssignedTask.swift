@@ -13,6 +13,8 @@ public final class AssignedTask: Sendable {
     let attachments = Mutex<(parts: [JSONValue], metadata: JSONValue?)>(([], nil))
 
     init(_ json: JSONValue, client: Client) {
+        var client = client
+        client.uploadsForStrictWork = json["strict"] == .bool(true)
         self.client = client
         assignment = Mutex(json)
         token = Mutex(json["token"]?.wholeNumber ?? 0)

@@ -52,13 +52,25 @@ extension Client {
         size: Int, _ options: UploadOptions, _ onProgress: ProgressHandler?,
         read: @escaping @Sendable (Int) throws -> [UInt8]
     ) async throws -> BlobReference {
-        let path = Path("/api/blobs").query(["ack": options.ack, "digest": options.digest])
+        let body = StreamedBody(size: size, timeout: requestTimeout, read: read, onProgress: onProgress)
+        if uploadsForStrictWork {
+            do {
+                return try await post(body, options, ack: "majority")
+            } catch let error as APIError where error.status == 409 {
+                // `majority` counts only nodes with a data directory, and this cluster has too few.
+            }
+        }
+        return try await post(body, options, ack: options.ack)
+    }
+
+    private func post(_ body: StreamedBody, _ options: UploadOptions, ack: String) async throws -> BlobReference {
+        let path = Path("/api/blobs").query(["ack": ack, "digest": options.digest])
         var request = Request(.post, path, retry: .idempotent)
         request.headers = [("Content-Type", BlobReference.contentType(for: options.mediaType))]
-        request.stream = StreamedBody(size: size, timeout: requestTimeout, read: read, onProgress: onProgress)
+        request.stream = body
         // The timeout applies to each piece. The whole upload may be as slow as a node allows, which is 1 KiB/s.
         var client = self
-        client.requestTimeout += .seconds(size >> 10)
+        client.requestTimeout += .seconds(body.size >> 10)
         let response = try await client.send(request)
         guard let stored = BlobReference(try response.json()) else {
             throw ConnectionError(.invalidResponse, response.node, "the body is not a reference to a blob")

@@ -80,18 +80,25 @@ extension Client {
     }
 
     /// Replaces the blobs of file parts by their bytes, for a receiver outside the cluster.
-    package func embedFiles(in parts: [TaskPart]) async throws -> [TaskPart] {
-        var (parts, remainingBytes) = (parts, Self.maximumLoadedBytes)
+    package func embedFiles(in parts: [TaskPart], maximumBytes: Int = maximumLoadedBytes) async throws -> [TaskPart] {
+        var (parts, remainingBytes) = (parts, maximumBytes)
         var contents = try await download(parts.compactMap(\.blob), within: &remainingBytes)[...]
         for index in parts.indices where parts[index].blob != nil { parts[index].embed(contents.removeFirst()) }
         return parts
     }
 
     /// Replaces each reference in a value by its bytes in Base64, for a receiver that takes only JSON.
-    package func embedFiles(in value: JSONValue) async throws -> JSONValue {
+    ///
+    /// Only the blobs that `task` refers to are read. `value` may have been parsed from a text, and a node does not
+    /// check whether the writer of a text may read the blobs that it names.
+    package func embedFiles(in value: JSONValue, of task: JSONValue) async throws -> JSONValue {
+        let admitted = Set(task.blobReferences.map(\.digest))
+        let files = value.blobReferences.filter { admitted.contains($0.digest) }
         var remainingBytes = Self.maximumLoadedBytes
-        var contents = try await download(value.blobReferences, within: &remainingBytes)[...]
-        return value.replacingBlobReferences { _ in .string(contents.removeFirst().base64) }
+        var contents = try await download(files, within: &remainingBytes)[...]
+        return value.replacingBlobReferences {
+            admitted.contains($0.digest) ? .string(contents.removeFirst().base64) : nil
+        }
     }
 }
 

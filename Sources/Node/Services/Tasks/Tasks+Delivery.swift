@@ -33,6 +33,8 @@ struct Assignment: JSONView {
             "confirms_stop", { $0.confirmsStop ? true : nil }, .optional(.bool),
             "After `cancel`, send heartbeats until the work has stopped, and then `fail`. Other tasks wait for that."
         ).omittingNull,
+        .computed("strict", \.state.terms.strict, .bool, "Upload the blobs of this task at the level `majority`.")
+            .omitting(json: "false"),
         .computed("metadata", \.input.metadata, .optional(.object)).omittingNull,
         .computed(
             "traceparent", { $0.input.trace ?? $0.state.record.trace }, .optional(.record),
