@@ -4,6 +4,8 @@ import pytest
 
 from support.callers import Client, paused
 from support.cluster import poll
+from support.gateways import chat, spent
+from support.mcp_calls import rpc
 
 RESULT = "word " * 4_000
 SMALL = ["--documents-bytes", "1MiB"]
@@ -107,3 +109,33 @@ def test_a_refusal_names_the_member_that_keeps_finished_work_in_memory(secured):
     cluster[1].start()
     await_move(cluster[0])
     assert post(ada, "more").status_code == 201
+
+
+def test_a_model_call_for_a_moved_task_waits_for_the_disk(make_cluster, providers, gateways):
+    node = make_cluster(1, extra=SMALL).start()[0]
+    gateways([node], providers={"p": providers()})
+    anyone = Client(node, None)
+    anyone.ok("PUT", "/api/agents/bob", {})
+    anyone.ok("POST", "/api/tasks", {"id": "t", "created_by": "ada", "description": "d"})
+    token = anyone.ok("POST", "/api/tasks/t/claim", {"agent_id": "bob"})["token"]
+    anyone.ok("POST", "/api/tasks/t/complete", {"agent_id": "bob", "token": token, "result": RESULT})
+    await_move(node)
+    assert chat(node, f"hypha:bob:t@{token}")
+    assert spent(node, "bob")["tokens"] == 15
+
+
+def test_sockets_adapters_and_forwarded_reports_wait_for_the_disk(secured):
+    cluster = secured(2, flags=SMALL)
+    ada, bob = cluster.agent("ada"), cluster.agent("bob")
+    tokens = {}
+    for id in ("local", "forwarded", "adapter", "events"):
+        post(ada, id)
+        tokens[id] = complete(bob)["token"]
+    for node in cluster:
+        await_move(node)
+    for id, node in zip(("local", "forwarded"), cluster):
+        socket = bob.at(node).socket("/ws?agent=bob")
+        assert socket.command({"type": "work", "max": 1})["type"] == "working"
+        assert socket.command({"type": "complete", "task": id, "token": tokens[id], "result": RESULT})["type"] == "completed"
+    assert RESULT in rpc(cluster[0], "/a2a", "GetTask", {"id": "adapter"}, ada.headers | {"A2A-Version": "1.0"}).text
+    assert ada.ok("GET", "/api/tasks/events/events")["task"]["result"] == RESULT
