@@ -379,7 +379,7 @@ final class Cluster {
     }
 
     /// Sends a checker's request directly to a node, bypassing the network. The response is normally immediate. If it
-    /// has to wait for a disk, a blob, a clock or a coordinator, this advances time by up to two seconds.
+    /// has to wait for a disk, a blob, a clock or a coordinator, this advances time by up to about two seconds.
     func ask(
         _ node: Node, _ request: Request, by caller: Claim = .local, after clock: CompactVector? = nil,
         _ body: [UInt8] = []
@@ -388,7 +388,8 @@ final class Cluster {
         queryResponse = nil
         feed(node, .request(RequestID(queries), request, by: caller, after: clock), body)
         if let violation { throw violation }
-        let timeoutLimit = now + 2_000_000
+        // The reservation of an id begins again if the members change during its second of patience.
+        let timeoutLimit = now + (request.mayAwaitCoordinator ? 2_200_000 : 2_000_000)
         let mayWait =
             node.disk != nil || clock != nil || request.mayAwaitCoordinator || node.core?.postponesClients == true
             || node.blobRunner.pendingCount > 0

@@ -30,6 +30,42 @@ struct KeysThroughRestarts: Scenario {
     }
 }
 
+/// All nodes receive the same ids at once, while each in turn restarts gracefully.
+struct IDsThroughRestarts: Scenario {
+    static let name = "ids-through-restarts"
+    static let invariant = "An id that several nodes receive at once is created once, also during a rolling restart."
+
+    func options(_ rng: inout SeededRandom) -> Options { KeysThroughRestarts().options(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        var (count, created) = (0, Set<Int>())
+        func post() throws(Violation) {
+            count += 1
+            let (id, body) = (count, #"{"id":"once\#(count)","created_by":"agent-0","description":"d"}"#)
+            for node in cluster.nodes where node.takesClients {
+                cluster.send(.post("/api/tasks"), body, to: node) { (response) throws(Violation) in
+                    if response.status == 201, !created.insert(id).inserted {
+                        throw Violation(Self.invariant, "once\(id)")
+                    }
+                }
+            }
+            try cluster.run(milliseconds: 1 + cluster.faults.below(20))
+        }
+        try cluster.startTogether()
+        for node in cluster.nodes {
+            try cluster.run(milliseconds: 6_000)
+            try post()
+            cluster.leave(node.index)
+            for _ in 0..<10 { try post() }
+            try cluster.run(milliseconds: 15_000)
+            cluster.start(node.index)
+            for _ in 0..<20 { try post() }
+        }
+        try cluster.run(milliseconds: 6_000)
+        guard created.count > count / 2 else { throw Violation("ids are accepted", "\(created.count) of \(count)") }
+    }
+}
+
 /// A strict `KeyWorkload` runs while each node in turn is cut off or killed.
 struct StrictKeys: Scenario {
     static let name = "strict-keys"

@@ -124,7 +124,7 @@ enum Scenarios {
         Group(
             "Tasks, leases and coordinators",
             [
-                KeysThroughRestarts.self, StrictKeys.self,
+                KeysThroughRestarts.self, IDsThroughRestarts.self, StrictKeys.self,
                 TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,

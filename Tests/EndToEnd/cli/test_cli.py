@@ -387,6 +387,14 @@ def test_commands_leave_a_frozen_node(make_cluster):
             frozen.kill()
 
 
+def test_tasks_and_workflows_take_a_concurrency_key(one):
+    at, key = ("--node", one.url), ("--concurrency-key", "from-the-cli")
+    one.put("/api/workflows/keyed", {"steps": [{"id": "s", "wait": {"for_ms": 1}}]})
+    assert listed(one, "workflow", "keyed", "--run", "1", *key)[0]["concurrency_key"] == key[1]
+    ids = [succeeded(hypha("tasks", *at, "--post", "d", "--skill", "keyed", "--agent", "ada", *flags)).strip() for flags in (key, ())]
+    assert [task["id"] for task in listed(one, "tasks", *key)] == ids[:1]
+
+
 @pytest.mark.parametrize("line, message", [
     ("context plans watch", "reserved"), ("tasks --post x", "--agent is missing"), ("bridge a:1 --topic a.>.b", "--topic: expected"),
 ])

@@ -94,6 +94,24 @@ def test_how_programs_end(cluster, folder):
     assert run["status"] == "failed" and "longer than 1s" in run["error"]["message"], run
 
 
+def test_cluster_max_frees_the_slot_of_a_cancelled_program_once_it_has_stopped(cluster, folder):
+    folder.add("single.sh", """
+        #!/bin/sh
+        # hypha: max=2 cluster_max=1
+        read -r task
+        case "$task" in *slow*) touch began; sleep 100;; esac
+        """)
+    node = cluster[0]
+    poll(lambda: node.get("/api/agents/single").json().get("cluster_concurrency") == 1, 10, "it has registered its limit")
+    # Without the runner's report, a strict task would keep its slot for the whole lease.
+    terms = {"created_by": "boss", "description": "d", "assigned_to": "single", "strict": True, "heartbeat_ms": 200_000}
+    assert node.post("/api/tasks", terms | {"id": "slow"}).status_code == 201
+    poll((folder.path / "began").exists, 10, "the first task runs")
+    assert "cluster_concurrency" in node.post("/api/tasks", terms | {"id": "next"}).json()["waiting_for"]
+    assert node.delete("/api/tasks/slow").ok
+    poll(lambda: node.get("/api/tasks/next").json()["status"] == "completed", 20, "the next task has run")
+
+
 def test_a_program_that_dies_loses_no_task(cluster, folder):
     folder.add("server.py", """
         #!/usr/bin/env python3

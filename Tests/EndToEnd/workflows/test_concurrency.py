@@ -64,10 +64,10 @@ def await_no_permits(nodes):
 
 def test_tasks_with_one_key_run_in_order_during_a_rolling_restart(make_cluster):
     cluster = make_cluster(3, durable=True).start()
-    agent, ledger, stop, headers = register(cluster), Ledger(), threading.Event(), {}
+    agent, ledger, stop = register(cluster), Ledger(), threading.Event()
     for number in range(100):
         body = terms(agent, number, concurrency_key="k", lease_ms=5_000, max_attempts=10, priority=number)
-        headers = {"Hypha-Clock": cluster[number % 3].post("/api/tasks", body, headers=headers).headers["Hypha-Clock"]}
+        assert cluster[number % 3].post("/api/tasks", body).status_code == 201
     # Tasks take longer until the last restart, so that each restart meets a queue.
     ledger.seconds = 0.25
 
@@ -146,6 +146,18 @@ def test_a_cancelled_run_keeps_its_key_until_its_agent_has_stopped(one):
     assert second.claim("a", wait_ms=1_000) == []
     node.post(f"/api/tasks/{task['id']}/fail", {"agent_id": first.id + "a", "token": task["token"], "lost": True})
     assert len(second.claim("a", wait_ms=10_000)) == 1
+
+
+@pytest.mark.soak
+def test_heartbeats_keep_the_key_of_a_cancelled_run(one):
+    key = uuid.uuid4().hex
+    first, second = (Run(one, [{"id": "s", "agent_id": "@a"}], concurrency_key=key) for _ in range(2))
+    [task] = first.claim("a")
+    first.post("cancel")
+    for _ in range(13):
+        one.post(f"/api/tasks/{task['id']}/heartbeat", {"agent_id": first.id + "a", "token": task["token"]})
+        assert second.claim("a", wait_ms=1_000) == []
+    poll(lambda: second.claim("a", wait_ms=1_000), 30, "the key is freed without heartbeats")
 
 
 def test_a_caller_cannot_block_the_key_of_another(one):

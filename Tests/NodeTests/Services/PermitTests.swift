@@ -171,6 +171,14 @@ struct PermitTests {
         #expect(statuses.sorted() == [200, 200, 201])
     }
 
+    @Test("A wait for peers takes no place among the long polls")
+    mutating func separatePool() {
+        world.silent = [1, 2]
+        #expect(world.task(0, .post("/api/tasks"), #"{"created_by":"boss","description":"d",\#(Self.key)}"#) == nil)
+        let parked = world.nodes[0].core.services.dispatcher.parked
+        #expect(parked.pool.count == 0 && parked.peerPool.count == 1)
+    }
+
     @Test("A silent coordinator keeps no node from accepting an id")
     mutating func silentCoordinator() {
         world.silent = [1, 2]
