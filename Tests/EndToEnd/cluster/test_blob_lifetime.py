@@ -69,6 +69,7 @@ def test_a_deletion_reaches_all_nodes_and_the_blob_can_be_uploaded_again(make_cl
         assert [other.get(path_of(data)).status_code for other in nodes] == [404] * 3
 
 
+@pytest.mark.soak
 def test_a_blob_lives_for_its_grace_period_or_with_its_references(world):
     a, b = nodes = world.launch("a b")
     _, renewed, used = contents = [b"unused", b"renewed", b"used"]
