@@ -23,7 +23,7 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
     }
 
     /// Whether all members have responded, and none has the blob. Unlike other errors with 503, waiting does not help.
-    package var isLostBlob: Bool { status == 503 && message.hasPrefix("no member has an intact copy") }
+    package var isLostBlob: Bool { code == ErrorCode.blobLost.rawValue }
 
     /// The message, followed by the HTTP status.
     public var description: String { "\(message) (HTTP \(status))" }

@@ -26,7 +26,17 @@ from ._file import File
 from ._loading import Loader
 from ._packing import PackedBody
 from ._values import convert, encode
-from .errors import AckTimeout, APIError, BlobError, ClusterUnreachable, Conflict, NoMajority, Unavailable, UnknownBlob
+from .errors import (
+    AckTimeout,
+    APIError,
+    BlobError,
+    BlobLost,
+    ClusterUnreachable,
+    Conflict,
+    NoMajority,
+    Unavailable,
+    UnknownBlob,
+)
 
 T = TypeVar("T")
 BodyReader = Callable[[httpx.Response], Awaitable[object]]
@@ -46,8 +56,6 @@ _COPY_RATE, _MAX_COPY_TIME = 5e6, 600.0
 _MAX_CLOCK_BYTES = 4096
 #: With these codes, a node has not executed the request.
 _DECLINED = {"unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout"}
-#: A 503 with this message lasts until an operator acts.
-_NO_COPY = "no member has an intact copy"
 
 
 @functools.cache
@@ -235,6 +243,8 @@ class Transport:
                 maybe_executed = error.maybe_executed = maybe_executed or error.maybe_executed
                 failure: Exception = error
             except APIError as error:
+                if isinstance(error, BlobLost):
+                    raise
                 if error.code not in {*_DECLINED, "rate_limited", "ack_timeout"} and error.status not in (502, 503):
                     raise
                 maybe_executed = maybe_executed or error.code not in {*_DECLINED, "rate_limited"}
@@ -292,7 +302,7 @@ class Transport:
             new = [file for digest, file in blobs.items() if strict or not self.nodes.has_blob(node, digest)]
             try:
                 return await upload_and_send(node, new)
-            except (UnknownBlob, Unavailable) as error:
+            except (UnknownBlob, BlobLost, Unavailable) as error:
                 # While a member is unreachable, a node cannot tell that a blob is unknown.
                 if not blobs or (isinstance(error, Unavailable) and len(new) == len(blobs)):
                     raise
@@ -397,7 +407,7 @@ class Transport:
             try:
                 response = await self._exchange(node, "GET", path, headers, None, RESPONSE_TIMEOUT + _copy_time(file.size))
             except APIError as error:
-                if error.message.startswith(_NO_COPY):
+                if isinstance(error, BlobLost):
                     raise BlobError(error.message) from None
                 if error.status != 416:
                     raise

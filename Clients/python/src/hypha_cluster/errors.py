@@ -274,6 +274,12 @@ class NoMajority(APIError):
     code = "no_majority"
 
 
+class BlobLost(APIError):
+    """A stored value refers to a blob of which no member has an intact copy. Upload it again, or restore a backup."""
+
+    code = "blob_lost"
+
+
 class OutcomeUnknown(APIError):
     """The request may have taken effect, for example at a coordinator that has not responded."""
 

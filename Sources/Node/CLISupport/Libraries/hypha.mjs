@@ -35,7 +35,12 @@ const describe = (error) => (error?.toString ? String(error) : "") || "unknown e
 const hasEnded = (task) => !["open", "claimed", "waiting"].includes(task.status);
 const nullIfNotFound = (error) => (error.code === "not_found" ? null : Promise.reject(error));
 const isTransient = (error) =>
-  error instanceof ClusterUnreachable || [...DECLINED, "ack_timeout"].includes(error.code) || [502, 503].includes(error.status);
+  error instanceof ClusterUnreachable || [...DECLINED, "ack_timeout"].includes(error.code) ||
+  ([502, 503].includes(error.status) && error.code !== "blob_lost");
+
+/** Uploads the blobs of a strict task at the level `majority`, which a cluster without data directories refuses. */
+const storeForTask = ({ strict }, store) =>
+  strict ? store("majority").catch((error) => (error.status === 409 ? store() : Promise.reject(error))) : store();
 
 /** Node.js 18 has no global `crypto`, and pages without HTTPS have no `randomUUID`. */
 const hexDigit = () => ((globalThis.crypto?.getRandomValues(new Uint8Array(1))[0] ?? Math.random() * 16) & 15).toString(16);
@@ -429,7 +434,7 @@ async function runTask(transport, blobs, work, handler) {
   async function complete(result) {
     for (let stored; ; await sleep(1_000)) {
       try {
-        stored ??= { result: await blobs.store(result ?? null) };
+        stored ??= { result: await storeForTask(work, (ack) => blobs.store(result ?? null, { ack })) };
         await report("complete", stored);
         return void (isAccepted = !taskHasEnded);
       } catch (error) {
@@ -459,7 +464,7 @@ async function runTask(transport, blobs, work, handler) {
 
   async function checkpoint(value = null) {
     task.lastCheckpoint = find(value, isBinary).length ? value : toJSON(value);
-    await report("checkpoint", { value: await blobs.store(value, { signal }) }, { signal });
+    await report("checkpoint", { value: await storeForTask(work, (ack) => blobs.store(value, { signal, ack })) }, { signal });
   }
 
   /** Renews the lease and schedules the next heartbeat, or cancels the attempt if its claim has ended. */
@@ -677,8 +682,7 @@ export class Client {
       input: await this.#blobs.store(input, { ack }),
       parts: parts && (await Promise.all(parts.map((part) => this.#blobs.storePart(part, { ack })))),
     });
-    // A cluster without data directories refuses the level `majority`.
-    const content = await (strict ? store("majority").catch((error) => (error.status === 409 ? store() : Promise.reject(error))) : store());
+    const content = await storeForTask({ strict }, store);
     return this.#resolveTask(await this.#transport.post("/api/tasks", { id, description, metadata, ...content, ...assignment, ...settings }));
   }
 

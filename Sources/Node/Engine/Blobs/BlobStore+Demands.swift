@@ -88,7 +88,8 @@ extension BlobStore {
         switch miss.failure {
         case .notFound where isNowhere && !isReferenced: .noBlob(miss.digest)
         case .notFound where isNowhere:
-            .unavailable(
+            NodeError(
+                .blobLost,
                 "no member has an intact copy of the blob \(miss.digest); upload it again, or restore a backup")
         case .notFound, .unreachable:
             .unavailable(

@@ -30,6 +30,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case catchingUp = "catching_up"
     case clockNotReached = "clock_not_reached"
     case noMajority = "no_majority"
+    case blobLost = "blob_lost"
     /// The request may have taken effect. After `unavailable`, the SDKs repeat even a request that is not idempotent.
     case outcomeUnknown = "outcome_unknown"
     case ackTimeout = "ack_timeout"
@@ -62,7 +63,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .headersTooLarge: 431
         case .internalError, .unreadableValue: 500
         case .notImplemented: 501
-        case .unavailable, .catchingUp, .clockNotReached, .noMajority, .outcomeUnknown: 503
+        case .unavailable, .catchingUp, .clockNotReached, .noMajority, .blobLost, .outcomeUnknown: 503
         case .ackTimeout, .noReply: 504
         case .unsupportedVersion: 505
         case .limitReached, .diskFull, .backlogFull: 507

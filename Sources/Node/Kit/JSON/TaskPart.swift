@@ -19,7 +19,8 @@ package struct TaskPart: Equatable, JSONRecord {
 
     private static var reference: JSONType<BlobReference> {
         JSONType<JSONValue>.object.converting(
-            expecting: "a reference to a blob, with its digest in $blob", read: { BlobReference($0) },
+            expecting: "a reference to a file, with its digest in $blob; put a moved value into data",
+            read: { $0.isMovedValue ? nil : BlobReference($0) },
             write: { $0.json })
     }
 
@@ -28,7 +29,8 @@ package struct TaskPart: Equatable, JSONRecord {
     /// A text part for a string, a file part for a reference to a blob, and a data part for any other value.
     package init(_ value: JSONValue) {
         if let file = BlobReference(value) {
-            (blob, filename, mediaType) = (file, file.name, file.mediaType)
+            (filename, mediaType) = (file.name, file.mediaType)
+            blob = file.isMovedValue ? file.asFile(mediaType: mediaType, name: filename) : file
         } else if let string = value.string {
             text = string
         } else {
