@@ -19,6 +19,7 @@ from support.cluster import clean_environment, free_ports, hypha_binary, poll
 from support.commands import hypha, succeeded
 from support.events import event
 from support.rawsocket import CLOSE, WebSocketWire
+from support.world import call
 
 COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
             "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups", "tasks delete", "execution delete",
@@ -389,7 +390,7 @@ def test_commands_leave_a_frozen_node(make_cluster):
 
 def test_tasks_and_workflows_take_a_concurrency_key(one):
     at, key = ("--node", one.url), ("--concurrency-key", "from-the-cli")
-    one.put("/api/workflows/keyed", {"steps": [{"id": "s", "wait": {"for_ms": 1}}]})
+    call(one, "PUT", "/api/workflows/keyed", {"steps": [{"id": "s", "wait": {"for_ms": 1}}]})
     assert listed(one, "workflow", "keyed", "--run", "1", *key)[0]["concurrency_key"] == key[1]
     ids = [succeeded(hypha("tasks", *at, "--post", "d", "--skill", "keyed", "--agent", "ada", *flags)).strip() for flags in (key, ())]
     assert [task["id"] for task in listed(one, "tasks", *key)] == ids[:1]

@@ -108,7 +108,7 @@ def test_cluster_max_frees_the_slot_of_a_cancelled_program_once_it_has_stopped(c
     assert node.post("/api/tasks", terms | {"id": "slow"}).status_code == 201
     poll((folder.path / "began").exists, 10, "the first task runs")
     assert "cluster_concurrency" in node.post("/api/tasks", terms | {"id": "next"}).json()["waiting_for"]
-    assert node.delete("/api/tasks/slow").ok
+    assert node.request("DELETE", "/api/tasks/slow").ok
     poll(lambda: node.get("/api/tasks/next").json()["status"] == "completed", 20, "the next task has run")
 
 
