@@ -179,6 +179,17 @@ struct PermitTests {
         #expect(parked.pool.count == 0 && parked.peerPool.count == 1)
     }
 
+    @Test("A node whose loop is late after its start keeps looking for its peers before it grants anything")
+    func lateStart() {
+        let node = NodeWorld(clocksAheadMs: [0], profile: .fast).nodes[0]
+        let end = node.engine.settledAt
+        node.core.engine.staleness = Staleness(until: end, isStale: true)
+        node.core.engine.wakes.tickDue = end
+        node.core.engine.noteStall(now: end.advanced(milliseconds: 50))
+        let until = node.engine.staleness.until
+        #expect(until == end.advanced(milliseconds: 350))
+    }
+
     @Test("A silent coordinator keeps no node from accepting an id")
     mutating func silentCoordinator() {
         world.silent = [1, 2]

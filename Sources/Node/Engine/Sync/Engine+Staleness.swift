@@ -41,12 +41,25 @@ extension Engine {
     package mutating func noteStall(now: Instant) {
         let profile = settings.profile
         let stallMs = MajorityLease.durationIntervals * profile.probeIntervalMs
-        guard let due = wakes.tickDue, now > due, now.milliseconds(since: due) > stallMs else { return }
+        guard let due = wakes.tickDue, now > due else { return }
+        let lateMs = now.milliseconds(since: due)
+        guard lateMs > stallMs else {
+            if staleness.isStale, lateMs > profile.probeTimeoutMs / 2 { repeatSearch(now: now) }
+            return
+        }
         wakes.tickDue = nil
         guard cluster.roster.members.count > 1 else { return }
-        if now.milliseconds(since: due) > Staleness.longAbsenceMs { staleness.wasLongAway = true }
+        if lateMs > Staleness.longAbsenceMs { staleness.wasLongAway = true }
         staleness.until = now.advanced(milliseconds: settlingMs)
         (staleness.heldUntil, staleness.isStale) = (now.advanced(milliseconds: profile.probeTimeoutMs), true)
+    }
+
+    /// A node that is busy after its start, for example with its indexes, may not have dialed its peers yet. So its search
+    /// begins again, for at most as long as a coordinator waits for a handover.
+    private mutating func repeatSearch(now: Instant) {
+        guard let until = staleness.until, cluster.replication.hasReadHandshakes == nil else { return }
+        let limit = startedAt.advanced(milliseconds: Handover.responseLimitMs)
+        staleness.until = max(until, min(now.advanced(milliseconds: settlingMs), limit))
     }
 
     mutating func advanceStaleness(_ reaction: inout Reaction) {
