@@ -46,8 +46,11 @@ struct RouterTests {
             #expect(found?.template == operation.path, "\(path)")
             #expect(Set(found?.values.keys ?? [:].keys) == Set(names), "\(path)")
             for value in found?.values.values ?? [:].values { #expect(value.hasPrefix("v -"), "\(path)") }
+            // Deleting an item with an empty name must not delete its whole collection.
+            let item = operation.method == .delete ? entry(.delete, path + "/item")?.template : nil
+            let expected = item == nil || item == operation.path ? operation.path : nil
             #expect(
-                entry(operation.method, path == "/" ? path : path + "/")?.template == operation.path,
+                entry(operation.method, path == "/" ? path : path + "/")?.template == expected,
                 "a slash at the end of \(path)")
         }
     }

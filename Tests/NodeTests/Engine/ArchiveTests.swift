@@ -74,7 +74,9 @@ struct ArchiveTests {
         world.archive = Archive()
         /// The blobs of all segments; nil if the archive has not changed.
         func maintain() -> [BlobDigest]? {
-            let result = world.archive.perform(ArchiveJob(ticket: 1, .maintain(scrubs: true), context), &world.files)
+            var archive = world.archive
+            let result = archive.perform(ArchiveJob(ticket: 1, .maintain(scrubs: true), context), &world.files)
+            world.archive = archive
             return result.contents?.blobs.values.flatMap { $0 }
         }
         #expect(maintain() == [1, 40].map(ArchiveWorld.blob))

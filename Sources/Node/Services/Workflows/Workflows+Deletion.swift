@@ -38,6 +38,8 @@ extension Workflows {
     }
 
     private mutating func delete(execution id: Name, _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
+        // A late write may have reopened the execution, which only its details show. Lost ones do not prevent a deletion.
+        do throws(NodeError) { _ = try findUnlessMoved(id, tx) } catch { if error == .blobIsSlow { throw error } }
         guard let entry = index.all[id] else { throw Self.unknown(execution: id) }
         try tx.check(.start, .task, entry.workflow)
         guard Self.mayDelete(entry, tx) else {
@@ -48,7 +50,7 @@ extension Workflows {
         if let parent = Self.existingParent(of: entry, tx) {
             throw .conflict("execution \(id.shown) is a part of execution \(parent.shown); delete that one")
         }
-        if let member = memberInUse(ofTree: id, tx) {
+        if let member = isReopened(id, tx) ? id : memberInUse(ofTree: id, tx) {
             throw .conflict(
                 "execution \(member.shown) has not ended, or an agent still works on it; cancel it, or retry later")
         }
