@@ -77,7 +77,7 @@ final class BlobWriter: @unchecked Sendable {
 
     private func writeChunk() throws(BlobError) {
         key?.seal(&chunk, head: 0, text: 0, counter: UInt64(chunkCount))
-        let checksum = layout.checksum(ofChunk: chunkCount, chunk.span.bytes)
+        let checksum = chunk.withUnsafeBytes { layout.checksum(ofChunk: chunkCount, $0.bytes) }
         chunk.append(littleEndian: checksum)
         try write(chunk, at: end)
         (end, chunkCount) = (end + chunk.count, chunkCount + 1)
