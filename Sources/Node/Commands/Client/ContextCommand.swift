@@ -57,6 +57,7 @@ struct ContextCommand: AsyncCommand {
                 "/api/context", "namespace", limit: limit, ["NAMESPACE": "namespace", "KEYS": "keys"])
         }
         if deletesAll {
+            guard prefix != "" else { throw Self.usageError("--prefix is empty; omit it to delete all keys") }
             let count = try await options.client.deleteContext(in: namespace, prefix: prefix)
             return printOutput(
                 options.json ? line(["deleted": .number(count)]) : "deleted \(count) key\(count == 1 ? "" : "s")\n")

@@ -123,11 +123,12 @@ extension Contexts {
     private static let keyPrefix = JSONType<Name>.name(bytes: 0...Name.maximumBytes)
 
     struct DeleteQuery: JSONRecord {
-        var namespace: Name = "", prefix: Name = ""
+        var namespace: Name = "", prefix: Name?
 
         static let fields: [JSONField<Self>] = [
             .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
-            .field("prefix", \.prefix, keyPrefix, "Only keys that start with this text."),
+            // An empty prefix is refused, so that a caller's unset variable does not delete everything.
+            .field("prefix", \.prefix, .optional(.name), "Only keys that start with this text. Omit it to delete all."),
         ]
     }
 

@@ -20,10 +20,11 @@ struct KeyDeletion: Sendable {
     init(_ query: Contexts.DeleteQuery, _ tx: borrowing Transaction) throws(NodeError) {
         agent = try Contexts.Write().writer(tx)
         let document = Array(DocumentKind.context.name(query.namespace).utf8)
+        let prefix = query.prefix?.text ?? ""
         var found: [(key: Contexts.Key, written: HybridTimestamp)] = []
         tx.documents.readFields(of: document.span.bytes) { field, _, stamp in
             let name = field.array.dropFirst(Contexts.entries.prefix.utf8.count)
-            guard name.starts(with: query.prefix.text.utf8) else { return }
+            guard name.starts(with: prefix.utf8) else { return }
             found.append((Contexts.Key(query.namespace, Name(bytes: name)), stamp))
         }
         tx.meter.charge(steps: 10 * tx.documents.fieldCount(of: DocumentKind.context.name(query.namespace)))
