@@ -1,3 +1,4 @@
+import Blobs
 import Engine
 import Gossip
 import JSON
@@ -66,7 +67,11 @@ final class ClientAccounts {
                 pending.neighbourBytes += bytes
             }
         }
-        try instance(of: account)?.core.engine.checkCapacity(forBlobOf: size, account.owner, pending)
+        do {
+            try instance(of: account)?.core.engine.checkCapacity(forBlobOf: size, account.owner, pending)
+        } catch {
+            throw BlobUpload.addingPurgeAdvice(to: error)
+        }
     }
 
     func instance(of account: ClientAccount) -> Instance? {
