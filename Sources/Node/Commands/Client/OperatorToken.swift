@@ -36,16 +36,20 @@ package struct KeySource {
     }
 
     /// Returns the key from `HYPHA_KEY`, `--key-file` or `--data`, in that order; nil if none is given.
-    package func key() throws(Problem) -> String? {
+    package func key() throws(Problem) -> String? { try read()?.key }
+
+    /// Returns the key, and the whole text of its source. That may be a pipe, which can be read only once.
+    package func read() throws(Problem) -> (key: String, text: String)? {
         let process = ProcessEnvironment.current
-        if let key = process.environment["HYPHA_KEY"], !key.isEmpty { return trimmed(key) }
+        if let key = process.environment["HYPHA_KEY"], !key.isEmpty { return (trimmed(key), key) }
         let path = keyFile.isEmpty ? data.isEmpty ? "" : "\(data)/keys" : keyFile
         guard !path.isEmpty else { return nil }
-        let words = try process.text(of: path).split { $0.isWhitespace }
+        let text = try process.text(of: path)
+        let words = text.split { $0.isWhitespace }
         guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else {
             throw Problem("\(path) contains no cluster key")
         }
-        return String(key)
+        return (String(key), text)
     }
 
     /// The operator's token, if there is a key.

@@ -65,11 +65,14 @@ final class BlobExecutor: Sendable {
 
     private func list() {
         var (page, damaged) = ([BlobInfo](), [BlobResult]())
+        var filesByKey: [ClusterKey.ID: Int] = [:]
         do {
             try store.folder.forEachName { name in
                 if store.isLeftover(name) { unlink("\(store.folder.path)/\(name)") }
                 guard let digest = BlobFolder.digest(ofFile: name) else { return }
-                let info = store.layout(of: digest)?.header.info
+                let layout = store.layout(of: digest)
+                if let id = layout?.keyID { filesByKey[id, default: 0] += 1 }
+                let info = layout?.header.info
                 if info == nil { damaged.append(.damaged(digest)) }
                 page.append(info ?? BlobInfo(digest: digest, size: 0, owner: .operator))
                 if page.count == Self.pageSize { results.add([.listed(exchange(&page, with: []), isLast: false)]) }
@@ -80,7 +83,21 @@ final class BlobExecutor: Sendable {
         } catch {
             results.warn("some blobs may count as missing until the next start: \(error)")
         }
+        warnOfMissingKeys(filesByKey)
         results.add([.listed(page, isLast: false)] + damaged + [.listed([], isLast: true)])
+    }
+
+    /// The node keeps running, because a peer may supply the keys or the blobs.
+    private func warnOfMissingKeys(_ filesByKey: [ClusterKey.ID: Int]) {
+        let ring = store.secrets?.ring
+        let missing = filesByKey.filter { ring?[$0.key]?.content.isEmpty ?? true }
+        guard !missing.isEmpty else { return }
+        let ids = missing.keys.sorted().map(\.description).joined(separator: ", ")
+        let count = missing.values.reduce(0, +)
+        results.warn(
+            "this node lacks the cluster keys (\(ids)) for \(count) of the blobs in \(store.folder.path), which count as "
+                + "lost unless a peer has them; restart it with the saved file `keys` in --key-file, and without HYPHA_KEY"
+        )
     }
 
     private func commit(_ staged: StagedBlob) {

@@ -42,7 +42,7 @@ struct KeyStore {
         return Cluster.Secrets(ring, sealing: newest.id, cipher: SystemCipher(library: try OpenSSL.shared.get()))
     }
 
-    /// The keys for a node with these options: its stored keys and the one that was given. A LAN node without any
+    /// The keys for a node with these options: its stored keys and those that were given. A LAN node without any
     /// generates a key (`isNew`) or, if it joins a cluster, asks for that cluster's key.
     func open(_ options: ServeCommand) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {
         var ring = KeyRing()
@@ -53,7 +53,8 @@ struct KeyStore {
         var source = KeySource()
         source.keyFile = options.keyFile
         var isNew = false
-        var given = try source.key()
+        let provided = try source.read()
+        var given = provided?.key
         if given == nil, ring.live.isEmpty, options.lan {
             if options.join.isEmpty {
                 given = ClusterKey(random: SystemCipher.randomBytes(36), createdMs: WallClock.milliseconds()).text
@@ -87,6 +88,9 @@ struct KeyStore {
                 sealing = key.id
             }
             ring.add(key)
+            // A copy of the file `keys` also has the earlier keys, which restored data may need.
+            if let provided, let (saved, _) = try? Self.read(provided.text, options.keyFile) { ring.merge(saved) }
+            if let id = sealing, ring[id]?.isDropped == true { sealing = key.id }
         }
         guard let newest = ring.live.first else { return (nil, false) }
         let library = try OpenSSL.shared.get()
