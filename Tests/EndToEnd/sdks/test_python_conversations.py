@@ -13,6 +13,8 @@ def test_context_is_listed_and_deleted_by_prefix(hypha_node):
     for key in ("a/1", "a/2", "b/1"):
         client.set_context(key, 1, namespace="n")
     assert [entry.key for entry in client.list_context(namespace="n", prefix="a/", order="desc")] == ["a/2", "a/1"]
+    with pytest.raises(ValueError, match="prefix"):
+        client.clear_context(namespace="n", prefix="")
     assert [client.clear_context(namespace="n", prefix="a/"), client.clear_context(namespace="n")] == [2, 1]
     assert not list(client.list_context(namespace="n"))
 

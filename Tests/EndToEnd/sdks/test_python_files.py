@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import io
 import json
 import os
 import pickle
@@ -18,7 +19,7 @@ from hypha_cluster import AsyncClient, Client, File, Task, _loading, agent, appr
 from hypha_cluster._transport import Transport
 from hypha_cluster._values import from_plain, to_plain
 from hypha_cluster.models import Part
-from hypha_cluster.testing import LocalCluster
+from hypha_cluster.testing import LocalCluster, eventually
 
 PNG = b"\x89PNG\xff\x00"
 TEXT = "é and more than a request can hold " * 32_000
@@ -330,3 +331,42 @@ def test_heartbeats_continue_while_a_result_is_read_from_a_slow_disk(hypha_node,
     hypha_node.client.request("POST", "/api/tasks", {
         "id": "t", "created_by": "ada", "description": "x", "assigned_to": "report", "heartbeat_ms": 3000})
     assert [attempt.error for attempt in hypha_node.client.wait_for_task("t", timeout=30).attempts] == [None]
+
+
+@pytest.mark.parametrize(("old", "new"), [(b"one", b"two"), (b"one", b"longer"), (b"", b"grown")])
+def test_a_reused_file_is_refused_after_it_has_changed(hypha_node, tmp_path, old, new):
+    client, path = hypha_node.client, tmp_path / "report"
+    path.write_bytes(old)
+    file = File.from_path(path)
+    for _ in range(2):
+        client.set_context("k", file)
+    path.write_bytes(new)
+    for send in client.upload, lambda it: client.set_context("k", [it]):
+        with pytest.raises(errors.BlobError, match="has changed"):
+            send(file)
+    client.set_context("k", File.from_path(path))
+    assert client.get_context("k").value.read() == new
+
+
+def test_open_files_and_iterators_are_refused(hypha_node):
+    client = hypha_node.client
+    with open(__file__, "rb") as opened:
+        for stream in opened, io.BytesIO(b"a"), (chunk for chunk in [b"a"]):
+            for send in client.upload, lambda it: client.set_context("k", [PNG, {"file": it}]):
+                with pytest.raises(TypeError, match=r"File\.from_path"):
+                    send(stream)
+
+
+@pytest.mark.parametrize("topic", ["hypha.tasks.e:run.>", "hypha.tasks.*.output"])
+def test_a_purge_deletes_the_blobs_of_streamed_output(hypha_node, topic):
+    @agent
+    def draw(_, task: Task) -> None:
+        task.output(PNG)
+
+    hypha_node.serve(draw)
+    client = hypha_node.client
+    client.execute(draw, 1, id="e")
+    client.delete_execution("e")
+    assert client.file(File.from_bytes(PNG)).read() == PNG
+    client.request("POST", "/api/purges", {"topic": topic})
+    eventually(lambda: not client.request("GET", "/api/blobs"), "the blob is deleted")

@@ -12,7 +12,7 @@ from ._events import AsyncEventStream, Subscription
 from ._file import File, is_reference
 from ._loop import in_thread
 from ._transport import Nodes, Transport
-from ._values import Duration, present, seconds
+from ._values import Duration, present, refuse_iterator, seconds
 from .errors import NotFound
 
 
@@ -103,10 +103,12 @@ class BaseClient:
     ) -> File:
         """Uploads bytes, or the file at a path. The cluster deletes it unless a value refers to it within an hour."""
         if isinstance(source, File):
+            await in_thread(source._require_unchanged)
             file = File(source._fields | present(media_type=media_type, name=name), source._source)
         elif isinstance(source, str | os.PathLike):
             file = File.from_path(source, media_type=media_type, name=name)
         else:
+            refuse_iterator(source)
             file = File.from_bytes(source, media_type=media_type, name=name)
         # This computes the digest.
         uploaded = await in_thread(self.file, file)

@@ -354,6 +354,8 @@ class AsyncClient(BaseClient):
 
         It is not repeated once a node may have executed it, because that would delete keys that were written since.
         """
+        if prefix == "":
+            raise ValueError("prefix must not be empty; omit it to delete all keys")
         path = f"/api/context/{segment(namespace)}"
         return int((await self.request("DELETE", path, params={"prefix": prefix}, idempotent=False))["deleted"])
 

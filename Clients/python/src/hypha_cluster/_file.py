@@ -9,6 +9,7 @@ import mimetypes
 import os
 import re
 import secrets
+import time
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol
@@ -21,6 +22,8 @@ from .errors import BlobError
 DEFAULT_MEDIA_TYPE = "application/octet-stream"
 #: Each chunk of a download is one request, so a failover repeats at most this much.
 _CHUNK_BYTES = 4 << 20
+#: Two writes within this time may give a file the same timestamp.
+_TIMESTAMP_RESOLUTION_S = 2
 _DIGEST = re.compile("sha256:[0-9a-f]{64}")
 
 
@@ -43,10 +46,12 @@ class File:
     def __init__(self, fields: Mapping[str, Any], source: bytes | Path | Cluster | None) -> None:
         self._fields = {name: value for name, value in fields.items() if value is not None}
         self._source = source
+        #: The `_version` of a local path at which it had the digest.
+        self._hashed_version: tuple[int, ...] | None = None
 
     @staticmethod
     def from_path(path: str | os.PathLike[str], *, media_type: str | None = None, name: str | None = None) -> File:
-        """A local file. It is uploaded with the value that contains it, and must stay unchanged until then."""
+        """A local file. It is uploaded with the value that contains it, and must stay unchanged while it is in use."""
         path = Path(path).absolute()
         if not path.is_file():
             raise FileNotFoundError(f"{path} is not a file")
@@ -68,11 +73,29 @@ class File:
     def digest(self) -> str:
         """`sha256:` and 64 hexadecimal digits. For a local file, the first use reads all of it."""
         if "$blob" not in self._fields:
-            hasher = hashlib.sha256()
-            for start in range(0, self._fields["size"], _CHUNK_BYTES):
-                hasher.update(self._read_local(start, start + _CHUNK_BYTES))
-            self._fields = {"$blob": f"sha256:{hasher.hexdigest()}"} | self._fields
+            self._hash_local()
         return str(self._fields["$blob"])
+
+    def _hash_local(self) -> None:
+        version = _version(self._source) if isinstance(self._source, Path) else None
+        hasher = hashlib.sha256()
+        # An empty file is read too, because it may have grown.
+        for start in range(0, self._fields["size"] or 1, _CHUNK_BYTES):
+            hasher.update(self._read_local(start, start + _CHUNK_BYTES))
+        digest = f"sha256:{hasher.hexdigest()}"
+        if self._fields.get("$blob", digest) != digest:
+            raise self._changed()
+        self._fields, self._hashed_version = {"$blob": digest} | self._fields, version
+
+    def _require_unchanged(self) -> None:
+        """Call this before sending the file. If the cluster has its earlier contents, nothing else reads the path again."""
+        if not isinstance(self._source, Path) or not self._source.exists():
+            return
+        if self._hashed_version is None or self._hashed_version != _version(self._source):
+            self._hash_local()
+
+    def _changed(self) -> BlobError:
+        return BlobError(f"{self._source} has changed; call File.from_path again, or client.upload(…) before changing it")
 
     @property
     def size(self) -> int | None:
@@ -159,7 +182,7 @@ class File:
         try:
             with self._source.open("rb") as stream:
                 if os.fstat(stream.fileno()).st_size != self.size:
-                    raise BlobError(f"{self._source} has changed; {advice}")
+                    raise self._changed()
                 stream.seek(start)
                 return stream.read(end - start)
         except OSError as error:
@@ -212,6 +235,15 @@ def _as_file(value: Any) -> File:
     if is_reference(value):
         return File(value, None)
     raise ValueError("expected a File, or the reference that POST /api/blobs returns")
+
+
+def _version(path: Path) -> tuple[int, ...] | None:
+    """A value that changes with the file's contents; None if the file is missing, or too recent to tell."""
+    with contextlib.suppress(OSError):
+        status = path.stat()
+        if time.time() - max(status.st_mtime, status.st_ctime) > _TIMESTAMP_RESOLUTION_S:
+            return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return None
 
 
 @functools.cache

@@ -66,6 +66,7 @@ class PackedBody:
         if not isinstance(value, File):
             return value
         if value._is_local:
+            value._require_unchanged()
             self.blobs[value.digest] = value
         self.blob_bytes += value.size or 0
         return value.reference

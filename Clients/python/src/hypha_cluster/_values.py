@@ -148,13 +148,26 @@ def encode(value: Any) -> bytes:
         raise TypeError(f"cannot convert to JSON: {error}") from None
 
 
+def refuse_iterator(value: Any) -> None:
+    """Pydantic would turn an open file into a list of strings, and a second conversion would find any iterator empty."""
+    if type(value) not in _SCALARS and isinstance(value, Iterator):
+        raise TypeError(
+            f"cannot send an open file or an iterator ({type(value).__name__}); "
+            "pass File.from_path(…), File.from_bytes(…), bytes or a list"
+        )
+
+
 def to_plain(value: Any) -> Any:
     """Returns a plain copy by Pydantic's rules, or raises TypeError.
 
     Pydantic has no hook for all bytes, so it serializes a copy that has unique markers in their place. A marker that does
     not come out unchanged belongs to a field with a serializer of its own, such as `Base64Bytes`, which gets its real value.
     """
-    if not _has_binary(value):
+    has_binary = False
+    for part in _walk(value):
+        refuse_iterator(part)
+        has_binary |= isinstance(part, _BINARY)
+    if not has_binary:
         return json.loads(encode(value))
     prefix, hidden = secrets.token_hex(16), dict[str, Any]()
 
