@@ -6,6 +6,7 @@ import socket
 from contextlib import ExitStack
 
 import pytest
+from hypha_cluster import Client
 
 from support import ws
 from support.blob_requests import MIB, announcement, blob_files, digest_of, path_of, raw_upload, send, upload, upload_head
@@ -222,3 +223,15 @@ def test_tenants_share_the_space_and_no_blobs(secured):
         assert other.get(path_of(data)).status_code == 404
         assert other.request("PUT", "/api/context/a/b", {"value": reference}).status_code == 422
     assert [sum(send(node, os.urandom(MIB), caller.headers).ok for _ in range(5)) for caller in callers] == [3, 2, 1, 1]
+
+
+def test_the_error_of_the_limit_names_the_purge_that_frees_the_blobs_of_messages(make_cluster):
+    node = make_cluster(1, extra=("--blob-bytes", "3MiB")).start()[0]
+    with Client(node.url, agent="ada") as client:
+        client.register()
+        client.send("ada", os.urandom(2 * MIB))
+        assert client.receive()
+    refusals = [send(node, body) for body in (bytes(2 * MIB), iter([bytes(2 * MIB)]))]
+    assert node.request("POST", "/api/purges", json={"topic": "hypha.direct_messages.>"}).ok
+    poll(lambda: send(node, bytes(2 * MIB)).status_code == 201, 10, "there is space")
+    assert [(reply.status_code, reply.text.count("hypha.direct_messages.>")) for reply in refusals] == [(507, 1)] * 2

@@ -296,6 +296,7 @@ def test_the_lists_show_what_agents_do(one):
     for key in "draft1", "draft2":
         succeeded(hypha("context", own, key, *at, "--set", "1"))
     assert "draft2" in succeeded(hypha("context", own, *at, "--prefix", "draft", "--reverse", "--limit", "1"))
+    assert "--prefix" in hypha("context", own, *at, "--delete-all", "--prefix", "").stderr
     assert succeeded(hypha("context", own, *at, "--delete-all", "--prefix", "draft")) == "deleted 2 keys\n"
     succeeded(hypha("context", own, "goal", *at, "--delete"))
     gone = hypha("context", own, "goal", *at)

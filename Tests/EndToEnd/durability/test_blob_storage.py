@@ -93,6 +93,37 @@ def test_blobs_are_encrypted_and_survive_key_rotation(acme_cluster, tmp_path):
     assert data_command("check", backup).returncode == 1
 
 
+def test_a_restored_node_uses_the_dropped_keys_of_its_key_file(make_cluster, tmp_path):
+    key, backup = tmp_path / "key", tmp_path / "backup"
+    key.write_text(succeeded(hypha("key", "new")))
+    cluster = make_cluster(1, durable=True, extra=("--key-file", str(key)))
+    node = cluster[0]
+
+    def use_key(text: str):
+        key.write_text(text)
+        token = succeeded(hypha("key", "show", "--token", "--key-file", str(key))).strip()
+        node.session.headers["Authorization"] = f"Bearer {token}"
+        cluster.start()
+
+    use_key(key.read_text())
+    reference, old = upload(node, sample(1)), node.get("/api/cluster/keys").json()[0]["id"]
+    succeeded(data_command("backup", node.data, backup))
+    node.kill()
+    # A start with an unknown key drops the stored one.
+    use_key(succeeded(hypha("key", "new")))
+    saved = (node.data / "keys").read_text()
+    assert f"dropped {old}" in saved
+    node.kill()
+    node.wipe()
+    succeeded(data_command("restore", "--new-cluster", backup, node.data))
+    cluster.start()
+    assert node.get(f"/api/blobs/{reference['$blob']}").status_code == 503
+    node.kill()
+    use_key(saved)
+    assert download(node, reference) == sample(1)
+    assert f"lacks the cluster keys ({old}) for 1 of the blobs" in node.log()
+
+
 def request_as_peer(node, content: bytes) -> bytes:
     """Requests a blob at the gossip port without a key, and returns all that the node sends."""
     received = b""

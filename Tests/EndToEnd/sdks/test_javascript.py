@@ -351,6 +351,7 @@ def test_context_prefixes_concurrency_keys_and_deletion(one, run):
         assert.deepEqual(await keys({ prefix: "a/", order: "desc" }), ["a/2", "a/1"]);
         for (const key of ["c", "c"]) await ada.deleteContext(key, { namespace });
         for (const key of ["", "."]) await assert.rejects(ada.deleteContext(key, { namespace }), { status: 404 });
+        await assert.rejects(ada.clearContext(namespace, { prefix: "" }), { status: 400 });
         assert.deepEqual([await ada.clearContext(namespace, { prefix: "a/" }), await keys()], [2, ["b/1"]]);
         assert.deepEqual([await ada.clearContext(namespace), await keys()], [1, []]);
 
