@@ -165,7 +165,8 @@ struct BlobGrace: BlobScenario {
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 3, hasDisks: rng.oneIn(2), &rng).withOnlyBlobs
-        options.blobGraceMs = 30_000
+        // Longer than a removal takes to become stable, which would otherwise keep the blob by itself.
+        options.blobGraceMs = 60_000
         return options
     }
 
