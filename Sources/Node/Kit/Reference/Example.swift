@@ -10,7 +10,8 @@ extension APIReference {
             path = path.split(separator: "{\(parameter.name)}", omittingEmptySubsequences: false).joined(
                 separator: shown(parameter.schema, parameter.name).plain)
         }
-        let query = endpoint.parameters.filter { $0.place == .query && $0.isRequired }.map { parameter in
+        let needed = endpoint.parameters.filter { $0.isRequired || $0.name == endpoint.exampleParameter }
+        let query = needed.filter { $0.place == .query }.map { parameter in
             "\(parameter.name)=" + shown(parameter.schema, parameter.name).plain.map { $0 == " " ? "+" : $0 }
         }
         let target = path + (query.isEmpty ? "" : "?" + query.joined(separator: "&"))

@@ -126,6 +126,8 @@ package struct Operation: Sendable {
     package var body: Body?
     /// The JSON body of the example in the API reference. By default it is generated from the required fields.
     package var exampleBody: String?
+    /// An optional query parameter that the example includes, for a route that needs one of several.
+    package var exampleParameter: String?
     package var statuses: [Status]
     package var idempotency: Idempotency
     /// Additional response headers, as names in `Reference.headers`. Those common to all routes of its kind need not be

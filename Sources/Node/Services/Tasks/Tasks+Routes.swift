@@ -40,7 +40,7 @@ extension Tasks {
                 200: "The number of deleted tasks.", 404: "No task has this `id`.",
                 409: "The task with this `id` has not ended, or still holds a reward or a concurrency key.",
             ]
-        ) { try $0.delete($1, &$2) },
+        ) { try $0.delete($1, &$2) }.with { $0.exampleParameter = "end_at" },
         Route(
             .get, "/api/tasks/{id}", "Read a task, or wait for its end",
             about:

@@ -72,11 +72,18 @@ package struct IDReservations: Service {
 
     // MARK: - Requesting
 
+    /// Whether this node has just started, and has yet to meet a member. Neither would ask the other for the id.
+    private static func awaitsLinks(_ tx: borrowing Transaction) -> Bool {
+        guard tx.now.milliseconds(since: tx.cluster.awakeSince) < patienceMs, !tx.cluster.stability.isLargeCluster
+        else { return false }
+        return !tx.cluster.availability.roster.isSubset(of: tx.cluster.linkedPeers + [tx.cluster.me])
+    }
+
     /// Returns whether this node may continue.
     private mutating func acquire(_ document: Name, coordinator: ReplicaID, _ tx: inout Transaction) -> Bool {
         let now = tx.now
         sweep(now)
-        guard yieldedUntil[document] == nil else { return false }
+        guard yieldedUntil[document] == nil, !Self.awaitsLinks(tx) else { return false }
         let earlier = requests.removeValue(forKey: document)
         // A large cluster has no link between most of its nodes.
         let claims = earlier?.message == .claim || now < claimsUntil && !tx.cluster.stability.isLargeCluster
