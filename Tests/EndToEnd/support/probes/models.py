@@ -251,7 +251,7 @@ def reported_usage(t):
 def program_output(t):
     folder = Folder(t.directory / "agents", t.cluster)
     t.cleanup.callback(folder.stop)
-    for size, status in ((MIB - KIB, "completed"), (MIB, "failed"), (MIB + 1, "failed")):
+    for size, status in ((MIB + 1, "completed"), (64 * MIB - KIB, "completed"), (64 * MIB + 1, "failed")):
         folder.add(f"a{size}", f"#!/bin/sh\nhead -c {size} /dev/zero | tr '\\0' x\n")
         step = {"id": "s", "agent_id": f"a{size}", "retry": {"attempts": 1}}
         execution = t.send(POST("/api/executions?wait_ms=60000", {"steps": [step]}))
