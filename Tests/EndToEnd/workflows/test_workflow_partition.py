@@ -76,7 +76,7 @@ def test_the_removal_of_a_deleted_workflow_spares_a_new_definition_on_the_other_
     call(a, "POST", "/api/workflows/w/execute?wait_ms=0", {"id": "old"})
     call(a, "POST", "/api/executions/old/steps/w/answer", {"approved": True})
     call(a, "DELETE", "/api/workflows/w")
-    world.elapse(7 * DAY - HOUR // 2)
+    world.elapse(30 * DAY - HOUR // 2)
     settle([a, b])
     world.elapse(HOUR // 2 + MINUTE)
     poll(lambda: world.elapse(2 * MINUTE) or not exists(a, "/api/executions/old"), 12, "the execution is forgotten")
