@@ -80,7 +80,8 @@ class Paths:
         poll(lambda: self.first.metric("hypha_nats_peer_interests") == 1, 10, "the first node knows the subscription")
 
     def nats(self, message, reply=""):
-        if errors := self.sender.exchange(Wire.publication("trip.a", message[1], reply, message[0])).removesuffix(b"PONG\r\n"):
+        output = self.sender.exchange(Wire.publication("trip.a", message[1], reply, message[0]))
+        if errors := output.removeprefix(b"PING\r\n").removesuffix(b"PONG\r\n"):
             raise Refused(errors.decode())
         return self.receiver.message()
 

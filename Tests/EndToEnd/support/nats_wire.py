@@ -50,7 +50,8 @@ class Wire:
 
     def message(self) -> tuple[bytes, bytes]:
         """The header block and the payload of the next message."""
-        line = self.until(b"\r\n").split()
+        while (line := self.until(b"\r\n").split()) == [b"PING"]:
+            self.send("PONG\r\n")
         assert line[0] in (b"MSG", b"HMSG"), line
         head, size = int(line[-2]) if line[0] == b"HMSG" else 0, int(line[-1])
         while len(self.text) < size + 2:
