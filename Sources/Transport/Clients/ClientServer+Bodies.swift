@@ -129,9 +129,10 @@ extension ClientServer {
         }
         let connection = socket.connection
         guard !connection.isDead else { return }
+        // The loan stays active then, so the socket is shut down even if the borrower still holds its descriptor.
+        guard socket.hasUnreadBody || socket.sentBytes == connection.unwrittenBytes else { return abort(connection.id) }
         (connection.loan, connection.lastActivity) = (nil, seconds)
         guard !socket.hasUnreadBody else { return }
-        guard socket.sentBytes == connection.unwrittenBytes else { return abort(connection.id) }
         connection.input.append(UnsafeRawBufferPointer(socket.input.readable))
         release(connection.id)
         if let body = connection.unreadBody.take() {
