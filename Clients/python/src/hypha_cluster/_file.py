@@ -95,7 +95,7 @@ class File:
             self._hash_local()
 
     def _changed(self) -> BlobError:
-        return BlobError(f"{self._source} has changed; call File.from_path again, or client.upload(…) before changing it")
+        return BlobError(f"{self._source!s} has changed; call File.from_path again, or client.upload(…) before changing it")
 
     @property
     def size(self) -> int | None:
