@@ -126,4 +126,5 @@ def test_a_gibibyte_survives_its_node_without_memory_or_suspicion(make_cluster):
     print(f"growth of the resident memory: {growth}")
     assert max(growth.values()) < 100_000_000
     # Only the killed node has been suspected.
-    assert all(node.metric("hypha_suspicions_total") <= 1 for node in (second, third))
+    suspicions = [line for node in (second, third) for line in node.log(1_000).splitlines() if "suspected" in line]
+    assert all(f" {first.name} (" in line for line in suspicions), suspicions
