@@ -62,7 +62,7 @@ struct BlobFetches: Sendable {
         background.append(digest)
     }
 
-    /// Fetches a blob before those that nobody waits for. `holder` is a peer that probably has it.
+    /// Fetches a blob ahead of the background transfers. `holder` is a peer that probably has it.
     mutating func hurry(_ digest: BlobDigest, holder: ReplicaID? = nil, bytes: UInt64 = 0) {
         var fetch = fetches[digest] ?? Fetch()
         fetch.writer = holder ?? fetch.writer

@@ -12,7 +12,7 @@ package struct BlobStore: Sendable {
     static let cacheBytes = 64 << 20
     /// How long they stay there. The cache only carries them from the disk to the requests that wait.
     static let cacheMs: UInt64 = 2_000
-    /// The most blobs that one call of `advance` handles in each of its steps, and the most unfinished removals.
+    /// The maximum number of blobs in each step of `advance`, and of unfinished removals.
     private static let batch = 1_024
     /// How long a loss lasts before it is logged. A start replays events that were evicted, and whose blobs are gone.
     private static let lossDelayMs: UInt64 = 10_000

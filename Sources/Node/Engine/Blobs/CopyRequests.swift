@@ -43,7 +43,7 @@ struct CopyRequests: Sendable {
 }
 
 enum CopyFrame: Equatable {
-    /// Without digests, it stands for all blobs that the receiver refers to.
+    /// An empty list of digests means all blobs that the receiver refers to.
     case request(BlobTicket, VersionVector, [BlobDigest], largestBytes: UInt64)
     case confirmation(BlobTicket, VersionVector)
     /// The sender is behind (`BacklogComparison`).

@@ -8,7 +8,7 @@ import JSON
 extension ExchangeStep {
     /// The most bytes of blobs in one message. In Base64 they still fit into the buffer of an event stream.
     package static let maximumEmbeddedBytes = 5 << 20
-    /// The least that one read costs, which limits their number.
+    /// Each read counts as at least this size, which limits the number of reads.
     private static let minimumReadBytes = 4 << 10
 
     /// Moves the files that parts hold themselves into blobs.

@@ -4,7 +4,7 @@ import JSON
 
 /// The response to a request that deletes finished tasks or executions.
 package struct DeletedWork: JSONView {
-    /// The most items that one request deletes.
+    /// The maximum number of items that one request deletes.
     package static let maximumCount = 1_000
 
     private let count: Int, hasMore: Bool
