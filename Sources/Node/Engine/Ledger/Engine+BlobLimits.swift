@@ -26,7 +26,9 @@ extension Engine {
     static let blobBytesName = "blob_bytes"
     fileprivate static let blobRemedy =
         "delete unused uploads with DELETE /api/blobs/{digest}, or the values, events and finished work that refer to blobs"
-    private static let blobBytesRemedy = "\(blobRemedy), or start the nodes with a larger --blob-bytes"
+        + "; messages, even received ones, and task output keep their blobs until `hypha retention purge` names "
+        + "'hypha.direct_messages.>', 'hypha.chats.>' or 'hypha.tasks.*.output'"
+    private static let blobBytesRemedy = "start the nodes with a larger --blob-bytes, or \(blobRemedy)"
 
     package var blobBytes: Int { blobs.table.live.bytes }
 

@@ -1,4 +1,3 @@
-import Blobs
 import Engine
 import Gossip
 import JSON
@@ -67,11 +66,7 @@ final class ClientAccounts {
                 pending.neighbourBytes += bytes
             }
         }
-        do {
-            try instance(of: account)?.core.engine.checkCapacity(forBlobOf: size, account.owner, pending)
-        } catch {
-            throw BlobUpload.addingPurgeAdvice(to: error)
-        }
+        try instance(of: account)?.core.engine.checkCapacity(forBlobOf: size, account.owner, pending)
     }
 
     func instance(of account: ClientAccount) -> Instance? {

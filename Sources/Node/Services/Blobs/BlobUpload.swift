@@ -1,5 +1,4 @@
 import Engine
-import JSON
 import Kit
 
 /// The server's attachment to `POST /api/blobs`. The bytes never reach the core, which instead gets the request twice.
@@ -13,16 +12,5 @@ package enum BlobUpload: Sendable {
     package static func mediaType(from header: String?) -> String {
         guard let header, header != "application/x-www-form-urlencoded" else { return BlobContents.mediaType }
         return header
-    }
-}
-
-extension BlobUpload {
-    /// Adds to the error of a limit the topics that keep blobs even after a purge of `>`.
-    package static func addingPurgeAdvice(to error: NodeError) -> NodeError {
-        guard error.code == .limitReached else { return error }
-        let advice =
-            "; messages, even received ones, and task output keep their blobs until `hypha retention purge` names "
-            + "'hypha.direct_messages.>', 'hypha.chats.>' or 'hypha.tasks.*.output'"
-        return NodeError(error.code, error.message + advice, field: error.field, retrySeconds: error.retrySeconds)
     }
 }

@@ -56,7 +56,7 @@ extension Blobs {
         switch tx.call.attachment as? BlobUpload {
         case nil: throw .invalid("a blob can be uploaded only over HTTP")
         case .announced(let size)?:
-            try checkCapacity(for: size, tx)
+            try tx.checkCapacity(forBlobOf: size)
             return .noContent()
         case .received(let staged)?:
             guard input.digest ?? staged.info.digest == staged.info.digest else {

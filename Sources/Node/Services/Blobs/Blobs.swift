@@ -34,15 +34,11 @@ package struct Blobs: Service {
 
     // MARK: - Uploads
 
-    static func checkCapacity(for size: Int, _ tx: borrowing Transaction) throws(NodeError) {
-        do { try tx.checkCapacity(forBlobOf: size) } catch { throw BlobUpload.addingPurgeAdvice(to: error) }
-    }
-
     /// Turns a received upload into a blob, and starts its grace period.
     static func store(_ staged: StagedBlob, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         let digest = staged.info.digest
         // The handler runs again after the commit, and must not refuse the blob then.
-        if !tx.blobs.table[digest].hasFile { try checkCapacity(for: staged.info.size, tx) }
+        if !tx.blobs.table[digest].hasFile { try tx.checkCapacity(forBlobOf: staged.info.size) }
         try tx.blobs.commit(staged)
         let reference: JSONValue = ["$blob": .string(digest.description)]
         return try tx.putOrCreate(
