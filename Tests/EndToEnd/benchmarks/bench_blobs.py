@@ -1,9 +1,10 @@
 """Measures the download of a blob beside nginx, and the latency of posts during transfers.
 
-    python -m benchmarks.bench_blobs [--nginx PROGRAM] [--mebibytes 512] [--in-memory]
+    python -m benchmarks.bench_blobs [--nginx PROGRAM] [--mebibytes 512] [--in-memory] [--idle-curl]
 
 One node runs without a key or TLS. Both servers send the same bytes from the page cache to curl, and nginx uses `sendfile`.
-For the latency, one client posts an event every millisecond while curl transfers 100 MB/s.
+For the latency, one client posts an event every millisecond while curl transfers 100 MB/s. A download from nginx shows how much
+any transfer on this machine delays them. All figures are medians of five alternating rounds.
 
 Exits with 1 if the download has less than half of nginx's speed, or a transfer more than triples the p99 of posts.
 Needs curl, nginx and a release build, named by HYPHA_BIN.
@@ -61,20 +62,23 @@ def post_during(node, command: list[str]) -> tuple[float, float]:
         return statistics.quantiles(times, n=100)[98] * 1e3, megabytes_per_second(child.stdout.read())
 
 
-def measure(node, file: Path, nginx_url: str) -> bool:
+def measure(node, file: Path, nginx_url: str, idle_curl: bool) -> bool:
     upload = ["-X", "POST", "-T", str(file), f"{node.url}/api/blobs"]
     url = f"{node.url}/api/blobs/{json.loads(subprocess.check_output(CURL + upload))['$blob']}"
     rounds = [[megabytes_per_second(subprocess.check_output([*CURL, *SPEED, one])) for one in (url, nginx_url)] for _ in range(ROUNDS)]
     ours, theirs = map(statistics.median, zip(*rounds))
     print(f"download: {ours:,.0f} MB/s; nginx: {theirs:,.0f} MB/s; ratio {ours / theirs:.2f}")
-    idle, _ = post_during(node, ["sleep", str(file.stat().st_size / RATE)])
-    print(f"p99 of posts without a transfer: {idle:.2f} ms")
-    worst = 0
-    for name, arguments in ("a download", [url]), ("an upload", upload):
-        p99, speed = post_during(node, [*CURL, *SPEED, "--limit-rate", str(RATE), *arguments])
-        print(f"p99 of posts during {name} of {speed:.0f} MB/s: {p99:.2f} ms; ratio {p99 / idle:.2f}")
-        worst = max(worst, p99)
-    return ours >= theirs / 2 and worst <= 3 * idle
+    paced = [*CURL, *SPEED, "--limit-rate", str(RATE)]
+    if idle_curl:
+        paced = ["chrt", "--idle", "0", *paced]
+    commands = {"no transfer": ["sleep", str(file.stat().st_size / RATE)], "a download from nginx": [*paced, nginx_url],
+                "a download": [*paced, url], "an upload": [*paced, *upload]}
+    rounds = [{name: post_during(node, command) for name, command in commands.items()} for _ in range(ROUNDS)]
+    p99 = {}
+    for name in commands:
+        p99[name], speed = map(statistics.median, zip(*(one[name] for one in rounds)))
+        print(f"p99 of posts during {name} ({speed:.0f} MB/s): {p99[name]:.2f} ms; ratio {p99[name] / p99['no transfer']:.2f}")
+    return ours >= theirs / 2 and max(p99["a download"], p99["an upload"]) <= 3 * p99["no transfer"]
 
 
 def main() -> int:
@@ -82,6 +86,7 @@ def main() -> int:
     parser.add_argument("--nginx", default="nginx")
     parser.add_argument("--mebibytes", type=int, default=512)
     parser.add_argument("--in-memory", action="store_true", help="run the node without --data")
+    parser.add_argument("--idle-curl", action="store_true", help="let curl use only idle cores, like a client on another machine")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, nginx(options.nginx, Path(folder)) as base:
         file = Path(folder) / "file"
@@ -90,7 +95,7 @@ def main() -> int:
             os.fsync(out)
         cluster = Cluster(1, Path(folder), durable=not options.in_memory, extra=("--blob-bytes", "4GiB"))
         try:
-            return 0 if measure(cluster.start()[0], file, f"{base}/file") else 1
+            return 0 if measure(cluster.start()[0], file, f"{base}/file", options.idle_curl) else 1
         finally:
             cluster.stop()
 
