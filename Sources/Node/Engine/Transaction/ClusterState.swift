@@ -186,6 +186,9 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
     }
 
+    /// The healthy members in their rank for a key. Any two of them have the same order at all nodes.
+    package func candidates(for key: String) -> [ReplicaID] { engine.candidates(for: Array(key.utf8)) }
+
     /// The names of the documents that services must not process because they have crashed nodes, sorted. The
     /// `Quarantine` service sets them.
     package var quarantined: [Name] {
