@@ -7,6 +7,14 @@ import NodeCore
 /// The checks use only the assignments that the workers receive. The work of one key never overlaps or interleaves, even if an attempt fails;
 /// it begins in the order in which each node has accepted it; and no more workers are busy than the limit allows.
 final class KeyWorkload {
+    enum Mode {
+        /// The work is not strict, and nodes only restart gracefully.
+        case healthy
+        case strict
+        /// The work is not strict, so faults may let it overlap. It must still get done and free its permits.
+        case bestEffort
+    }
+
     private struct Job {
         let key: Int, node: Int
         var hasBegun = false, isFinished = false
@@ -28,7 +36,7 @@ final class KeyWorkload {
     /// The time after which a request counts as lost with its node, in microseconds.
     private static let patienceUs: UInt64 = 7_000_000
 
-    private let cluster: Cluster, isStrict: Bool
+    private let cluster: Cluster, mode: Mode
     private var random: SeededRandom
     private var jobs: [Job] = []
     /// By node: the request for its latest job.
@@ -41,8 +49,8 @@ final class KeyWorkload {
     private var latest: [Int: Int] = [:]
     private var peak = 0
 
-    init(_ cluster: Cluster, _ random: SeededRandom, isStrict: Bool) throws(Violation) {
-        (self.cluster, self.random, self.isStrict) = (cluster, random, isStrict)
+    init(_ cluster: Cluster, _ random: SeededRandom, mode: Mode) throws(Violation) {
+        (self.cluster, self.random, self.mode) = (cluster, random, mode)
         let manifest = Array(#"{"cluster_concurrency":\#(Self.limit)}"#.utf8)
         try cluster.expect(200..<300, "an agent registers", .put("/api/agents/\(Self.agent)"), manifest, at: 0)
         try cluster.run(milliseconds: 1_000)
@@ -65,8 +73,9 @@ final class KeyWorkload {
         if let stuck = jobs.firstIndex(where: { !$0.isFinished }) {
             throw Violation("all work with a concurrency key gets done", "job \(stuck): \(jobs[stuck])")
         }
-        guard peak == Self.limit else { throw Violation("different keys run in parallel", "at most \(peak) ran") }
-        try run(milliseconds: 15_000, isPosting: false)
+        guard peak >= Self.limit else { throw Violation("different keys run in parallel", "at most \(peak) ran") }
+        // If its result was refused, the last attempt takes ten seconds to time out, and keeps its key for ten more.
+        try run(milliseconds: 25_000, isPosting: false)
         for node in cluster.running {
             let lines = String(decoding: try cluster.ask(node, .get("/metrics")).body, as: UTF8.self)
                 .split(separator: "\n").filter { $0.hasPrefix("hypha_permits_") }
@@ -88,7 +97,7 @@ final class KeyWorkload {
 
     private func start(_ job: Int, key: Int) -> Call {
         let common = #""id":"job\#(job)","input":\#(job),"concurrency_key":"key\#(key)""#
-        let settings = #""strict":\#(isStrict),"timeout_ms":10000,"priority":\#(random.below(3))"#
+        let settings = #""strict":\#(mode == .strict),"timeout_ms":10000,"priority":\#(random.below(3))"#
         guard random.oneIn(3) else {
             return Call(
                 .post("/api/tasks"),
@@ -111,9 +120,12 @@ final class KeyWorkload {
 
     private func poll(as worker: Int) {
         guard let node = cluster.anyNode(&random) else { return }
-        nextPolls[worker] = cluster.now + Self.patienceUs
+        let abandonedAt = cluster.now + Self.patienceUs
+        nextPolls[worker] = abandonedAt
         cluster.send(.post("/api/tasks/claim"), #"{"agent_id":"\#(Self.agent)","wait_ms":1000}"#, to: node) {
             [self] (response) throws(Violation) in
+            // The worker has given up on this request, and has sent another.
+            guard cluster.now < abandonedAt else { return }
             nextPolls[worker] = cluster.now
             guard response.isSuccess, let task = response.json.array?.first else { return }
             guard let job = task["input"]?.number, let id = task["id"]?.text, let token = task["token"]?.number else {
@@ -124,8 +136,8 @@ final class KeyWorkload {
         }
     }
 
-    private func begin(_ attempt: Attempt) throws(Violation) {
-        let (number, job) = (attempt.job, jobs[attempt.job])
+    private func checkTurn(of number: Int) throws(Violation) {
+        let job = jobs[number]
         if let last = latest[job.key], last != number {
             guard jobs[last].isFinished, !job.hasBegun, !attempts.contains(where: { $0.job == last }) else {
                 throw Violation("the work of one key runs one at a time", "jobs \(last) and \(number)")
@@ -135,10 +147,16 @@ final class KeyWorkload {
         {
             throw Violation("the work of one key runs in order", "job \(number) before job \(earlier)")
         }
-        (latest[job.key], jobs[number].hasBegun) = (number, true)
+    }
+
+    private func begin(_ attempt: Attempt) throws(Violation) {
+        if mode != .bestEffort { try checkTurn(of: attempt.job) }
+        (latest[jobs[attempt.job].key], jobs[attempt.job].hasBegun) = (attempt.job, true)
         attempts.append(attempt)
         peak = max(peak, attempts.count)
-        guard peak <= Self.limit else { throw Violation("an agent stays within its limit", "\(attempts.map(\.task))") }
+        guard peak <= Self.limit || mode == .bestEffort else {
+            throw Violation("an agent stays within its limit", "\(attempts.map(\.task))")
+        }
     }
 
     private func report() {

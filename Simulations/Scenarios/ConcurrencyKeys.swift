@@ -15,7 +15,7 @@ struct KeysThroughRestarts: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        let keys = try KeyWorkload(cluster, cluster.faults, isStrict: false)
+        let keys = try KeyWorkload(cluster, cluster.faults, mode: .healthy)
         try keys.run(milliseconds: 5_000)
         for node in cluster.nodes {
             cluster.inject(.disk(node.index, .slow(ms: 200)))
@@ -66,6 +66,20 @@ struct IDsThroughRestarts: Scenario {
     }
 }
 
+/// `IDsThroughRestarts` in a cluster whose nodes link only to their neighbours.
+struct IDsInPartialMesh: Scenario {
+    static let name = "ids-in-partial-mesh"
+    static let invariant = "An id is also created once during the rolling restart of a partial mesh."
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = IDsThroughRestarts().options(&rng)
+        (options.size, options.disks, options.meshLimit) = (6, Options.allDisks(6), 2)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) { try IDsThroughRestarts().run(cluster) }
+}
+
 /// A strict `KeyWorkload` runs while each node in turn is cut off or killed.
 struct StrictKeys: Scenario {
     static let name = "strict-keys"
@@ -80,7 +94,7 @@ struct StrictKeys: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        let keys = try KeyWorkload(cluster, cluster.faults, isStrict: true)
+        let keys = try KeyWorkload(cluster, cluster.faults, mode: .strict)
         for node in cluster.nodes.indices {
             try keys.run(milliseconds: 5_000)
             let faultMs = 1_000 + cluster.faults.below(20_000)

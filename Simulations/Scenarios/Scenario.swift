@@ -49,7 +49,10 @@ enum Scenarios {
             ]),
         Group(
             "Random fault schedules",
-            [RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, RandomBlobs.self, SagasOnBothSides.self]),
+            [
+                RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, RandomBlobs.self, RandomKeys.self,
+                SagasOnBothSides.self,
+            ]),
         Group(
             "Membership and gossip",
             [
@@ -124,7 +127,7 @@ enum Scenarios {
         Group(
             "Tasks, leases and coordinators",
             [
-                KeysThroughRestarts.self, IDsThroughRestarts.self, StrictKeys.self,
+                KeysThroughRestarts.self, IDsThroughRestarts.self, IDsInPartialMesh.self, StrictKeys.self,
                 TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
