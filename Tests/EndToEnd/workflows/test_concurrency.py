@@ -148,6 +148,26 @@ def test_a_cancelled_run_keeps_its_key_until_its_agent_has_stopped(one):
     assert len(second.claim("a", wait_ms=10_000)) == 1
 
 
+@pytest.mark.parametrize("kind, attempts", [("key", 1), ("key", 2), ("slot", 1), ("step", 1), ("step", 2)])
+def test_nothing_starts_until_an_attempt_that_timed_out_has_stopped(one, kind, attempts):
+    agent = register([one], **({"cluster_concurrency": 1} if kind == "slot" else {}))
+    key = {} if kind == "slot" else {"concurrency_key": agent}
+    for number in range(2):
+        if kind == "step":
+            Run(one, [{"id": "s", "agent_id": agent, "timeout_ms": 200, "retry": {"attempts": attempts}}], **key)
+        else:
+            call(one, "POST", "/api/tasks", terms(agent, number, timeout_ms=200, max_attempts=attempts, retry_ms=0, **key))
+
+    def claim(wait_ms: int) -> list:
+        return call(one, "POST", "/api/tasks/claim", {"agent_id": agent, "wait_ms": wait_ms})
+
+    [task] = claim(5_000)
+    poll(lambda: call(one, "GET", f"/api/tasks/{task['id']}")["status"] in ("open", "failed"), 10, "the attempt times out")
+    assert claim(500) == []
+    one.post(f"/api/tasks/{task['id']}/fail", {"agent_id": agent, "token": task["token"], "lost": True})
+    assert [following["attempt"] for following in claim(5_000)] == [attempts]
+
+
 @pytest.mark.soak
 def test_heartbeats_keep_the_key_of_a_cancelled_run(one):
     key = uuid.uuid4().hex

@@ -130,6 +130,30 @@ struct PermitTests {
         #expect(act("claim", "b").status == 200)
     }
 
+    @Test("Heartbeats after a timeout hold back the next task, and a retry", arguments: [1, 2])
+    mutating func timeout(attempts: Int) throws {
+        postTwo(Self.key + #","timeout_ms":1000,"retry_ms":0,"max_attempts":\#(attempts)"#)
+        let (token, next) = (try claim("a"), attempts == 1 ? "b" : "a")
+        for _ in 0..<3 {
+            world.run(milliseconds: 5_000)
+            #expect(act("heartbeat", "a", token).status == 409)
+        }
+        #expect(act("claim", next).status == 409)
+        world.run(milliseconds: 10_100)
+        #expect(act("claim", next).status == 200)
+    }
+
+    @Test("A key waits for an attempt that has lost its lease, although a later one has completed the task")
+    mutating func earlierAttempt() throws {
+        postTwo(Self.key + #","lease_ms":1000,"retry_ms":0"#)
+        let token = try claim("a")
+        world.run(milliseconds: 1_500)
+        #expect(act("complete", "a", try claim("a")).status == 200)
+        #expect(act("claim", "b").status == 409)
+        act("fail", "a", token)
+        #expect(act("claim", "b").status == 200)
+    }
+
     @Test("A task follows one that another node has accepted but not replicated yet", arguments: 0..<3)
     mutating func order(first: Int) throws {
         let (second, terms) = ((first + 1) % 3, #"{"created_by":"boss","description":"d",\#(Self.key)}"#)

@@ -479,7 +479,9 @@ async function runTask(transport, blobs, work, handler) {
       const now = error.status === 409 && (await transport.get(path, {}, options).catch(() => null));
       if (now && (now.status !== "claimed" || now.attempt !== work.attempt)) {
         taskHasEnded = hasEnded(now);
-        return cancellation.abort(new DOMException(error.message, "AbortError"));
+        cancellation.abort(new DOMException(error.message, "AbortError"));
+        // Further heartbeats keep the concurrency key until the handler has stopped.
+        if (!work.confirms_stop) return;
       }
     }
     sleep(pauseMs, done.signal).then(() => done.signal.aborted || heartbeat());

@@ -87,19 +87,25 @@ public final class AssignedTask: Sendable {
     var confirmsStop: Bool { json["confirms_stop"] == .bool(true) }
 
     /// Lets the next task with the same concurrency key or agent start, after the handler of a withdrawn task has returned.
-    /// A task that has not ended may have moved to another worker, whose attempt a report would end.
+    /// An attempt that has not ended may have moved to another worker, and a report would end it.
     func confirmStop() async {
-        guard confirmsStop, await isOver() else { return }
-        // The node notes the report, and then refuses it.
+        guard confirmsStop, let task = await currentState(),
+            task["status"]?.string != "claimed" || task["attempt"] != json["attempt"]
+        else { return }
+        // The node notes the report, even if it refuses it.
         try? await report("fail", ["lost": .bool(true)])
     }
 
     /// Whether the task has ended, as opposed to only this attempt. False if no node responds.
     package func isOver() async -> Bool {
+        let status = await currentState()?["status"]?.string
+        return ["completed", "failed", "expired", "cancelled"].contains(status)
+    }
+
+    private func currentState() async -> JSONValue? {
         var client = client
         (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(6))
-        let status = try? await client.request(.get, "/api/tasks/\(id)", retry: .idempotent)["status"]?.string
-        return ["completed", "failed", "expired", "cancelled"].contains(status)
+        return try? await client.request(.get, "/api/tasks/\(id)", retry: .idempotent)
     }
 
     /// The API key, without a token, that charges model calls to this attempt.

@@ -48,7 +48,7 @@ struct TaskDecider: Sendable {
     /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers
     /// would otherwise never end.
     static let maximumLosses = 10
-    static let executionWasCancelled = "its execution was cancelled"
+    static let executionWasCancelled = "its execution was cancelled", timedOut = "timeout"
 
     private(set) var state: TaskState
     let cluster: ClusterView
@@ -438,7 +438,7 @@ struct TaskDecider: Sendable {
             } else if state.isAmbiguous {
                 reopenAmbiguous(into: &effects)
             } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {
-                end(claimed, "timeout", into: &effects)
+                end(claimed, Self.timedOut, into: &effects)
             } else if claimed.hasHeartbeats {
                 lose(claimed, "\(claimed.agent.shown) has stopped sending heartbeats", into: &effects)
             } else {

@@ -23,7 +23,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// By the node of the agent and that of the claim: the token of a claim that did not reach its agent.
     private(set) var returned: [String: FencingToken] = [:]
     /// See `TaskField.stopping` and `TaskField.stopped`.
-    private(set) var stoppingMs: UInt64 = 0, stopped: FencingToken?
+    private(set) var stoppingMs: [Name: UInt64] = [:], stoppedMs: [Name: UInt64] = [:]
     /// The time of the last write, in milliseconds since the Unix epoch.
     private(set) var updatedMs: UInt64 = 0
 
@@ -56,6 +56,10 @@ package struct TaskRecord: Equatable, Sendable {
             usage[key] = try value([Usage].jsonType)
         } else if let key = name.dropping(prefix: TaskField.returned.prefix) {
             returned[key] = try value(FencingToken.jsonType)
+        } else if let key = name.dropping(prefix: TaskField.stopping.prefix) {
+            stoppingMs[Name(key)] = try value(JSONType<UInt64>.count)
+        } else if let key = name.dropping(prefix: TaskField.stopped.prefix) {
+            stoppedMs[Name(key)] = try value(JSONType<UInt64>.count)
         } else if let key = name.dropping(prefix: TaskField.bids.prefix) {
             var bid = try value(Bid.jsonType)
             bid.agent = Name(key)
@@ -70,8 +74,6 @@ package struct TaskRecord: Equatable, Sendable {
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.question.name: question = try value(TaskQuestion.jsonType)
-            case TaskField.stopping.name: stoppingMs = try value(.count)
-            case TaskField.stopped.name: stopped = try value(FencingToken.jsonType)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)
             case TaskField.posterRating.name: posterRating = try value(TaskRating.jsonType)
             default: break

@@ -34,10 +34,10 @@ enum TaskField {
     static let question = Stored(.task, "question", TaskQuestion.jsonType)
     /// By node: the token of a claim that did not reach its agent there.
     static let returned = Table(.task, "back", FencingToken.jsonType)
-    /// The time of the last heartbeat for an interrupted attempt, in milliseconds since the Unix epoch.
-    static let stopping = Stored<UInt64>(.task, "stopping", .count)
-    /// The first token of an interrupted attempt whose agent has stopped (`TaskRecord.interruptedAttempt`).
-    static let stopped = Stored(.task, "stopped", FencingToken.jsonType)
+    /// By the first token of an attempt under a `Permit`: the time of the last heartbeat after its end, and that of its
+    /// agent's last report, in milliseconds since the Unix epoch.
+    static let stopping = Table<UInt64>(.task, "stopping", .count)
+    static let stopped = Table<UInt64>(.task, "stopped", .count)
     /// The name of the shared counter that holds the reserved reward.
     static let reward = "reward"
     /// By the node that has reserved a reward: the agent whose credits those are. Both sides of a partition may have

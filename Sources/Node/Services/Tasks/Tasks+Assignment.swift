@@ -22,12 +22,6 @@ extension TaskState {
             subject: subject, isStrict: terms.strict)
     }
 
-    /// Whether it is available, and does not wait for its concurrency key.
-    func mayStart(_ tx: borrowing Transaction) -> Bool {
-        guard isAvailable else { return false }
-        return terms.concurrencyKey == nil || !Permits.awaitsKey(.task(id), tx)
-    }
-
     /// The connection over which its agent received it; nil if the agent has claimed it by its id.
     var worker: Workers.Worker? { claimed?.worker }
 }
@@ -44,7 +38,7 @@ extension Tasks {
         while !tx.meter.isOver(slice), let task = workers.next(tx) {
             tx.meter.beginUnit()
             do throws(NodeError) {
-                guard let state = try find(task, tx), state.mayStart(tx), state.offer?.refusal == nil,
+                guard let state = try find(task, tx), mayStart(state, tx), state.offer?.refusal == nil,
                     Self.decidingNode(of: state.address, tx) == tx.cluster.me,
                     let (connection, agent) = choose(for: state, tx)
                 else {
@@ -96,7 +90,9 @@ extension Tasks {
         try Self.occupySlot(for: state, &tx)
         if let reason = state.offer?.refusal, !state.isDraining {
             try apply(.reject(reason), to: &decider, &tx)
-        } else if state.mayStart(tx), !decider.lacksMajority {
+        } else if awaitsStop(state, tx) {
+            return tx.nowMs + Self.stoppingCheckMs
+        } else if mayStart(state, tx), !decider.lacksMajority {
             try place(&decider, &tx)
         } else if let worker = state.worker, state.claimed?.isProposal == false,
             !worker.connection.session.isPoll
@@ -153,6 +149,7 @@ extension Tasks {
                 return try apply(.reject(error.message), to: &decider, &tx) != nil
             }
         case .failure(let reason) where isRunning:
+            try noteStop(of: attempt.agent, attempt.token, in: state, &tx)
             let failure = FailureReport(reason: reason)
             return try apply(.fail(attempt.agent, attempt.token, failure), to: &decider, &tx) != nil
         case .failure, nil: return false

@@ -156,7 +156,7 @@ extension Tasks {
         if let given = report.body.token {
             try checkIsNotVoid(report.body.statement, about: task, by: agent, given, &tx)
         }
-        guard let state = try find(task, tx) else {
+        guard var state = try find(task, tx) else {
             throw NodeError.conflict(
                 "\(agent.shown) was not given \(task.shown); if it was claimed at another node, send "
                     + "the Hypha-Clock of that response")
@@ -171,7 +171,14 @@ extension Tasks {
             }
         }
         if state.offer == nil, report.body.statement.isFinal { try tx.agents.check(agent) }
-        if report.body.statement.isFinal { try noteStop(of: agent, try token, in: state, &tx) }
+        let needsStopRecord =
+            switch report.body.statement {
+            case .fail: true
+            // For the running attempt, these leave no unreported attempt behind.
+            case .complete, .suspend: try state.active?.covers(agent, token) != true
+            case .heartbeat, .checkpoint, .remark: false
+            }
+        if needsStopRecord, try noteStop(of: agent, try token, in: state, &tx) { state = try self.state(of: task, tx) }
         switch report.body.statement {
         case .complete(let completion):
             flush(task, &tx)

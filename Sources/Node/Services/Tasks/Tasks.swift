@@ -17,7 +17,7 @@ package struct Tasks: Service {
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/",
-                TaskField.payments.prefix, TaskField.stopping.name, TaskField.stopped.name, MovedDetails.prefix,
+                TaskField.payments.prefix, TaskField.stopping.prefix, TaskField.stopped.prefix, MovedDetails.prefix,
             ])
         ],
         reports: [
@@ -296,7 +296,7 @@ package struct Tasks: Service {
             _ = try hasValidInput(&decider, &tx)
         }
         try decider.checkDeadline()
-        guard try Self.admitClaim(of: agent, decider, &tx) else { return .proposed(Self.awaitsPermit) }
+        guard try admitClaim(of: agent, decider, &tx) else { return .proposed(Self.awaitsPermit) }
         let stamp = try apply(.claim(agent, leaseMs: claim.leaseMs), to: &decider, &tx)
         return state.terms.strict ? .proposed(stamp: stamp) : .ok(try view(of: state.id, tx), stamp: stamp)
     }
@@ -611,7 +611,7 @@ package struct Tasks: Service {
         let due = timerMs != nil && decider.lacksMajority ? nil : new.dueMs
         let owedMs = status.isFinal ? try settle(new, &tx) : nil
         workers.note(task, heldBy: new.active == nil ? nil : new.worker)
-        queue(task, new, isHere: decides && new.mayStart(tx) && !decider.lacksMajority, tx)
+        queue(task, new, isHere: decides && mayStart(new, tx) && !decider.lacksMajority, tx)
         undelivered.remove(task)
         deliver(task, new, &tx)
         if new.endedMs != nil { mover.note(task, isMovable: try isSettled(decider, tx), tx) }
@@ -676,7 +676,7 @@ package struct Tasks: Service {
     /// Records where an available task waits for an agent: in this node's queue, or in that of another coordinator.
     private mutating func queue(_ task: Name, _ state: TaskState?, isHere: Bool, _ tx: borrowing Transaction) {
         if !isHere { workers.dequeue(task) }
-        let rival = state.flatMap { $0.mayStart(tx) && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
+        let rival = state.flatMap { mayStart($0, tx) && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
         workers.note(
             task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
     }

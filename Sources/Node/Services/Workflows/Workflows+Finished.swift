@@ -84,7 +84,8 @@ extension Workflows {
         let mayLackEvents = !execution.expiredWaits.isEmpty && !tx.cluster.hasAllWrites(through: end.stamp)
         let isUnneeded = try isUnneeded(key, execution, tx)
         guard !mayLackEvents, isUnneeded == execution.isOrphan, !isAwaitedByParent(execution.parent, tx),
-            !Self.hasPermit(key, tx), end.status == .completed || !Self.hasPermit(index.root(of: key), tx)
+            !Self.hasPermit(key, tx),
+            !Self.hasPermit(index.root(of: key), tx) || end.status == .completed && !execution.hasUnreportedAttempt
         else {
             // None of these ends with a write to this document. The next check offers it to the mover again.
             documents.retry(key, tx)

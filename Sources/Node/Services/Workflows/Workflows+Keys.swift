@@ -32,7 +32,7 @@ extension Workflows {
             return .ongoing
         }
         var need = PermitNeed.over
-        for id in index.family(of: root).sorted() where id == root || index.all[id]?.status != .completed {
+        for id in index.family(of: root).sorted() {
             guard !tx.cluster.isQuarantined(.execution, id), let member = try findUnlessMoved(id, tx) else { continue }
             guard let end = member.end else { return .stopping(untilMs: .max) }
             tx.meter.charge(steps: member.tasks.count)
@@ -50,6 +50,9 @@ extension Workflow {
 }
 
 extension Execution {
+    /// Whether an agent may still be busy with one of its steps.
+    var hasUnreportedAttempt: Bool { tasks.keys.contains { task($0)?.unreportedAttempts.isEmpty == false } }
+
     func awaitsKey(_ tx: borrowing Transaction) -> Bool {
         terms.concurrencyKey != nil && Permits.awaitsKey(.execution(id), tx)
     }

@@ -9,9 +9,28 @@ extension Tasks {
     /// How long a granted slot waits for its agent to take the task, in milliseconds.
     private static let unusedSlotMs: UInt64 = 1_000
     /// The pause between checks of work whose agents are stopping, in milliseconds.
-    private static let stoppingCheckMs: UInt64 = 250
+    static let stoppingCheckMs: UInt64 = 250
 
     static let permitReconciler = Reconciler<Self>(\.permitChecks, decide: { $0.review($1, timerMs: $2, &$3) })
+
+    // MARK: - Starting
+
+    /// Whether a task is available, and waits neither for its concurrency key nor for an earlier attempt.
+    func mayStart(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
+        guard state.isAvailable, !awaitsStop(state, tx) else { return false }
+        return state.terms.concurrencyKey == nil || !Permits.awaitsKey(.task(state.id), tx)
+    }
+
+    /// Whether a retry would share its permit with an attempt that has timed out and may still run. An agent that has
+    /// lost its lease or its connection is presumed dead, and delays no retry.
+    func awaitsStop(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
+        guard state.attempts > 0, state.isAvailable, runsUnderPermit(state, tx) else { return false }
+        let (record, nowMs) = (state.record, tx.nowMs)
+        return record.unreportedAttempts.contains {
+            $0.error == TaskDecider.timedOut
+                && nowMs < record.busyUntilMs($0, workEndMs: nil, isStrict: state.terms.strict)
+        }
+    }
 
     // MARK: - Slots
 
@@ -54,15 +73,21 @@ extension Tasks {
 
     /// Whether a claim by id can be decided now. If not, its key or a slot is free, and is about to be granted.
     ///
-    /// - Throws: 409 if the task has to wait for its key, or the agent is at its limit.
-    static func admitClaim(of agent: Name, _ decider: TaskDecider, _ tx: inout Transaction) throws(NodeError) -> Bool {
+    /// - Throws: 409 if the task has to wait for its key or an earlier attempt, or the agent is at its limit.
+    func admitClaim(of agent: Name, _ decider: TaskDecider, _ tx: inout Transaction) throws(NodeError) -> Bool {
         let state = decider.state
         guard state.status == .open else { return true }
+        if awaitsStop(state, tx) {
+            throw .conflict(
+                "an attempt at task \(state.id.shown) has timed out, but its agent has not confirmed with `fail` that "
+                    + "it has stopped; claim it later, or use POST /api/tasks/claim")
+        }
         if let reason = Permits.reason(toWaitForKey: state.keyedWork, tx) {
             if tx.reading(Permits.self, { $0.isNextForKey(state.keyedWork) }) { return false }
             throw .conflict("task \(state.id.shown) is \(reason); claim it later, or use POST /api/tasks/claim")
         }
-        guard tx.agents.clusterConcurrency(of: agent) != nil, slot(of: agent, for: state, tx)?.state != .granted else {
+        guard tx.agents.clusterConcurrency(of: agent) != nil, Self.slot(of: agent, for: state, tx)?.state != .granted
+        else {
             return true
         }
         // A claim that would be refused must not take a slot.
@@ -71,7 +96,7 @@ extension Tasks {
         if let reason = Permits.reason(toWaitForAgent: agent, tx) {
             throw .conflict("\(reason); claim task \(state.id.shown) when one of its other tasks has ended")
         }
-        return try acquireSlot(of: agent, for: state, &tx)
+        return try Self.acquireSlot(of: agent, for: state, &tx)
     }
 
     /// Runs at the node that has received a claim, after the proposal `awaitsPermit`.
@@ -113,31 +138,33 @@ extension Tasks {
         return Permits.key(of: .execution(source.root(of: offer.owner)), tx)
     }
 
-    /// Records that the agent of an interrupted attempt has stopped. Its last report shows that, even if it is refused.
+    /// Records that the agent of an attempt has stopped. Its last report shows that, even if it is refused. Returns
+    /// whether this has changed the task.
+    @discardableResult
     func noteStop(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: inout Transaction) throws(NodeError)
+        -> Bool
     {
-        guard let attempt = awaitedAttempt(of: agent, token, in: state, tx) else { return }
-        try put(TaskField.stopped.set(attempt.token), in: state, isLimited: false, &tx)
+        guard let attempt = awaitedAttempt(of: agent, token, in: state, tx) else { return false }
+        try put(TaskField.stopped[attempt.stopKey].set(tx.nowMs), in: state, isLimited: false, &tx)
+        return true
     }
 
     /// Records that the agent of an interrupted attempt is still busy. Its heartbeat shows that, although it is refused.
     func noteHeartbeat(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: inout Transaction)
         throws(NodeError)
     {
-        guard awaitedAttempt(of: agent, token, in: state, tx) != nil,
-            state.record.stoppingMs + TaskRecord.stopGraceMs / 4 <= tx.nowMs
+        guard state.active?.covers(agent, token) != true, let attempt = awaitedAttempt(of: agent, token, in: state, tx),
+            state.record.stoppingMs[attempt.stopKey, default: 0] + TaskRecord.stopGraceMs / 4 <= tx.nowMs
         else { return }
-        try put(TaskField.stopping.set(tx.nowMs), in: state, isLimited: false, &tx)
+        try put(TaskField.stopping[attempt.stopKey].set(tx.nowMs), in: state, isLimited: false, &tx)
     }
 
-    /// An agent's attempt at a task that has ended, if other work may be waiting for it to stop.
+    /// An agent's attempt, if other work may have to wait for it to stop.
     private func awaitedAttempt(of agent: Name, _ token: FencingToken, in state: TaskState, _ tx: borrowing Transaction)
         -> TaskAttempt?
     {
-        guard state.status.isFinal, let attempt = state.record.interruptedAttempt, attempt.covers(agent, token),
-            runsUnderPermit(state, tx)
-        else { return nil }
-        return attempt
+        guard runsUnderPermit(state, tx) else { return nil }
+        return state.record.unreportedAttempts.last { $0.covers(agent, token) }
     }
 
     mutating func recheckPermits(of work: Permit.Work, _ tx: borrowing Transaction) {
@@ -177,7 +204,7 @@ extension Tasks {
         switch work {
         case .task(let id):
             guard !tx.cluster.isQuarantined(.task, id) else { return .ongoing }
-            return try find(id, tx)?.need(for: permit) ?? .over
+            return try find(id, tx)?.need(for: permit, nowMs: tx.nowMs) ?? .over
         case .execution(let id): return try source?.keyNeed(of: id, tx) ?? .over
         }
     }
