@@ -140,10 +140,8 @@ extension BlobClient {
         let blobs = cluster.options.hasOnlyBlobs ? cluster.running.flatMap(\.blobs.digests) : taskResults
         do throws(Violation) { try awaitRemoval(of: blobs) } catch {
             guard cluster.violation == nil, !taskIDs.isEmpty else { throw error }
-            // Fields that were written to a task concurrently with its deletion stay for up to an hour longer than its
-            // tombstone. A large cluster collects tombstones only after a write.
-            cluster.jump(milliseconds: cluster.options.tombstonesMs + 2 * 3_600_000)
-            try cluster.run(milliseconds: 15_000)
+            // Fields that were written to a task concurrently with its deletion are removed once they are stable. A large
+            // cluster may need another write for that.
             purge(at: cluster.running[0])
             try awaitRemoval(of: blobs)
         }

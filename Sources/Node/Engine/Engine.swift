@@ -94,8 +94,8 @@ package struct Engine: ~Copyable, Sendable {
     private var wasReadable = true
     /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.
     var tombstonesThrough: UInt64 = 0
-    /// The value of `tombstonesThrough`, in milliseconds, at the last search for orphaned fields.
-    var orphansThroughMs: UInt64 = 0
+    /// When to search for orphaned fields again.
+    var orphanSearchDue = Instant(microseconds: 0)
 
     /// The disk journal of a durable node; nil for an in-memory node.
     var journal: Journal?

@@ -69,6 +69,42 @@ def test_a_deletion_reaches_all_nodes_and_the_blob_can_be_uploaded_again(make_cl
         assert [other.get(path_of(data)).status_code for other in nodes] == [404] * 3
 
 
+def test_the_files_that_wait_for_an_absent_member_are_limited(world):
+    a, b = world.launch("a b", "--blob-bytes", "4MiB")
+    world.cut([a], [b])
+    *versions, refused = (os.urandom(MIB) for _ in range(7))
+    for data in versions:
+        call(a, "PUT", "/api/context/files/a", {"value": upload(a, data)})
+    reply = send(a, refused)
+    assert reply.status_code == 507 and "hypha members remove" in reply.text, reply.text
+    call(a, "DELETE", path_of(versions[0]))
+    poll(lambda: send(a, refused).status_code == 201, 10, "there is space")
+
+
+@pytest.mark.soak
+def test_a_move_that_races_with_a_deletion_keeps_no_blob(world):
+    a, b, c = nodes = world.launch("a b c", "--documents-bytes", "4MiB")
+    call(a, "PUT", "/api/agents/ada", {})
+
+    def finish(task: str, result):
+        call(a, "POST", "/api/tasks", {"id": task, "description": "draw", "assigned_to": "ada"}, "ada")
+        token = call(a, "POST", f"/api/tasks/{task}/claim", {}, "ada")["token"]
+        call(a, "POST", f"/api/tasks/{task}/complete", {"token": token, "result": result}, "ada")
+
+    finish("deleted", upload(a, b"picture"))
+    settle(nodes)
+    world.cut([a, b], [c])
+    call(c, "DELETE", "/api/tasks?id=deleted")
+    # This much finished work makes the majority move it.
+    finish("large", "x" * 300_000)
+    poll(lambda: b.metric("hypha_blobs") == 3, 10, "both tasks move")
+    world.heal()
+    settle(nodes)
+    world.elapse(*[61] * 4)
+    for node in nodes:
+        assert [blob["size"] > 300_000 for blob in call(node, "GET", "/api/blobs") if blob["reference_count"]] == [True]
+
+
 @pytest.mark.soak
 def test_a_blob_lives_for_its_grace_period_or_with_its_references(world):
     a, b = nodes = world.launch("a b")

@@ -109,6 +109,43 @@ def test_notifications_keep_no_blob_of_deleted_state(make_cluster):
     assert [change["omitted"] for change in call(node, "GET", "/api/context/team/history")] == [["old_value"], ["new_value"]]
 
 
+def references(node, blobs: list[dict]) -> list[int]:
+    counts = {blob["digest"]: blob["reference_count"] for blob in call(node, "GET", "/api/blobs")}
+    return [counts.get(blob["$blob"], 0) for blob in blobs]
+
+
+def finish_with_files(node) -> list[dict]:
+    """Completes the next task, with a file in its output and another in an answer."""
+    [task] = call(node, "POST", "/api/tasks/claim", {"wait_ms": 5_000}, "ada")
+    path, claim, files = f"/api/tasks/{task['id']}", {"token": task["token"]}, [upload(node), upload(node)]
+    call(node, "POST", f"{path}/output", claim | {"data": files[0]}, "ada")
+    call(node, "POST", f"{path}/input", {"data": files[1]})
+    call(node, "POST", f"{path}/complete", claim | {"result": 1}, "ada")
+    return files
+
+
+@pytest.mark.parametrize("place", ["memory", pytest.param("archive", marks=pytest.mark.soak)])
+def test_deleting_work_releases_the_files_in_its_events(make_cluster, place):
+    first, second = nodes = make_cluster(2, durable=True, extra=SMALL_LOG).start()
+    call(first, "PUT", "/api/agents/ada", {})
+    files = []
+    for task in "kept", "deleted":
+        call(first, "POST", "/api/tasks", {"id": task, "description": "draw", "assigned_to": "ada"}, "ada")
+        files += finish_with_files(first)
+    call(first, "POST", "/api/executions?wait_ms=0", {"id": "run", "steps": [{"id": "draw", "agent_id": "ada"}]})
+    files += finish_with_files(first)
+    call(first, "GET", "/api/executions/run?wait_ms=5000")
+    if place == "archive":
+        flood(first, second)
+    settle(list(nodes))
+    call(second, "DELETE", "/api/tasks?id=deleted")
+    call(second, "POST", "/api/tasks", {"id": "deleted", "description": "draw again", "assigned_to": "ada"}, "ada")
+    call(second, "DELETE", "/api/executions/run")
+    files += finish_with_files(second)
+    for node in nodes:
+        eventually(lambda: references(node, files), [1, 1, 0, 0, 0, 0, 1, 1], "only existing work has files")
+
+
 def test_a_nats_message_needs_its_blob(make_cluster):
     node = with_nats(make_cluster(1)).start()[0]
     wire = Wire(node.nats)

@@ -366,7 +366,6 @@ def test_a_purge_deletes_the_blobs_of_streamed_output(hypha_node, topic):
     hypha_node.serve(draw)
     client = hypha_node.client
     client.execute(draw, 1, id="e")
-    client.delete_execution("e")
     assert client.file(File.from_bytes(PNG)).read() == PNG
     client.request("POST", "/api/purges", {"topic": topic})
     eventually(lambda: not client.request("GET", "/api/blobs"), "the blob is deleted")

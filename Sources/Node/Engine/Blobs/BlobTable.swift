@@ -50,6 +50,8 @@ package struct BlobTable: Sendable {
     package private(set) var live = BlobUsage(), garbage = BlobUsage()
     /// The files with references, by uploader.
     package private(set) var liveByOwner: [Owner: BlobUsage] = [:]
+    /// The files without references, by uploader.
+    private(set) var garbageByOwner: [Owner: BlobUsage] = [:]
 
     /// An unknown blob has no references and no file.
     package subscript(digest: BlobDigest) -> Entry {
@@ -83,10 +85,12 @@ package struct BlobTable: Sendable {
         count += sign
         if entry.isMissing { missingCount += sign }
         guard entry.hasFile else { return }
-        guard entry.references > 0 else { return garbage.add(size: entry.size, sign: sign) }
-        live.add(size: entry.size, sign: sign)
-        liveByOwner[entry.owner, default: BlobUsage()].add(size: entry.size, sign: sign)
-        if liveByOwner[entry.owner]?.count == 0 { liveByOwner[entry.owner] = nil }
+        func add(to total: inout BlobUsage, _ byOwner: inout [Owner: BlobUsage]) {
+            total.add(size: entry.size, sign: sign)
+            byOwner[entry.owner, default: BlobUsage()].add(size: entry.size, sign: sign)
+            if byOwner[entry.owner]?.count == 0 { byOwner[entry.owner] = nil }
+        }
+        if entry.references > 0 { add(to: &live, &liveByOwner) } else { add(to: &garbage, &garbageByOwner) }
     }
 
     /// The first `limit` entries after a digest, or from the start.

@@ -87,8 +87,13 @@ extension Engine {
     /// Archives apply the limits of policies themselves. But they cannot tell which pending events were `dropped`, so the record lists
     /// those a second time.
     mutating func recordDeletion(of positions: [Int], dropped: Set<Int>, _ reaction: inout Reaction) {
-        guard allows(.write) else { return }
         let events = positions.sorted().filter { holds($0) }.map { (entryName(at: $0), dropped.contains($0)) }
+        recordDeletion(of: events, &reaction)
+    }
+
+    /// Takes the names of entries, so a dropped event may also be one that has left the memory.
+    mutating func recordDeletion(of events: [(name: EntryName, isDropped: Bool)], _ reaction: inout Reaction) {
+        guard allows(.write) else { return }
         for start in stride(from: 0, to: events.count, by: Self.eventsPerDeletion) {
             var (entries, droppedEntries) = (EntrySet(), EntrySet())
             for (name, isDropped) in events[start...].prefix(Self.eventsPerDeletion) {

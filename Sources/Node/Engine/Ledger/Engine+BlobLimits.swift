@@ -7,6 +7,8 @@ package struct PendingBlobs: Sendable {
     fileprivate var counts = SharedPool(), bytes = SharedPool()
     /// The blobs and the uploads of the other cores of this process.
     package var neighbourBytes = 0
+    /// Their files without references.
+    package var neighbourGarbageBytes = 0
 
     package init() {}
 
@@ -26,11 +28,12 @@ extension Engine {
     static let blobBytesName = "blob_bytes"
     fileprivate static let blobRemedy =
         "delete unused uploads with DELETE /api/blobs/{digest}, or the values, events and finished work that refer to blobs"
-        + "; messages, even received ones, and task output keep their blobs until `hypha retention purge` names "
-        + "'hypha.direct_messages.>', 'hypha.chats.>' or 'hypha.tasks.*.output'"
+        + "; messages, even received ones, keep their blobs until they expire, or until `hypha retention purge` names "
+        + "'hypha.direct_messages.>' or 'hypha.chats.>'"
     private static let blobBytesRemedy = "start the nodes with a larger --blob-bytes, or \(blobRemedy)"
 
     package var blobBytes: Int { blobs.table.live.bytes }
+    package var blobGarbageBytes: Int { blobs.table.garbage.bytes }
 
     /// Whether a blob is included in `blobBytes`.
     package func isCharged(_ digest: BlobDigest) -> Bool {
@@ -63,12 +66,33 @@ extension Engine {
         let (quota, before) = (Quota(limit), BlobInfo.chargedBytes(forSize: size) - 1)
         let held = stored.bytes + pending.bytes[owner] + before
         guard let reason = ledger.check(quota, Self.blobBytesName, for: owner, held: held, total: used + before) else {
-            return
+            return try checkGarbage(adding: before, for: owner, pending)
         }
         let unit = "bytes for blobs" + (settings.tenant.map { " of the tenant \($0)" } ?? "")
         throw refusal(
             Self.blobBytesName,
             "with this blob, \(quota.describe(reason, to: owner, unit: unit)); \(Self.blobBytesRemedy)")
+    }
+
+    /// Limits the files that wait for an absent member, which would otherwise take the disk from the log and the
+    /// archive. With the referenced blobs, they may take one and a half times `--blob-bytes`, shared in the same way.
+    fileprivate mutating func checkGarbage(adding bytes: Int, for owner: Owner, _ pending: PendingBlobs)
+        throws(NodeError)
+    {
+        guard blobGarbageBytes + pending.neighbourGarbageBytes > 0, !awayMembers.isEmpty else { return }
+        let whole = Quota(min(settings.blobs.totalBytes, .max / 2) / 2 * 3)
+        let own = blobBytes + blobGarbageBytes + pending.bytes.total + bytes
+        let others = max(pending.neighbourBytes, ledger.neighbourBlobBytes) + pending.neighbourGarbageBytes
+        let (quota, used) =
+            settings.tenant == nil ? (whole, own + others) : (Quota(whole.maximumShare(besides: others)), own)
+        let stored = (blobs.table.liveByOwner[owner]?.bytes ?? 0) + (blobs.table.garbageByOwner[owner]?.bytes ?? 0)
+        let held = stored + pending.bytes[owner] + bytes
+        guard let reason = quota.refusal(to: owner, held: held, total: used) else { return }
+        throw refusal(
+            Self.blobBytesName,
+            "\(quota.describe(reason, to: owner, unit: "bytes for blob files")), including released ones that an "
+                + "unreachable member may still need; start that member, remove it with `hypha members remove`, or "
+                + "delete such blobs with DELETE /api/blobs/{digest}")
     }
 
     var blobLevels: [Level] {
@@ -83,6 +107,11 @@ extension Engine {
 extension Transaction {
     /// The part of `--blob-bytes` that this core's callers share.
     package var blobSpace: (used: Int, limit: Int) { engine.blobSpace(PendingBlobs()) }
+
+    /// Throws 507 if the files that wait for an absent member leave an owner no room for blobs.
+    package func checkBlobGarbage(of owner: Owner) throws(NodeError) {
+        try engine.checkGarbage(adding: 0, for: owner, PendingBlobs())
+    }
 
     /// Throws 413 or 507 unless the caller may upload a blob. An upload may be a worker's result, so its document has the
     /// memory limit of writes that complete earlier work.

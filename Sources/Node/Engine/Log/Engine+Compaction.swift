@@ -51,11 +51,12 @@ extension Engine {
     }
 
     /// Deletes the fields that were written to a document concurrently with its removal, once all members have applied
-    /// them. The search scans all documents, so it runs only once for each hour of collected tombstones.
+    /// them. No reader sees them, but they keep their blobs. The search scans all documents, so it runs only once a
+    /// minute.
     mutating func removeOrphans(_ reaction: inout Reaction) {
-        guard tombstonesThrough >> 16 > orphansThroughMs + 3_600_000, allows(.decide), allows(.delete) else { return }
-        orphansThroughMs = tombstonesThrough >> 16
-        let through = min(orphansThroughMs, cluster.settledMs) << 16
+        guard orphanSearchDue <= reaction.now, allows(.decide), allows(.delete) else { return }
+        orphanSearchDue = reaction.now.advanced(milliseconds: 60_000)
+        let through = cluster.settledMs << 16
         for (name, last) in documents.orphans(through: through, atMost: Self.compactionsPerTurn)
         where coordinator(of: Array(name.utf8), preferred: nil) == replica {
             _ = try? put(name, [.expireDocument(written: last)], &reaction)

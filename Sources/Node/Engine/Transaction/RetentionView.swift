@@ -63,6 +63,11 @@ package struct RetentionView: ~Copyable, EngineView {
         engine.recordDeletion(of: positions, dropped: dropped, &reaction)
     }
 
+    /// Like `recordDeletion`, for events in memory or in the archives.
+    package mutating func deleteEverywhere(_ events: [EntryName]) {
+        engine.recordDeletion(of: events.map { ($0, true) }, &reaction)
+    }
+
     /// Sets the backlogs for which new events are refused.
     package mutating func refuse(_ backlogs: [FullBacklog]) { engine.history.backlogs = backlogs }
 

@@ -149,14 +149,16 @@ package struct Transaction: ~Copyable {
 
     /// Publishes a bus event in the node's name. `source` is the agent that caused it. `replies` is the topic on which
     /// this node expects a reply, and `subject` is described at `Report.Subject.field`.
-    package mutating func publish(
+    ///
+    /// - Returns: The event's entry; nil while writes are staged.
+    @discardableResult package mutating func publish(
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
         id: UUID? = nil, subject: Name? = nil, as purpose: EventPurpose = .notification, _ data: some JSONRepresentable
-    ) throws(NodeError) {
+    ) throws(NodeError) -> EntryName? {
         guard case .object(let fields) = data as? JSONValue ?? data.json else {
             throw NodeError(.internalError, "the data of the event \(type) is not an object")
         }
-        try engine.publish(
+        return try engine.publish(
             topic: topic, type, source: source.text, correlation: correlation?.text, replies: replies, id: id,
             subject: subject?.text, as: purpose, fields, &reaction)
     }

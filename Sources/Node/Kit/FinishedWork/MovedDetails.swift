@@ -128,7 +128,7 @@ extension Transaction {
         guard
             let reason = refusal(
                 to: owner, held: held, total: blobSpace.used, under: quota, level: "blob_bytes")
-        else { return }
+        else { return try checkBlobGarbage(of: owner) }
         throw NodeError(
             .limitReached,
             "\(quota.describe(reason, to: owner, unit: "bytes for blobs")), which include finished work; delete "

@@ -56,6 +56,7 @@ final class ClientAccounts {
         var pending = PendingBlobs()
         for other in shell.instances where other.realm != account.tenant {
             pending.neighbourBytes += other.core.engine.blobBytes
+            pending.neighbourGarbageBytes += other.core.engine.blobGarbageBytes
         }
         for upload in uploads {
             guard let bytes = upload.reservedBytes, let instance = instance(of: upload.account) else { continue }

@@ -14,6 +14,8 @@ struct OutputBuffer: Sendable {
     let agent: Name
     /// See `TaskState.subject`.
     let subject: Name
+    /// The document that contains the task.
+    let document: String
     /// The first token of the attempt.
     let token: FencingToken
     var due: Instant
@@ -22,7 +24,9 @@ struct OutputBuffer: Sendable {
 
     /// An empty buffer that collects the pieces of the next pause.
     func next(after now: Instant) -> OutputBuffer {
-        OutputBuffer(agent: agent, subject: subject, token: token, due: now.advanced(milliseconds: Self.pauseMs))
+        OutputBuffer(
+            agent: agent, subject: subject, document: document, token: token,
+            due: now.advanced(milliseconds: Self.pauseMs))
     }
 
     /// The fields of the event. Pieces that are all text are joined.
@@ -37,10 +41,11 @@ extension Tasks {
         _ type: String, _ task: Name, _ fields: [(key: String, value: JSONValue)], like output: OutputBuffer,
         _ tx: inout Transaction
     ) throws(NodeError) {
-        try tx.publish(
+        let data = JSONValue.object([("task_id", .name(task)), ("token", output.token.json)] + fields)
+        let event = try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
-            subject: output.subject, as: .content,
-            JSONValue.object([("task_id", .name(task)), ("token", output.token.json)] + fields))
+            subject: output.subject, as: .content, data)
+        Attachments.add(event, with: data, to: output.document, &tx)
     }
 
     /// The first piece is published at once; those that follow soon are collected.

@@ -234,8 +234,8 @@ extension Tasks {
     ) throws(NodeError) {
         func buffer(_ tx: borrowing Transaction) throws(NodeError) -> OutputBuffer {
             OutputBuffer(
-                agent: agent, subject: state.subject, token: try Self.claim(of: agent, token, in: state).firstToken,
-                due: tx.now)
+                agent: agent, subject: state.subject, document: state.address.document,
+                token: try Self.claim(of: agent, token, in: state).firstToken, due: tx.now)
         }
         switch remark {
         case .output(let piece):

@@ -50,9 +50,10 @@ extension Tasks {
             input.data == .null ? "text" : "data": input.data == .null ? input.text : input.data,
             "parts": input.parts.isEmpty ? nil : input.parts.json, "metadata": input.metadata,
         ])
-        try tx.publish(
+        let event = try tx.publish(
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject,
             as: .content, data)
+        Attachments.add(event, with: data, to: state.address.document, &tx)
         try note(question: nil, of: state, &tx)
         return .ok(try view(of: task, tx))
     }

@@ -12,6 +12,7 @@ import Kit
 /// (`TaskDecider`). The node to which the agent is connected sees the claim in the log, and sends the task.
 package struct Tasks: Service {
     package static let declarations = Declarations(
+        containerKinds: [Attachments.kind],
         reportedFields: [
             .task: .except([
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
@@ -33,6 +34,7 @@ package struct Tasks: Service {
             \.documents, feedsLists: true, index: { try $0.load($1, $2) },
             decide: { try $0.decide(loaded: $1, $2, &$3) }),
         permitReconciler,
+        Reconciler<Self>(\.attachments, decide: { _, key, _, tx in try Attachments.reconcile(key, &tx) }),
     ]
     /// The topic of `TaskEvent`s.
     static let topic = "hypha.tasks"
@@ -41,6 +43,7 @@ package struct Tasks: Service {
     /// It also has the ids of offered tasks, which have no document of their own.
     var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
     var permitChecks = ReconcileQueue(.permit)
+    private var attachments = ReconcileQueue(Attachments.kind)
     var index = TaskIndex()
     private var mover = DetailMover(.task)
     /// Only tasks whose details are in memory. For the others, a request must wait for the disk before it writes.
@@ -460,6 +463,7 @@ package struct Tasks: Service {
     package var followedEvents: EventKinds { followedUntil == nil && deliveries.isEmpty ? [] : .bus }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        if let key = Attachments.key(affectedBy: change, tx) { attachments.recheck(key) }
         switch change {
         case .document(.agent, let agent):
             for task in index.claimed(by: agent) { documents.recheck(task) }

@@ -17,11 +17,11 @@ extension Engine {
     /// `source` is the agent that caused it. `fields` become the event's `data`.
     /// `correlation` groups related events, `replies` is the topic on which this node expects a response, and `subject`
     /// is described at `Report.Subject.field`.
-    mutating func publish(
+    @discardableResult mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
         id: UUID? = nil, subject: String? = nil, as purpose: EventPurpose = .notification,
         _ fields: [(key: String, value: JSONValue)], _ reaction: inout Reaction
-    ) throws(NodeError) {
+    ) throws(NodeError) -> EntryName? {
         let id = id ?? newID()
         var data = JSONValue.object(fields)
         if purpose == .notification, data.hasBlobReference { data = data.describingBlobs }
@@ -35,8 +35,9 @@ extension Engine {
                 + (replies.map { [("response_topic", .string($0))] } ?? []) + more
         ).encoded()
         let draft = try BusDraft(BusFields(event.span.bytes, isStored: true), event.span.bytes)
-        try writeEvent(draft, event.span.bytes, id: id, &reaction)
+        let position = try writeEvent(draft, event.span.bytes, id: id, &reaction)
         counters.announced += 1
+        return position.map { entryName(at: $0) }
     }
 
 }
