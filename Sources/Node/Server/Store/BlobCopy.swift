@@ -6,21 +6,56 @@ import Transport
 
 /// Copies the blob files of a data directory as they are, so encrypted files stay encrypted.
 ///
-/// A running node deletes blobs that an earlier state has referred to. A backup therefore copies all files before it
-/// opens the log, and the new ones right afterwards. At the end it keeps those that the copied state refers to.
+/// A running node deletes blobs that an earlier state has referred to. A backup therefore copies most files before it
+/// opens the log. It opens the others just before and after the log, because an open file outlives its deletion.
+/// At the end it keeps those that the copied state refers to.
 struct BlobCopy {
     private static let pieceBytes = 1 << 20
     /// How long to wait for a blob that the node lacks: since it was last seen receiving a file, and in total.
     private static let waitMs = (idle: 1_000, total: 30_000, step: 50)
+    /// Well below the usual limit of 1,024 open files.
+    private static let maximumHeld = 512
+    private static let maximumPasses = 8
+
+    private final class OpenFile {
+        let descriptor: FileDescriptor
+        init(adopting raw: Int32) { descriptor = FileDescriptor(adopting: raw) }
+    }
 
     private let source: BlobFolder
     private let target: BlobFolder
     private(set) var copied: Set<BlobDigest> = []
+    private var held: [BlobDigest: OpenFile] = [:]
     private var buffer = [UInt8](repeating: 0, count: pieceBytes)
 
     init(from source: String, to target: String) { (self.source, self.target) = (.inData(source), .inData(target)) }
 
-    mutating func copyNewFiles() throws { try copy(try source.digests()) }
+    mutating func copyNewFiles() throws { try copy(try source.digests().union(held.keys)) }
+
+    /// Copies files until so few are new that they can be held.
+    mutating func catchUp() throws {
+        for _ in 0..<Self.maximumPasses {
+            let new = try source.digests().subtracting(copied)
+            guard new.count > Self.maximumHeld / 2 else { return }
+            try copy(new)
+        }
+    }
+
+    /// Opens the new files, so that `copyNewFiles` gets them even if the node deletes them.
+    mutating func holdNewFiles() throws {
+        for digest in try source.digests().subtracting(copied) where held.count < Self.maximumHeld {
+            if held[digest] == nil { held[digest] = try openSource(digest) }
+        }
+    }
+
+    /// Nil if the source lacks the blob.
+    private func openSource(_ digest: BlobDigest) throws -> OpenFile? {
+        let path = source.path(of: digest)
+        let file = open(path, O_RDONLY | O_CLOEXEC)
+        if file < 0, errno == ENOENT { return nil }
+        guard file >= 0 else { throw DirectoryPath.refusal("open", path, errno) }
+        return OpenFile(adopting: file)
+    }
 
     /// Removes all other blobs from the copy, and waits for those that the node is still fetching from its peers.
     mutating func keep(only referenced: Set<BlobDigest>) throws {
@@ -58,23 +93,19 @@ struct BlobCopy {
     /// Skips the blobs that were copied before, and those that the source lacks.
     private mutating func copy(_ digests: Set<BlobDigest>) throws {
         for digest in digests.subtracting(copied) {
-            let path = source.path(of: digest)
-            let file = open(path, O_RDONLY | O_CLOEXEC)
-            if file < 0, errno == ENOENT { continue }
-            guard file >= 0 else { throw DirectoryPath.refusal("open", path, errno) }
-            defer { close(file) }
+            guard let file = try held.removeValue(forKey: digest) ?? openSource(digest) else { continue }
             if copied.isEmpty { try DirectoryPath.make(target.path) }
-            try copy(file, at: path, to: target.path(of: digest))
+            try copy(file.descriptor, at: source.path(of: digest), to: target.path(of: digest))
             copied.insert(digest)
         }
     }
 
-    private mutating func copy(_ file: Int32, at path: String, to newPath: String) throws {
+    private mutating func copy(_ file: borrowing FileDescriptor, at path: String, to newPath: String) throws {
         let descriptor = open(newPath, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
         guard descriptor >= 0 else { throw DirectoryPath.refusal("make", newPath, errno) }
         let output = FileDescriptor(adopting: descriptor)
         var offset = 0
-        while case let count = read(file, &buffer, Self.pieceBytes), count != 0 {
+        while case let count = read(file.raw, &buffer, Self.pieceBytes), count != 0 {
             guard count > 0 else { throw DirectoryPath.refusal("read", path, errno) }
             guard writeFile(Array(buffer[..<count]), to: output.raw), output.writeBack(offset..<offset + count) else {
                 throw DirectoryPath.refusal("write", newPath, errno)

@@ -74,8 +74,10 @@ enum DirectoryCopy {
         try DirectoryLock.mark(to, target, .copying)
         undo.append { BlobFolder.inData(target).remove() }
         var blobs = BlobCopy(from: source, to: target)
-        try blobs.copyNewFiles()
+        try blobs.catchUp()
+        try blobs.holdNewFiles()
         var reader = try DirectoryReader(from, path: source)
+        try blobs.holdNewFiles()
         try blobs.copyNewFiles()
         // A backup has no keys, and is redacted already.
         var redaction =

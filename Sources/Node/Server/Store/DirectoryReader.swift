@@ -11,6 +11,8 @@ final class DirectoryReader: DataDirectory {
         let file: DataFile
         let descriptor: Int32
         var size: UInt64
+        /// The last bytes as they were at the opening. A running node may since have added records to their block.
+        var tail: [UInt8] = []
     }
 
     private let directory: Int32
@@ -47,7 +49,12 @@ final class DirectoryReader: DataDirectory {
     func size(of file: DataFile) throws(StoreError) -> UInt64 { try find(file).size }
 
     func read(_ file: DataFile, from offset: UInt64, count: Int) throws(StoreError) -> [UInt8] {
-        try read(try find(file), from: offset, count: count)
+        let held = try find(file)
+        var bytes = try read(held, from: offset, count: count)
+        let tailStart = held.size - UInt64(held.tail.count)
+        let (start, end) = (max(offset, tailStart), offset + UInt64(bytes.count))
+        if start < end { bytes[Int(start - offset)...] = held.tail[Int(start - tailStart)..<Int(end - tailStart)] }
+        return bytes
     }
 
     private func read(_ held: Held, from offset: UInt64, count: Int) throws(StoreError) -> [UInt8] {
@@ -104,18 +111,14 @@ final class DirectoryReader: DataDirectory {
     /// Reserved space is all zeros, and every record has non-zero bytes.
     private func findEnd() throws(StoreError) {
         guard let newest = held.lastIndex(where: { $0.file.kind == .segment }) else { return }
-        var end = held[newest].size
-        while end > 0 {
-            let from = end > 1 << 20 ? end - (1 << 20) : 0
-            let bytes = try read(held[newest], from: from, count: Int(end - from))
-            if let last = bytes.lastIndex(where: { $0 != 0 }) {
-                end = from + UInt64(last) + 1
-                break
-            }
-            end = from
-        }
         let block: UInt64 = 4_096
-        held[newest].size = min(held[newest].size, (end + block - 1) / block * block)
+        let zeros = [UInt8](repeating: 0, count: Int(block))
+        while held[newest].size > 0 {
+            let start = (held[newest].size - 1) / block * block
+            let bytes = try read(held[newest], from: start, count: Int(block))
+            guard memcmp(bytes, zeros, bytes.count) == 0 else { return held[newest].tail = bytes }
+            held[newest].size = start
+        }
     }
 
     // MARK: -

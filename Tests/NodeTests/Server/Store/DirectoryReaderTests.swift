@@ -68,6 +68,7 @@ struct DirectoryReaderTests {
         try file.seek(toOffset: 3_000_000)
         try file.write(contentsOf: big)
         #expect(try reader.size(of: .segment(4)) == size && read(reader, .segment(4)).count == size)
+        #expect(try reader.read(.segment(4), from: 3_000_000, count: 4) == [0, 0, 0, 0])
     }
 
     @Test("A damaged file is copied to quarantine once; another file with the same name gets its own copy")
