@@ -60,7 +60,7 @@ extension Cluster {
 
     private func beginBlobJob(_ job: BlobJob, _ node: Node) {
         var wait = 20 + blobs.rng.below(now < node.disk?.slowUntil ?? 0 ? 200_000 : 1_000)
-        if case .fetch(let digest, let address) = job, let source = machine(at: address) {
+        if case .fetch(let digest, let address, _) = job, let source = machine(at: address) {
             wait += transferUs(digest, from: nodes[source], to: node)
         }
         eventQueue.add(.blobJobIsDue(node: node.index, life: node.life, job), at: now + wait)
@@ -104,7 +104,7 @@ extension Cluster {
         case .read(let digest):
             return [node.blobs.intactFile(digest).map { .read(digest, $0.bytes) } ?? .damaged(digest)]
         case .verify(let digest): return [node.blobs.intactFile(digest) == nil ? .damaged(digest) : .verified(digest)]
-        case .fetch(let digest, let address):
+        case .fetch(let digest, let address, _):
             guard let source = machine(at: address), canTransfer(digest, from: nodes[source], to: node) else {
                 report(.fetched(digest, .failure(.unreachable)), to: node, afterUs: Network.dialTimeoutUs)
                 return []
@@ -191,7 +191,7 @@ extension BlobJob {
         case .commit(let staged): "commit \(staged.info.digest)"
         case .write(let bytes, _, let ticket): "write \(bytes.count) B as \(ticket.rawValue)"
         case .read(let digest): "read \(digest)"
-        case .fetch(let digest, let address): "fetch \(digest) from \(address)"
+        case .fetch(let digest, let address, _): "fetch \(digest) from \(address)"
         case .verify(let digest): "verify \(digest)"
         case .remove(let digest): "remove \(digest)"
         }
@@ -209,6 +209,7 @@ extension BlobResult {
         case .fetched(let digest, let result): "fetch of \(digest): \(result.map(\.size))"
         case .verified(let digest): "verified \(digest)"
         case .damaged(let digest): "damaged \(digest)"
+        case .keyMissing(let digest, let key): "no key \(key) for \(digest)"
         case .removed(let digest): "removed \(digest)"
         }
     }

@@ -81,7 +81,7 @@ struct Pair: ~Copyable {
             return .written(ticket, .success(info))
         case .read(let digest): return node.blobs[digest].map { .read(digest, $0.bytes) } ?? .damaged(digest)
         case .verify(let digest): return node.blobs[digest] == nil ? .damaged(digest) : .verified(digest)
-        case .fetch(let digest, _):
+        case .fetch(let digest, _, _):
             guard link != nil else { return .fetched(digest, .failure(.unreachable)) }
             guard let file = nodes[1 - number].blobs[digest] else { return .fetched(digest, .failure(.notFound)) }
             node.blobs[digest] = file

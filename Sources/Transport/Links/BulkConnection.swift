@@ -24,6 +24,10 @@ package final class BulkConnection: @unchecked Sendable {
     private let stallMs: Int32
     /// The link's pending output. It must be sent, because the other end may have received a part of a frame.
     private let unsent: [UInt8]
+    /// The time that may still be spent waiting for the other end; nil for no limit.
+    private var remainingMicroseconds: UInt64?
+    /// Whether the connection broke because of `limitWaiting`, although it had not stalled.
+    package private(set) var isOverdue = false
     private lazy var ciphertext = [UInt8](repeating: 0, count: Self.bufferBytes)
 
     init(
@@ -50,6 +54,9 @@ package final class BulkConnection: @unchecked Sendable {
             _ = try receive(count: Int(length))
         }
     }
+
+    /// Limits the total time that later calls wait for the other end. The wait that exceeds it is the last one.
+    package func limitWaiting(toMs limit: UInt64?) { remainingMicroseconds = limit.map { $0 * 1_000 } }
 
     /// Ends the connection, and interrupts the thread that uses it.
     func abort() { shutdown(socket.raw, Int32(SHUT_RDWR)) }
@@ -104,8 +111,12 @@ package final class BulkConnection: @unchecked Sendable {
         }
     }
 
-    /// Returns false if the connection has stalled.
+    /// Returns false if the connection has stalled or is overdue.
     private func wait(for event: Int32) -> Bool {
+        isOverdue = remainingMicroseconds == 0
+        guard !isOverdue else { return false }
+        let start = MonotonicClock.now()
+        defer { remainingMicroseconds = remainingMicroseconds.map { $0 - min($0, MonotonicClock.now() - start) } }
         var watched = pollfd(fd: socket.raw, events: Int16(event), revents: 0)
         let count = poll(&watched, 1, stallMs)
         return count > 0 || count < 0 && errno == EINTR

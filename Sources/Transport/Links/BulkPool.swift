@@ -51,11 +51,13 @@ package final class BulkPool: Sendable {
     package init(_ waker: EventLoop.Waker) { self.waker = waker }
 
     /// Sends a request, and returns its connection with the first `count` bytes of the response. The request must be
-    /// idempotent: it is repeated on a new connection if an idle one turns out to be broken.
+    /// idempotent: it is repeated on a new connection if an idle one turns out to be broken. `waitMs` is passed to
+    /// `BulkConnection.limitWaiting`.
     package func request(
-        _ request: [UInt8], to target: Target, receiving count: Int
+        _ request: [UInt8], to target: Target, receiving count: Int, waitMs: UInt64? = nil
     ) throws(BulkConnection.Broken) -> (BulkConnection, [UInt8]) {
         func attempt(on connection: BulkConnection) throws(BulkConnection.Broken) -> (BulkConnection, [UInt8]) {
+            connection.limitWaiting(toMs: waitMs)
             try connection.send(request)
             return (connection, try connection.receive(count: count))
         }
@@ -65,7 +67,7 @@ package final class BulkPool: Sendable {
                 if let response = try? attempt(on: connection) { return response }
                 // The others are probably broken too, and each could take a timeout.
                 state.withLock { $0.idle.removeAll { $0.target == target } }
-            case .dial: return try attempt(on: try connect(to: target))
+            case .dial: return try attempt(on: try connect(to: target, waitMs: waitMs))
             case .wait: usleep(2_000)
             case .fail: throw .init()
             }
@@ -80,12 +82,14 @@ package final class BulkPool: Sendable {
         }
     }
 
-    private func connect(to target: Target) throws(BulkConnection.Broken) -> BulkConnection {
+    private func connect(to target: Target, waitMs: UInt64?) throws(BulkConnection.Broken) -> BulkConnection {
         let dial = Dial()
         state.withLock { $0.dials.append((target, dial)) }
         waker.wake()
         dial.done.wait()
-        if let connection = dial.result.withLock({ $0.take() }), (try? connection.begin()) != nil { return connection }
+        let connection = dial.result.withLock { $0.take() }
+        connection?.limitWaiting(toMs: waitMs)
+        if let connection, (try? connection.begin()) != nil { return connection }
         state.withLock { $0.pausedUntil[target] = MonotonicClock.now() + Self.pauseMicroseconds }
         throw .init()
     }

@@ -7,6 +7,8 @@ import json
 import random
 import shutil
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from support.cluster import poll
@@ -117,10 +119,19 @@ def test_a_restored_node_uses_the_dropped_keys_of_its_key_file(make_cluster, tmp
     node.wipe()
     succeeded(data_command("restore", "--new-cluster", backup, node.data))
     cluster.start()
-    assert node.get(f"/api/blobs/{reference['$blob']}").status_code == 503
+    peer = cluster.add()
+    peer.session.headers.update(node.session.headers)
+    peer.start()
+    cluster.wait_ready()
+    for each in peer, node:
+        refused = each.get(f"/api/blobs/{reference['$blob']}")
+        assert refused.status_code == 503 and "blob_lost" not in refused.text
+        assert old in refused.text and "--key-file" in refused.text and each.metric("hypha_blobs_lost") == 0
+    assert file_of(node.data, reference).read_bytes() == file_of(backup, reference).read_bytes()
+    peer.kill()
     node.kill()
     use_key(saved)
-    assert download(node, reference) == sample(1)
+    assert download(node, reference) == download(peer, reference) == sample(1)
     assert f"lacks the cluster keys ({old}) for 1 of the blobs" in node.log()
 
 
@@ -132,7 +143,7 @@ def request_as_peer(node, content: bytes) -> bytes:
         with contextlib.suppress(TimeoutError):
             while not received.endswith(b"bulk") and (more := peer.recv(65_536)):
                 received += more
-        peer.sendall(hashlib.sha256(content).digest())
+        peer.sendall(hashlib.sha256(content).digest() + len(content).to_bytes(8, "little"))
         peer.shutdown(socket.SHUT_WR)
         while more := peer.recv(65_536):
             received += more
@@ -175,6 +186,42 @@ def test_backups_and_exports_have_the_blobs_that_are_in_use(make_cluster, tmp_pa
         assert refused.returncode == 1 and file_of(backup, kept).name in refused.stdout + refused.stderr
     assert not (tmp_path / "other").exists()
     succeeded(data_command("restore", "--accept-loss", backup, tmp_path / "other"))
+
+
+def test_a_backup_is_complete_although_blobs_are_deleted_meanwhile(make_cluster, tmp_path):
+    cluster = make_cluster(1, durable=True).start()
+    node, done = cluster[0], threading.Event()
+    # While a backup copies this blob, others come and go.
+    upload(node, sample(0, 16 << 20))
+
+    def replace_uploads():
+        references = []
+        for seed in range(1, 5_000):
+            references.append(upload(node, sample(seed)))
+            if len(references) > 8:
+                assert node.request("DELETE", f"/api/blobs/{references.pop(0)['$blob']}").status_code == 204
+            if done.is_set():
+                return
+
+    backups = [tmp_path / f"backup-{number}" for number in range(4)]
+    with ThreadPoolExecutor() as pool:
+        replacing = pool.submit(replace_uploads)
+        try:
+            before = poll(lambda: node.metric("hypha_blobs_collected_total"), 20, "deletions begin")
+            for backup in backups:
+                succeeded(data_command("backup", node.data, backup))
+            assert node.metric("hypha_blobs_collected_total") > before
+        finally:
+            done.set()
+        replacing.result()
+    for backup in backups:
+        node.kill()
+        node.wipe()
+        succeeded(data_command("restore", backup, node.data))
+        cluster.start()
+        names = (backup / "blobs.list").read_text().split()
+        assert [hashlib.sha256(download(node, {"$blob": f"sha256:{name}"})).hexdigest() for name in names] == names
+        assert len(names) >= 9 and node.metric("hypha_blobs_missing") == 0
 
 
 def test_a_backup_fails_if_the_node_lacks_a_blob_in_use(make_cluster, tmp_path):

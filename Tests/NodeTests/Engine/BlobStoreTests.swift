@@ -15,6 +15,8 @@ private final class Bench {
         stampMs: 50, mayDelete: true,
         sources: [1, 2].map { .init(node: ReplicaID(UInt64($0)), address: Address(high: 0, low: 1, port: UInt16($0))) },
         reachesAll: true, writer: { $0.replica })
+    /// The limits of all fetches so far.
+    private(set) var limits: [FetchLimits] = []
     private var time: UInt64 = 0
 
     /// Starts with an unreferenced file, or without a file.
@@ -32,9 +34,10 @@ private final class Bench {
         context.conditions.now = context.now.advanced(milliseconds: afterMs)
         if let result { store.receive(result, context) }
         store.advance(context)
+        for case .fetch(_, _, let next) in store.jobs { limits.append(next) }
         return exchange(&store.jobs, with: []).compactMap { job in
             switch job {
-            case .fetch(_, let peer): "fetch from \(peer.port)"
+            case .fetch(_, let peer, _): "fetch from \(peer.port)"
             case .remove: "remove"
             default: nil
             }
@@ -123,6 +126,42 @@ struct BlobStoreTests {
         #expect(node.run().count == 12)
         #expect(node.status() == nil)
         #expect(node.run().count == 1)
+    }
+
+    @Test("A blob that turns out to be large leaves the last transfers to small ones, and is fetched later")
+    func unknownSizes() {
+        let node = Bench(hasFile: false)
+        let digests = (UInt8(0)..<16).map { BlobDigest(bytes: Array(repeating: $0, count: 32)) }
+        for digest in digests { node.store.fetches.hurry(digest, holder: ReplicaID(2)) }
+        #expect(node.run().count == 16)
+        #expect(node.limits.map(\.maximumBytes).firstIndex(of: 8 << 20) == 12)
+        for digest in digests[12...] { #expect(node.run(.fetched(digest, .failure(.tooLarge))) == []) }
+        #expect(node.status() == nil)
+        #expect(node.run() == ["fetch from 1"])
+        let first = BlobInfo(digest: digests[0], size: 1, owner: .anonymous)
+        #expect(node.run(.fetched(first.digest, .success(first))) == ["fetch from 2"])
+        #expect(node.limits.last?.maximumBytes == Int.max)
+    }
+
+    @Test("A slow peer gets more time once the others have been tried, and the client keeps waiting")
+    func slowPeer() {
+        let node = Bench(hasFile: false)
+        node.refer()
+        #expect(node.status() == nil)
+        #expect(node.run() + node.miss(.tooSlow) + node.miss() == ["fetch from 2", "fetch from 1", "fetch from 2"])
+        #expect(node.limits.map(\.windowMs) == [5_000, 5_000, 20_000])
+        #expect(node.status() == nil)
+    }
+
+    @Test("A blob is not lost if this node or a peer lacks only its key", arguments: [true, false])
+    func missingKey(hasFile: Bool) {
+        let (node, key) = (Bench(hasFile: hasFile), ClusterKey.ID(7))
+        node.refer()
+        #expect(node.run(hasFile ? .keyMissing(digest, key) : nil) == ["fetch from 2"])
+        #expect(node.status() == nil)
+        _ = node.miss(hasFile ? .notFound : .keyMissing(key)) + node.miss()
+        #expect(node.store.demands.misses[digest]?.miss.failure == .keyMissing(key))
+        #expect(node.store.lost.isEmpty && !node.store.isBehind)
     }
 
     @Test("Only the oldest node is exempt, and only while its peers report backlogs", arguments: [UInt64(1), 3])

@@ -44,7 +44,7 @@ struct BlobFiles {
             return .committed(staged, failure)
         case .write(let bytes, let owner, let ticket): return .written(ticket, store(Self.file(bytes, for: owner)))
         case .read(let digest): return files[digest].map { .read(digest, $0.bytes) } ?? .damaged(digest)
-        case .fetch(let digest, let address):
+        case .fetch(let digest, let address, _):
             guard let theirs = peer(address) else { return .fetched(digest, .failure(.unreachable)) }
             return .fetched(digest, theirs[digest].map(store) ?? .failure(.notFound))
         case .verify(let digest): return files[digest] == nil ? .damaged(digest) : .verified(digest)

@@ -5,6 +5,7 @@ import Gossip
 ///
 /// No node knows which peers have a blob. A *round* therefore tries them one after another, starting with the writer of
 /// the reference, until one sends it. After a round without success, the next one follows a pause that doubles.
+/// A slow peer is abandoned for the next one. If none is faster, the round starts again with a lower minimum rate.
 ///
 ///     add ──► queued ──► running ──► (arrived)
 ///               ▲  ▲───────┘ │ no peer is left
@@ -12,8 +13,10 @@ import Gossip
 struct BlobFetches: Sendable {
     /// The number of concurrent background transfers. As many again are reserved for those that a client waits for.
     static let concurrency = 8
-    /// Blobs that are known to be larger get only half of the reserved transfers, so that they cannot block small ones.
-    private static let largeBytes: UInt64 = 8 << 20
+    /// Half of the reserved transfers refuse larger blobs, so that those cannot block small ones.
+    private static let largeBytes = 8 << 20
+    /// The first `FetchLimits.windowMs` of a round, and the factor by which it grows.
+    private static let firstWindowMs: UInt64 = 5_000, windowGrowth: UInt64 = 4
     private static let firstPauseMs: UInt64 = 250, longestPauseMs: UInt64 = 60_000
 
     struct Source: Sendable {
@@ -26,7 +29,7 @@ struct BlobFetches: Sendable {
         let digest: BlobDigest
         let startedAt: Instant
         /// `notFound` only if all peers that were tried have said so.
-        let failure: BlobFailure
+        var failure: BlobFailure
     }
 
     private struct Fetch: Sendable {
@@ -38,6 +41,7 @@ struct BlobFetches: Sendable {
         var pauseMs = firstPauseMs
         /// The progress of the current round.
         var startedAt: Instant?, tried: [ReplicaID] = [], failure = BlobFailure.notFound
+        var windowMs = firstWindowMs, hasSlowSource = false
     }
 
     private struct Timer: Comparable, Sendable {
@@ -51,6 +55,10 @@ struct BlobFetches: Sendable {
     private var urgent: ArraySlice<BlobDigest> = [], large: ArraySlice<BlobDigest> = []
     private var background: ArraySlice<BlobDigest> = [], timers = Heap<Timer>()
     private var running = 0
+    /// The running transfers that accept a blob of any size.
+    private var unrestricted: Set<BlobDigest> = []
+
+    private var hasRoomForLarge: Bool { unrestricted.count < 3 * Self.concurrency / 2 }
 
     var wake: Instant? { timers.min?.at }
     var digests: [BlobDigest] { fetches.keys.sorted() }
@@ -93,13 +101,25 @@ struct BlobFetches: Sendable {
     mutating func finish(_ digest: BlobDigest, _ failure: BlobFailure?, now: Instant) -> Miss? {
         guard fetches[digest]?.phase == .running else { return nil }
         running -= 1
+        unrestricted.remove(digest)
         guard let failure else {
             fetches[digest] = nil
             return nil
         }
-        if failure != .notFound { fetches[digest]?.failure = failure }
-        // Another peer is no remedy for this node's disk.
-        guard failure == .notFound || failure == .unreachable else { return endRound(digest, now: now) }
+        switch failure {
+        case .notFound: break
+        case .unreachable: fetches[digest]?.failure = failure
+        // An unreachable peer may have a readable copy.
+        case .keyMissing: if fetches[digest]?.failure == .notFound { fetches[digest]?.failure = failure }
+        case .tooSlow: fetches[digest]?.hasSlowSource = true
+        case .tooLarge:
+            fetches[digest]?.isLarge = true
+            fetches[digest]?.tried.removeLast()
+        case .diskFull, .failed:
+            // Another peer is no remedy for this node's disk.
+            fetches[digest]?.failure = failure
+            return endRound(digest, now: now)
+        }
         enqueue(digest)
         return nil
     }
@@ -128,6 +148,10 @@ struct BlobFetches: Sendable {
         }
         while let digest = dequeue() {
             guard var fetch = fetches[digest], fetch.phase == .queued else { continue }
+            if fetch.hasSlowSource, sources.allSatisfy({ fetch.tried.contains($0.node) }) {
+                (fetch.tried, fetch.hasSlowSource) = ([], false)
+                fetch.windowMs *= Self.windowGrowth
+            }
             let untried = sources.filter { !fetch.tried.contains($0.node) }
             guard !untried.isEmpty else { return .missed(endRound(digest, now: now)) }
             let source = untried.first { $0.node == fetch.writer } ?? untried[Int(digest.firstByte) % untried.count]
@@ -135,15 +159,18 @@ struct BlobFetches: Sendable {
             fetch.tried.append(source.node)
             fetches[digest] = fetch
             running += 1
-            return .start(.fetch(digest, from: source.address))
+            let limits = FetchLimits(maximumBytes: hasRoomForLarge ? .max : Self.largeBytes, windowMs: fetch.windowMs)
+            if hasRoomForLarge { unrestricted.insert(digest) }
+            return .start(.fetch(digest, from: source.address, limits))
         }
         if fetches.isEmpty { self = BlobFetches() }
         return nil
     }
 
     private mutating func dequeue() -> BlobDigest? {
-        if running < 3 * Self.concurrency / 2, let digest = large.popFirst() { return digest }
-        if running < 2 * Self.concurrency, let digest = urgent.popFirst() { return digest }
+        guard running < 2 * Self.concurrency else { return nil }
+        if hasRoomForLarge, let digest = large.popFirst() { return digest }
+        if let digest = urgent.popFirst() { return digest }
         return running < Self.concurrency ? background.popFirst() : nil
     }
 }

@@ -48,6 +48,16 @@ package struct BlobTicket: Hashable, Comparable, Sendable {
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 }
 
+/// The conditions under which a transfer from a peer is abandoned.
+package struct FetchLimits: Equatable, Sendable {
+    package static let windowBytes = 1 << 20
+
+    /// A larger blob fails with `tooLarge`, before its contents are sent.
+    package let maximumBytes: Int
+    /// How long to wait for each `windowBytes` of the blob. A slower transfer fails with `tooSlow`.
+    package let windowMs: UInt64
+}
+
 /// Work on blob files, which the server or the simulator does for the core.
 ///
 /// Every job gets a result. `commit`, `write` and `remove` run in the order of their submission; the others may overlap
@@ -59,11 +69,11 @@ package enum BlobJob: Sendable {
     case commit(StagedBlob)
     /// Store bytes that the node itself has produced.
     case write([UInt8], Owner, BlobTicket)
-    /// Read and check a whole blob. The result is `read` or `damaged`.
+    /// Read and check a whole blob. The result is `read`, `damaged` or `keyMissing`.
     case read(BlobDigest)
     /// Copy a blob from the peer with this gossip address, and check its digest. The transfer must fail if it stalls.
-    case fetch(BlobDigest, from: Address)
-    /// Check a file. The result is `verified` or `damaged`.
+    case fetch(BlobDigest, from: Address, FetchLimits)
+    /// Check a file. The result is `verified`, `damaged` or `keyMissing`.
     case verify(BlobDigest)
     case remove(BlobDigest)
 
@@ -89,6 +99,8 @@ package enum BlobResult: Sendable {
     /// The file is corrupt, unreadable or gone. It stays until a job replaces or removes it. A download or a transfer to
     /// a peer reports this too, without a job.
     case damaged(BlobDigest)
+    /// Like `damaged`, but the file only needs a cluster key that this node lacks.
+    case keyMissing(BlobDigest, ClusterKey.ID)
     case removed(BlobDigest)
 }
 
@@ -97,6 +109,10 @@ package enum BlobFailure: Error, Equatable, Sendable {
     case notFound
     /// The connection to the peer has failed, or the peer is too busy.
     case unreachable
+    /// The transfer has exceeded its `FetchLimits`.
+    case tooLarge, tooSlow
+    /// A node has the file, but not the cluster key that decrypts it.
+    case keyMissing(ClusterKey.ID)
     /// This node's disk has no space.
     case diskFull
     /// Any other failure at this node, with its cause.
@@ -105,7 +121,12 @@ package enum BlobFailure: Error, Equatable, Sendable {
     /// The response to a request that needed to store a blob.
     package var error: NodeError {
         switch self {
-        case .notFound, .unreachable: .unavailable("no peer has sent the blob; retry later or at another node")
+        case .notFound, .unreachable, .tooLarge, .tooSlow:
+            .unavailable("no peer has sent the blob; retry later or at another node")
+        case .keyMissing(let id):
+            .unavailable(
+                "the blob is encrypted with the cluster key \(id), which is missing; restart the restored node with the "
+                    + "saved file `keys` in --key-file, and without HYPHA_KEY")
         case .diskFull:
             NodeError(.diskFull, "the disk of this node has no space for the blob; free some, or use another node")
         case .failed(let cause): .unavailable("this node cannot store the blob: \(cause); retry at another node")

@@ -95,7 +95,7 @@ extension BlobStore {
             .unavailable(
                 "no reachable node has the blob \(miss.digest), but an unreachable one may; retry later or at another "
                     + "node, or upload it again")
-        case .diskFull, .failed: miss.failure.error
+        case .tooLarge, .tooSlow, .keyMissing, .diskFull, .failed: miss.failure.error
         }
     }
 

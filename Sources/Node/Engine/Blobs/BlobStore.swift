@@ -56,6 +56,8 @@ package struct BlobStore: Sendable {
     private var backlog: Set<BlobDigest> = []
     /// The referenced blobs that no member has.
     private(set) var lost: Set<BlobDigest> = []
+    /// The keys that would make files readable. The table lists these files as damaged, but they are not lost.
+    private var missingKeys: [BlobDigest: ClusterKey.ID] = [:]
     private var lossReport = LossReport.none
     /// The hybrid time at which this node had the entries that it lacked when its latest link opened; nil until then.
     var caughtUpAtMs: UInt64?
@@ -121,6 +123,7 @@ package struct BlobStore: Sendable {
     private mutating func update(_ digest: BlobDigest, _ change: (inout BlobTable.Entry) -> Void = { _ in }) {
         table.update(digest, change)
         if !lost.isEmpty, !table[digest].isMissing { lost.remove(digest) }
+        if !missingKeys.isEmpty, table[digest].file != .damaged { missingKeys[digest] = nil }
         if listing == .done { changed.append(digest) }
         schedule()
     }
@@ -190,15 +193,20 @@ package struct BlobStore: Sendable {
             // The cause may have been temporary, such as a lack of file descriptors.
             if table[digest].file == .damaged { _ = store(.success(table[digest].info)) }
         case .damaged(let digest):
-            scrub.finish(digest)
-            if demands.endRead(digest) { notices.append(.ready(digest)) }
-            guard holds(digest) else { return }
-            counters.damaged += 1
-            update(digest) { $0.file = .damaged }
+            if holds(digest) { counters.damaged += 1 }
+            noteUnreadable(digest, missingKey: nil)
+        case .keyMissing(let digest, let key): noteUnreadable(digest, missingKey: key)
         case .removed(let digest):
             removals -= 1
             update(digest) { $0.file = .absent }
         }
+    }
+
+    private mutating func noteUnreadable(_ digest: BlobDigest, missingKey: ClusterKey.ID?) {
+        scrub.finish(digest)
+        if demands.endRead(digest) { notices.append(.ready(digest)) }
+        if holds(digest) { update(digest) { $0.file = .damaged } }
+        if table[digest].file == .damaged { missingKeys[digest] = missingKey }
     }
 
     /// Records a new file. That fails if a removal of the same blob is under way, because it will remove this file.
@@ -215,13 +223,18 @@ package struct BlobStore: Sendable {
     }
 
     private mutating func note(_ miss: BlobFetches.Miss, _ context: Context) {
+        var miss = miss
+        if miss.failure == .notFound, let key = missingKeys[miss.digest] { miss.failure = .keyMissing(key) }
         let (digest, isNowhere) = (miss.digest, miss.failure == .notFound && context.reachesAll)
         if !table[digest].isMissing {
             fetches.cancel(digest)
         } else if isNowhere {
             lost.insert(digest)
         }
-        if miss.failure == .notFound { backlog.remove(digest) }
+        switch miss.failure {
+        case .notFound, .keyMissing: backlog.remove(digest)
+        case .unreachable, .tooLarge, .tooSlow, .diskFull, .failed: break
+        }
         guard demands.fetching.remove(digest) != nil else { return }
         demands.misses[digest] = (miss, isNowhere)
         notices.append(.ready(digest))

@@ -136,13 +136,17 @@ final class BlobDirectory: Sendable {
 
     // MARK: - Reading
 
-    /// Opens a blob. The core is notified if the file is missing, or turns out to be damaged.
+    /// Opens a blob. The core is notified if the file is missing, or turns out to be unreadable.
     func open(_ digest: BlobDigest) throws(BlobError) -> BlobReader {
         let inode = folder.inode(of: digest)
         let report = { [folder, results] (error: BlobError) in
             if case .failed = error { return }
-            if error != .missing { results.warn("\(folder.path(of: digest)) is damaged: \(error)") }
-            results.add([.damaged(digest)])
+            if case .damaged = error { results.warn("\(folder.path(of: digest)) is damaged: \(error)") }
+            if case .keyMissing(let id) = error {
+                results.add([.keyMissing(digest, id)])
+            } else {
+                results.add([.damaged(digest)])
+            }
             // The core may have heard of a newer file first, and would then apply the report to that one.
             if let current = folder.inode(of: digest), current != inode { results.add([.verified(digest)]) }
         }

@@ -1,5 +1,6 @@
 import Engine
 import Glibc
+import Gossip
 import Transport
 
 /// The failure of an operation on a blob's file. Clients may see its description, so that contains no path.
@@ -7,6 +8,8 @@ enum BlobError: Error, Equatable, CustomStringConvertible {
     case missing
     /// The file cannot be used, for this reason. A copy from a peer would repair it.
     case damaged(String)
+    /// The file is encrypted with a cluster key that this node lacks.
+    case keyMissing(ClusterKey.ID)
     /// The disk has no space beyond the reserve for the log.
     case full
     case failed(String)
@@ -21,6 +24,7 @@ enum BlobError: Error, Equatable, CustomStringConvertible {
         switch self {
         case .missing: "the blob's file is missing"
         case .damaged(let reason), .failed(let reason): reason
+        case .keyMissing(let id): "it is encrypted with the cluster key \(id), which is missing"
         case .full: "the disk has no space for blobs"
         }
     }

@@ -52,7 +52,7 @@ final class BlobExecutor: Sendable {
             resources.reads.run {
                 self.withReader(of: digest) { reader throws(BlobError) in .read(digest, try reader.readAll()) }
             }
-        case .fetch(let digest, let peer): resources.fetches.run { self.fetch(digest, from: peer) }
+        case .fetch(let digest, let peer, let limits): resources.fetches.run { self.fetch(digest, from: peer, limits) }
         case .verify(let digest): resources.maintenance.run { self.withReader(of: digest, self.verify) }
         case .remove(let digest): changes.add(.remove(digest))
         }
@@ -95,8 +95,8 @@ final class BlobExecutor: Sendable {
         let ids = missing.keys.sorted().map(\.description).joined(separator: ", ")
         let count = missing.values.reduce(0, +)
         results.warn(
-            "this node lacks the cluster keys (\(ids)) for \(count) of the blobs in \(store.folder.path), which count as "
-                + "lost unless a peer has them; restart it with the saved file `keys` in --key-file, and without HYPHA_KEY"
+            "this node lacks the cluster keys (\(ids)) for \(count) of the blobs in \(store.folder.path), which cannot be "
+                + "read unless a peer has them; restart it with the saved file `keys` in --key-file, and without HYPHA_KEY"
         )
     }
 
@@ -110,17 +110,16 @@ final class BlobExecutor: Sendable {
             })
     }
 
-    private func fetch(_ digest: BlobDigest, from peer: Address) {
+    private func fetch(_ digest: BlobDigest, from peer: Address, _ limits: FetchLimits) {
         let source: BlobChanges.Source
         do {
             let target = BulkPool.Target(SocketAddress(peer), realm: realm)
-            guard let (draft, info) = try BlobTransfer.fetch(digest, from: target, resources.connections, into: store)
-            else { return results.add([.fetched(digest, .failure(.notFound))]) }
+            let (draft, info) = try BlobTransfer.fetch(digest, from: target, limits, resources.connections, into: store)
             source = .synced(draft, info)
         } catch let error as BlobError {
             source = .failed(error)
         } catch {
-            return results.add([.fetched(digest, .failure(.unreachable))])
+            return results.add([.fetched(digest, .failure(error as? BlobFailure ?? .unreachable))])
         }
         changes.add(.store(source, report: { .fetched(digest, $0) }))
     }

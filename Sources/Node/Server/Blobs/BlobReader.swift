@@ -89,7 +89,7 @@ final class BlobReader: @unchecked Sendable {
     private func load(_ index: Int) throws(BlobError) {
         let stored = try loadStored(index)
         if let id = layout.keyID {
-            guard let key else { throw .damaged("it is encrypted with the cluster key \(id), which is missing") }
+            guard let key else { throw .keyMissing(id) }
             guard let contents = key.open(stored.bytes, headBytes: 0, counter: UInt64(index)) else {
                 throw .damaged("its chunk \(index) cannot be decrypted")
             }

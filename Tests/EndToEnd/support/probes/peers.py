@@ -161,7 +161,7 @@ probe.unreachable(
 )
 probe.unreachable(
     "It applies to the gossip port, which clients do not use.",
-    "peer connections in the handshake", "peer connections not yet authenticated by the cluster key",
+    "peer connections in the handshake", "peer connections not yet authenticated by the cluster key", "connections on which peers fetch blobs",
     "datagrams of unknown senders, with a key", "senders of sealed datagrams that are remembered", "one message on a link",
     "a datagram", "a peer's clock ahead of this one",
 )

@@ -53,6 +53,7 @@ private struct Disk {
             case .read(_, let bytes): ["read \(bytes.count)"]
             case .verified: ["verified"]
             case .damaged: ["damaged"]
+            case .keyMissing: ["key missing"]
             case .removed: ["removed"]
             }
         }
@@ -134,7 +135,7 @@ struct BlobExecutorTests {
             #expect(disk.folder.read("blobs/\(digest.hex)")?.firstRange(of: contents(16)) == nil)
         }
         disk.store.secrets = try keys(3)
-        #expect(disk.run(.verify(digest)) == ["damaged"])
+        #expect(disk.run(.verify(digest)) == ["key missing"])
         disk.store.secrets = try keys(2)
         #expect(try disk.store.open(digest).readAll() == contents(100))
     }
