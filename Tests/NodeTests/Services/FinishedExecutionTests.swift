@@ -56,6 +56,21 @@ struct FinishedExecutionTests {
         ]
     }
 
+    @Test("A list up to a time skips later executions, but not one whose stamp is ahead of its start")
+    func listUpToATime() {
+        var index = ExecutionIndex()
+        let starts: [(id: Name, wallMs: UInt64, stampMs: UInt64)] = [("a", 10, 10), ("b", 20, 70), ("c", 71, 71)]
+        for start in starts {
+            var summary = ExecutionSummary()
+            summary.createdMs = start.wallMs
+            let created = HybridTimestamp(time: start.stampMs << 16 | 0xffff, replica: ReplicaID(1))
+            index.note(start.id, summary, ExecutionIndex.Activity(), created: created, bytes: 1)
+        }
+        let tested = index.all.newest(.max, before: index.stamp(afterStartsThrough: 20)) { _, _ in true }
+        #expect(tested == ["b", "a"])
+        #expect(index.stamp(afterStartsThrough: .max) == nil)
+    }
+
     @Test("All reads respond as before the move, also at a peer that has rebuilt its indexes")
     mutating func reads() throws {
         launch(2)

@@ -99,6 +99,8 @@ struct ExecutionIndex: Sendable {
     }
 
     private(set) var all = DocumentsByAge<Entry>()
+    /// The most by which the stamp of a creation has been ahead of its wall time.
+    private var maximumLeadMs: UInt64 = 0
     /// The distinct profiles, each with the number of entries that share it.
     private var profiles: [ExecutionSummary.Profile: (box: Box<ExecutionSummary.Profile>, users: Int)] = [:]
     private var byVersion: [String: Int] = [:]
@@ -139,6 +141,13 @@ struct ExecutionIndex: Sendable {
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) + starting.count }
     /// The versions of workflows that executions use.
     var versions: [String: Int].Keys { byVersion.keys }
+
+    /// A stamp that follows the creation of every execution that has started up to a wall time; nil if no stamp is that
+    /// late. A list can begin there, instead of testing each later execution.
+    func stamp(afterStartsThrough wallMs: UInt64) -> HybridTimestamp? {
+        guard wallMs < (UInt64.max >> 16) - maximumLeadMs else { return nil }
+        return HybridTimestamp(time: (wallMs + maximumLeadMs + 1) << 16, replica: ReplicaID(0))
+    }
 
     /// An execution, its children and calls, and theirs.
     func family(of root: Name) -> [Name] {
@@ -188,6 +197,7 @@ struct ExecutionIndex: Sendable {
     ) -> Entry {
         let profile = profiles[summary.profile]?.box ?? Box(summary.profile)
         let entry = Entry(summary, profile, created: created, bytes: bytes, isAwaited: activity.isAwaited)
+        maximumLeadMs = max(maximumLeadMs, created.milliseconds - min(created.milliseconds, summary.createdMs))
         replace(key, with: entry, activity)
         return entry
     }

@@ -519,7 +519,11 @@ package struct Workflows: Service {
         [ExecutionView]
     > {
         let children = query.parent.map { id in [index.children[id], index.calls[id]].flatMap { ($0 ?? [:]).keys } }
-        return try response(for: query.page, among: children, tx) { id, entry in
+        var page = query.page
+        if let untilMs = query.untilMs, let first = index.stamp(afterStartsThrough: untilMs) {
+            page.cursor = min(first, page.cursor ?? first)
+        }
+        return try response(for: page, among: children, tx) { id, entry in
             (entry.parent?.call == nil || query.parent != nil || query.agent != nil) && query.matches(id, entry, tx)
                 && tx.may(.read, .task, entry.workflow)
         } element: { service, id in
