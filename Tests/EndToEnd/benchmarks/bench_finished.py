@@ -4,6 +4,8 @@
 
 One node with a disk runs executions with a result of 20 KB. The growth is measured from 20,000 to 50,000 of them, when the log and
 the caches are full. It needs about 2 GB of disk. The exit status is 1 if a figure misses its goal.
+
+The growth includes the records of the log entries that were evicted in the last ten minutes, so it is higher in a faster run.
 """
 
 import statistics
@@ -23,6 +25,8 @@ GOAL_BYTES, GOAL_MS = 1_500, 50
 START = "/api/workflows/report/execute?wait_ms=0"
 # Longer than the node keeps a blob that it has read, so that each round reads from the disk.
 PAUSE_S = 2.5
+# The last details move after 31 s, and the node returns free memory to the system every 10 s.
+SETTLE_S = 45
 
 
 def id_of(number: int) -> str:
@@ -61,8 +65,10 @@ def measure(node, first: int, last: int) -> bool:
         pipe.call("PUT", "/api/workflows/report", {"steps": [{"id": "a", "agent_id": "bob"}]}, 201)
         for start, end in (0, first), (first, last):
             finish(pipe, start, end)
+            time.sleep(SETTLE_S)
             readings.append(resident(node.pid))
-            print(f"{end:,} executions: {readings[-1] / 1e6:.1f} MB resident", flush=True)
+            remembered = node.metric("hypha_log_remembered")
+            print(f"{end:,} executions: {readings[-1] / 1e6:.1f} MB resident, {remembered:,.0f} evicted entries remembered", flush=True)
         growth = (readings[1] - readings[0]) / (last - first)
         print(f"growth: {growth:,.0f} bytes for each execution (goal: {GOAL_BYTES:,})")
         rounds = [time_reads(pipe, last * tenths // 10) for tenths in (1, 3, 5, 7, 9)]
