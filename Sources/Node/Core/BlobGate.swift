@@ -83,7 +83,7 @@ struct BlobGate: Sendable {
 extension NodeCore {
     /// Handles an input, unless it has to wait at the `BlobGate`.
     @inline(__always) mutating func accept(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
-        let mayRefer = input.hasClientJSON && BlobDigest.mayOccur(in: bytes)
+        let mayRefer = input.hasClientJSON && ReferenceScan.mayFind(in: bytes)
         if mayRefer || gate.wake != nil, holdForBlobs(input, bytes, &reaction) { return }
         dispatch(input, bytes, mayRefer: mayRefer, &reaction)
     }

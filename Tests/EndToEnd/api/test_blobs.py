@@ -129,6 +129,26 @@ def test_a_write_needs_its_blob_and_then_keeps_it(one, kind):
     assert one.request("DELETE", path_of(data)).status_code == 409
 
 
+@pytest.mark.parametrize("kind", WRITES)
+def test_an_escaped_reference_is_refused(one, kind):
+    method, path, body = WRITES[kind]({"files": [upload(one, os.urandom(100))]})
+    for plain, escaped in [("$blob", r"\u0024blob"), ("$blob", r"$b\u006Cob"), ("sha256:", r"sha256\u003a")] * 2:
+        reply = one.request(method, path, data=json.dumps(body).replace(plain, escaped), headers={"Content-Type": "application/json"})
+        assert reply.status_code == 400 and "without escapes" in reply.text, reply.text
+
+
+@pytest.mark.parametrize("template", ["{{input}}", "{{''}}{{input}}"])
+def test_a_template_cannot_build_a_reference(one, template):
+    step = {"id": "read", "agent_id": "ada", "input": {"files": [{"$blob": template}]}}
+    reply = one.post("/api/executions?wait_ms=0", {"steps": [step], "input": upload(one, os.urandom(100))["$blob"]})
+    assert reply.status_code == 400 and "cannot compute $blob" in reply.text, reply.text
+
+
+def test_a_name_does_not_reveal_whether_a_blob_exists(one):
+    reply = one.request("PUT", f'/api/context/names/"$blob":"{digest_of(os.urandom(100))}"', json={"value": 1})
+    assert reply.ok, reply.text
+
+
 def test_a_command_needs_its_blob(one):
     data = os.urandom(100)
     command = {"type": "publish", "ref": 1, "event": event("commands", {"$blob": digest_of(data)})}

@@ -151,6 +151,7 @@ def test_a_nats_message_needs_its_blob(make_cluster):
     wire = Wire(node.nats)
     for reference, is_refused in (upload(node), False), ({"$blob": "sha256:" + "0" * 64}, True):
         assert (b"-ERR" in wire.exchange(Wire.publication("files", json.dumps(reference).encode()))) == is_refused
+    assert b"-ERR" in wire.exchange(Wire.publication("files", json.dumps(upload(node)).replace("$", r"\u0024").encode()))
     assert len(stored(node, "files")) == 1
 
 

@@ -257,6 +257,15 @@ def test_a_task_reaches_the_worker_of_a_tenant(cluster):
         assert node.get(f"/api/tasks/{task['id']}?wait_ms=9000").json()["status"] == "completed"
 
 
+def test_the_text_of_a_task_does_not_become_a_reference_to_a_blob(cluster):
+    node, tenant = cluster[0], Tenant(cluster[0])
+    text = json.dumps({"file": node.request("POST", "/api/blobs", data=b"secret").json()})
+    tenant.call("POST", "/v1/agents", {"agentId": "clerk-0123abcd", "name": "clerk", "capabilities": ["filing"], "consumedEvents": ["filing"]})
+    with tenant.listen("action-requests", "clerk", "clerk-0123abcd") as events:
+        node.post("/api/tasks", {"created_by": "ada", "description": text, "skills_required": ["filing"]})
+        assert next(events)["data"].get("text") == text
+
+
 @pytest.mark.parametrize("ids", [(None, None), ("agent-00000001", "agent-00000002")], ids=["named", "default ids"])
 @pytest.mark.parametrize("when", ["before the first run ends", "between the runs", "during the second run"])
 def test_a_response_does_not_reach_the_next_run_of_a_client(cluster, when, ids):

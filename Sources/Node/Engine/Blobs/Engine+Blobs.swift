@@ -113,14 +113,8 @@ extension Engine {
     /// - Throws: 400 for a malformed reference, 403 without the grant, 422 for an unknown blob, and 503 if this node
     ///   cannot get one.
     @inline(never) package mutating func admitReferences(in body: RawSpan, now: Instant) throws(NodeError) {
-        guard BlobDigest.mayOccur(in: body) else { return }
-        let candidates = BlobDigest.candidates(in: body)
-        guard !candidates.isEmpty else { return }
-        guard !candidates.contains(nil) else {
-            throw .invalid(
-                field: "$blob", "expected sha256: and 64 lowercase hexadecimal digits, as POST /api/blobs returns")
-        }
-        let digests = Set(candidates.compactMap { $0 }).sorted()
+        let digests = try ReferenceScan.digests(in: body)
+        guard !digests.isEmpty else { return }
         meter.charge(steps: 20 * digests.count)
         // Other readers follow the reference on the caller's behalf, and the response shows whether the blob exists.
         for digest in digests { try check(.read, .blob, digest.description) }
@@ -141,8 +135,7 @@ extension Engine {
         currentRequest.blobs += digests
     }
 
-    /// Accepts the references in a put. They may differ from those in the request's body: a handler may copy stored ones,
-    /// and parsing turns an escaped `$blob` into a plain one.
+    /// Accepts the references in a put. They may differ from those in the request's body: a handler may copy stored ones.
     mutating func admit(referencesOfPut digests: [BlobDigest]) throws(NodeError) {
         for digest in digests {
             guard !currentRequest.isHandlingClient || blobs.holds(digest) || blobs.table[digest].references > 0 else {

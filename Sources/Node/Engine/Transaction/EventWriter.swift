@@ -77,7 +77,7 @@ package struct EventWriter: ~Copyable, EngineView {
     /// Refuses an event that refers to a blob which this node lacks. The core checks the bodies of requests and commands,
     /// so only events from other protocols need this.
     package func checkReferences(in json: RawSpan) throws(NodeError) {
-        if BlobDigest.mayOccur(in: json) { try engine.admitReferences(in: json, now: reaction.now) }
+        if ReferenceScan.mayFind(in: json) { try engine.admitReferences(in: json, now: reaction.now) }
     }
 
     /// Refuses a topic on which the caller may not publish.

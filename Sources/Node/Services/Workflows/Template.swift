@@ -20,8 +20,17 @@ indirect enum Template: Sendable {
         case .string(let text): self = try Self.read(text)
         case .array(let elements): self = .array(try elements.map(Template.init))
         case .object(let fields):
-            self = .object(try fields.map { (field) throws(NodeError) in (field.key, try Template(field.value)) })
+            self = .object(try fields.map { (field) throws(NodeError) in try Self.field(field.key, field.value) })
         }
+    }
+
+    /// References are checked when a client sends them, so a template must not make one out of a string.
+    private static func field(_ key: String, _ value: JSONValue) throws(NodeError) -> (key: String, value: Template) {
+        let template = try Template(value)
+        if key == "$blob", value.string != nil, template.constant == nil {
+            throw .invalid("an expression cannot compute $blob; pass the whole reference, as in \"{{input.file}}\"")
+        }
+        return (key, template)
     }
 
     private static func read(_ text: String) throws(NodeError) -> Template {

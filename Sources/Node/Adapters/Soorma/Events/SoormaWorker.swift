@@ -67,8 +67,11 @@ package enum SoormaWorker {
         let input = task["input"] ?? .null
         if input.isBlobReference { return ["input": input] }
         if case .object = input { return input }
-        if let text = input.string, case .object(let members)? = try? JSONValue(Array(text.utf8)) {
-            return .object(members)
+        // A reference inside a text was not checked against the grants of the task's author, so it remains text.
+        if let text = input.string, let parsed = try? JSONValue(Array(text.utf8)), case .object = parsed,
+            !parsed.hasBlobReference
+        {
+            return parsed
         }
         return ["text": input]
     }

@@ -49,7 +49,9 @@ extension Engine {
                 "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
                     + "use flatter data")
         }
-        try admit(referencesOfPut: BlobDigest.references(in: scratch.span.bytes))
+        for case .set(_, let value) in changes {
+            try admit(referencesOfPut: BlobDigest.references(in: value.span.bytes))
+        }
         let stamp = nextStamp(now: reaction.now)
         guard dryRun == nil else {
             try countInDryRun(entryBytes: scratch.count)
