@@ -343,6 +343,58 @@ def test_large_and_binary_values_arrive_unchanged(three, run):
     """)
 
 
+def test_long_output_arrives_whole_and_in_order(one, run):
+    run([one], """
+        const pieces = ["a", `\\n${"🍄".repeat(300_000)}`, "", "z"];
+        await register("eva");
+        const working = connect("eva").work((_, task) => (stop.abort(), pieces.forEach(task.output)), { signal: stop.signal });
+        const { id } = await ada.postTask("write", null, { to: "eva" });
+        await working;
+        let text = "";
+        for (let page = { more: true }; page.more; ) {
+          page = await ada.request("GET", `/api/tasks/${id}/events`, undefined, { params: { cursor: page.cursor } });
+          for (const event of page.events) if (event.topic.endsWith(".output")) text += event.data.text;
+        }
+        assert.deepEqual([errors, text === pieces.join("")], [[], true]);
+    """)
+
+
+def test_the_last_of_concurrent_checkpoints_is_kept(one, run):
+    run([one], """
+        await register("eva");
+        const working = connect("eva").work(async (_, task) => {
+          if (task.lastCheckpoint) return stop.abort(), task.lastCheckpoint.page;
+          const refused = { page: 2, file: { $blob: `sha256:${"0".repeat(64)}` } };
+          await Promise.allSettled([{ page: 1, text: "x".repeat(1 << 20) }, refused, { page: 3 }].map(task.checkpoint));
+          throw new Error("again");
+        }, { signal: stop.signal });
+        const { id } = await ada.postTask("read", null, { to: "eva" });
+        await working;
+        assert.equal((await ada.waitForTask(id)).result, 3);
+    """)
+
+
+def test_binary_data_is_stored_or_refused_wherever_it_is(one, run):
+    run([one], """
+        const metadata = { bytes: Uint8Array.of(0, 255) };
+        const [parts, input] = [[{ text: "a", metadata }], { toJSON: () => ({ bytes: { toJSON: () => Buffer.of(0, 255) } }) }];
+        await register("eva");
+        const working = connect("eva").work(async (given, task) => {
+          stop.abort();
+          await task.checkpoint(input);
+          return [given, task.metadata, task.lastCheckpoint, task.parts, task.parts[0].metadata.bytes.length];
+        }, { signal: stop.signal });
+        const { id } = await ada.postTask("echo", input, { to: "eva", metadata, parts });
+        await working;
+        assert.deepEqual((await ada.waitForTask(id)).result, [metadata, metadata, metadata, parts, 2]);
+
+        await assert.rejects(ada.store({ vector: new Float32Array(2) }), /vector: .*Float32Array/);
+        await assert.rejects(ada.request("PUT", "/api/context/global/raw", { value: input }), /binary data/);
+        const odd = { at: new Date(0), no: undefined, list: [, NaN, () => {}, Object("a")], toJSON() { return { ...this }; } };
+        assert.deepEqual(await ada.store(odd), JSON.parse(JSON.stringify(odd)));
+    """)
+
+
 def test_context_prefixes_concurrency_keys_and_deletion(one, run):
     run([one], """
         const [namespace, later] = ["threads", new Date(Date.now() + 3_600_000)];

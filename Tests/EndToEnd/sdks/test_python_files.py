@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import pydantic
 import pytest
 import requests
-from hypha_cluster import AsyncClient, Client, File, Task, _loading, agent, approve, call, errors, workflow
+from hypha_cluster import AsyncClient, AsyncTask, Client, File, Task, _loading, agent, approve, call, errors, workflow
 from hypha_cluster._transport import Transport
 from hypha_cluster._values import from_plain, to_plain
 from hypha_cluster.models import Part
@@ -118,6 +118,19 @@ def test_agents_take_and_return_bytes_and_files(hypha_node, tmp_path):
         assert (file.name, file.media_type, file.read()) == ("out.pdf", "application/pdf", PNG)
     with pytest.raises(errors.ExecutionFailed, match=r"cannot read .*out\.pdf"):
         client.execute(write, b"temporary")
+
+
+def test_the_last_of_concurrent_checkpoints_is_kept(hypha_node):
+    @agent
+    async def read(input, task: AsyncTask):
+        if task.last_checkpoint is None:
+            await asyncio.gather(task.checkpoint(VALUE), task.checkpoint({"page": 2}))
+            raise RuntimeError("try again")
+        return task.last_checkpoint["page"]
+
+    hypha_node.serve(read)
+    hypha_node.client.post_task("read", None, to="read", id="pages")
+    assert hypha_node.client.wait_for_task("pages", timeout=60).result == 2
 
 
 def test_every_value_of_a_task_may_be_large(hypha_node):

@@ -62,6 +62,7 @@ class Attempt:
         self._answers: asyncio.Queue[Any] = asyncio.Queue()
         self._answer_ids: set[str] = set()
         self._asking = asyncio.Lock()
+        self._checkpointing = asyncio.Lock()
 
     async def load_assignment(self, input_type: Any) -> None:
         """Loads its large values, and the files that the function takes as `bytes`."""
@@ -87,6 +88,11 @@ class Attempt:
                 if not pauses or self.cancelled.is_set():
                     raise
                 await asyncio.sleep(pauses.pop(0))
+
+    async def checkpoint(self, value: Any) -> None:
+        """Saves checkpoints in the order of the calls, however long their uploads take."""
+        async with self._checkpointing:
+            await self.report("checkpoint", {"value": value})
 
     async def has_ended(self) -> bool:
         """Whether the task is known to need no further work."""

@@ -201,7 +201,7 @@ class BaseTask:
 
     def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:
         self.last_checkpoint = to_plain(value)
-        return self._attempt.report("checkpoint", {"value": self.last_checkpoint})
+        return self._attempt.checkpoint(self.last_checkpoint)
 
     def _ask(self, question: Any, timeout: Duration | None) -> Coroutine[Any, Any, Any]:
         return self._attempt.ask(to_plain(question), None if timeout is None else seconds(timeout))

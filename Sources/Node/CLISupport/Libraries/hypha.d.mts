@@ -7,9 +7,10 @@
  * A client of a Hypha cluster. It uses one node until that fails, and then the next. It reads its own writes at any node, and
  * never repeats a request that could take effect twice. Methods reject with `APIError` or `ClusterUnreachable`.
  *
- * Inputs, results, checkpoints, questions, answers, events, messages and context values pass through `store` and `resolve`, so
+ * Inputs, results, metadata, checkpoints, questions, answers, events, messages and context values pass through `store` and `resolve`, so
  * they can be large and hold binary data. If an item of a stream, mailbox or list cannot be resolved, it arrives with its
- * references, and the error goes to `onError`. `request` and `paginate` leave values as they are.
+ * references, and the error goes to `onError`. `request` and `paginate` leave values as they are, so `request` refuses binary data.
+ * Of the typed arrays, a value can hold only `Uint8Array`.
  */
 export class Client {
   /** `nodes` is a list of URLs, or a string with commas. The default is HYPHA_NODES, the page's origin or http://127.0.0.1:5000. */
@@ -159,7 +160,7 @@ export interface Task {
   log(message: string, level?: "debug" | "info" | "warn" | "error"): void;
   /** Streams a text or other partial result to the task's followers, in the background. It is not part of the result. */
   output(piece: {}): void;
-  /** Saves progress. The next attempt finds it in `lastCheckpoint`. */
+  /** Saves progress, in the order of the calls. The next attempt finds it in `lastCheckpoint`. */
   checkpoint(value: unknown): Promise<void>;
   /** Returns the answer of the poster or another person. Ask one question at a time. The wait counts toward the attempt's timeout. */
   ask<T = unknown>(question: string | object, options?: { timeoutMs?: number }): Promise<T>;

@@ -47,14 +47,28 @@ const hexDigit = () => ((globalThis.crypto?.getRandomValues(new Uint8Array(1))[0
 const newId = () => "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, hexDigit);
 /** Cuts a text to a length in UTF-8, between two characters. */
 const truncate = (text, bytes) => new TextDecoder().decode(new TextEncoder().encode(text).subarray(0, bytes), { stream: true });
-/** Copies a value, and throws if JSON cannot represent it. */
-const toJSON = (value) => JSON.parse(JSON.stringify(value ?? null));
+/** Divides a text between characters, into pieces of at most 60,000 bytes. */
+const split = (text) => text.match(/.{1,15000}/gsu) ?? [];
 
 const isReference = (value) => typeof value?.$blob === "string" && /^sha256:[\da-f]{64}$/.test(value.$blob);
 const isBinary = (value) => value instanceof Uint8Array || value instanceof ArrayBuffer || value instanceof Blob;
-const isContainer = (value) => typeof value === "object" && value !== null && typeof value.toJSON !== "function";
+const isContainer = (value) => typeof value === "object" && value !== null && !isBinary(value);
 const isLong = (text) => typeof text === "string" && text.length > LARGE_BYTES / 3 && new TextEncoder().encode(text).length > LARGE_BYTES;
 const isLarge = (value) => !isReference(value) && isLong(JSON.stringify(value));
+
+/** Copies a value by the rules of `JSON.stringify`, but keeps its binary data. */
+function toPlain(given, key = "") {
+  const value = typeof given?.toJSON === "function" && !isBinary(given) ? given.toJSON(key) : given;
+  if (typeof value === "string" || isBinary(value)) return value;
+  if (ArrayBuffer.isView(value)) throw new TypeError(`${key || "value"}: expected an array or a Uint8Array, found ${value.constructor.name}`);
+  if (Array.isArray(value)) return Array.from(value, (item, at) => toPlain(item, String(at)) ?? null);
+  if (!isContainer(value) || [String, Number, Boolean, BigInt].includes(value.constructor) || JSON.isRawJSON?.(value)) {
+    const text = JSON.stringify(value);
+    return text && JSON.parse(text);
+  }
+  const fields = Object.entries(value).map(([name, field]) => [name, toPlain(field, name)]);
+  return Object.fromEntries(fields.filter(([, field]) => field !== undefined));
+}
 
 /** The outermost parts of a value that `isWanted` selects. */
 const find = (value, isWanted) =>
@@ -206,6 +220,7 @@ class Transport {
 
   /** Returns the JSON and the headers of a response. The request counts as idempotent by default. */
   async send(method, path, json, { params, ack, timeoutMs = RESPONSE_MS + (params?.wait_ms ?? 0), ...retry } = {}) {
+    if (find(toPlain(json), isBinary).length) throw new TypeError(`${method} ${path}: JSON cannot hold binary data; pass it through store()`);
     const [target, body] = [withQuery(path, params), JSON.stringify(json)];
     const request = { method, body, mediaType: body && "application/json", ack, timeoutMs, signal: retry.signal };
     return this.failover((node) => this.exchange(node, target, request), retry);
@@ -355,11 +370,12 @@ class Blobs {
 
   async store(given, options) {
     if (given === undefined) return given;
-    const references = new Map();
-    for (const data of find(given, isBinary)) {
+    const [plain, references] = [toPlain(given), new Map()];
+    if (plain === undefined) throw new TypeError(`JSON cannot represent this ${typeof given}`);
+    for (const data of find(plain, isBinary)) {
       references.set(data, { ...(await this.upload(data, options)), ...(!(data instanceof Blob) && { encoding: "bytes" }) });
     }
-    const value = toJSON(replace(given, references));
+    const value = replace(plain, references);
     if (!isLarge(value)) return value;
     // Where possible only the large fields move, so that filters and expressions can still read the others.
     const fields = isContainer(value) && !Array.isArray(value) && Object.entries(value);
@@ -405,14 +421,14 @@ class Blobs {
     if (isLong(text)) [text, data] = [undefined, text];
     if (isLong(base64)) [base64, blob] = [undefined, Uint8Array.from(atob(base64), (character) => character.charCodeAt(0))];
     if (isBinary(blob)) blob = await this.upload(blob, { ...options, mediaType: part.media_type, name: part.filename });
-    return { ...part, text, blob, base64, data: await this.store(data, options) };
+    return { ...part, text, blob, base64, data: await this.store(data, options), metadata: await this.store(part.metadata, options) };
   }
 
   /** Resolves named values and a list of parts within one budget. The `blob` of a part stays a reference. */
   async resolveWithParts(values, parts, options) {
-    const [loaded, data] = await this.resolve([values, parts.map((part) => part.data)], options);
+    const [loaded, fields] = await this.resolve([values, parts.map(({ blob: _, ...part }) => part)], options);
     const content = (value) => (value === undefined ? {} : isLong(value) ? { text: value } : { data: value });
-    return [loaded, parts.map(({ data: _, ...part }, at) => ({ ...part, ...content(data[at]) }))];
+    return [loaded, fields.map(({ data, ...part }, at) => ({ ...part, ...content(data), ...(parts[at].blob && { blob: parts[at].blob }) }))];
   }
 }
 
@@ -421,7 +437,7 @@ async function runTask(transport, blobs, work, handler) {
   const [path, cancellation, done] = [`/api/tasks/${segment(work.id)}`, new AbortController(), new AbortController()];
   const { signal } = cancellation;
   const warn = (error) => error.status === 409 || transport.onError(error);
-  let [outbox, taskHasEnded, isAccepted] = [Promise.resolve(), false, false];
+  let [outbox, checkpoints, taskHasEnded, isAccepted] = [Promise.resolve(), Promise.resolve(), false, false];
 
   /** Retries a conflict, because the node may not have replicated the claim yet. */
   const report = (verb, fields, options, pauseMs = 50) =>
@@ -459,12 +475,16 @@ async function runTask(transport, blobs, work, handler) {
   }
 
   function output(piece) {
-    if (piece !== "") enqueue("output", typeof piece === "string" ? { text: piece } : blobs.store(piece ?? null).then((data) => ({ data })));
+    if (typeof piece === "string") for (const text of split(piece)) enqueue("output", { text });
+    else enqueue("output", blobs.store(piece ?? null).then((data) => ({ data })));
   }
 
+  /** Saves checkpoints in the order of the calls, however long their uploads take. */
   async function checkpoint(value = null) {
-    task.lastCheckpoint = find(value, isBinary).length ? value : toJSON(value);
-    await report("checkpoint", { value: await storeForTask(work, (ack) => blobs.store(value, { signal, ack })) }, { signal });
+    task.lastCheckpoint = toPlain(value);
+    const stored = storeForTask(work, (ack) => blobs.store(value, { signal, ack }));
+    checkpoints = Promise.allSettled([stored, checkpoints]).then(async () => report("checkpoint", { value: await stored }, { signal }));
+    await checkpoints;
   }
 
   /** Renews the lease and schedules the next heartbeat, or cancels the attempt if its claim has ended. */
@@ -682,14 +702,16 @@ export class Client {
     const settings = { max_attempts: attempts, timeout_ms: timeoutMs, priority, strict, concurrency_key: concurrencyKey };
     const store = async (ack) => ({
       input: await this.#blobs.store(input, { ack }),
+      metadata: await this.#blobs.store(metadata, { ack }),
       parts: parts && (await Promise.all(parts.map((part) => this.#blobs.storePart(part, { ack })))),
     });
     const content = await storeForTask({ strict }, store);
-    return this.#resolveTask(await this.#transport.post("/api/tasks", { id, description, metadata, ...content, ...assignment, ...settings }));
+    return this.#resolveTask(await this.#transport.post("/api/tasks", { id, description, ...content, ...assignment, ...settings }));
   }
 
   async #resolveTask({ result, question, ...task }) {
-    const [values, result_parts] = await this.#blobs.resolveWithParts({ result, question }, task.result_parts ?? []);
+    const stored = { result, question, ...(task.result_metadata && { result_metadata: task.result_metadata }) };
+    const [values, result_parts] = await this.#blobs.resolveWithParts(stored, task.result_parts ?? []);
     return { ...task, ...values, ...(task.result_parts && { result_parts }) };
   }
 
