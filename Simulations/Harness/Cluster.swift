@@ -352,9 +352,10 @@ final class Cluster {
         case .keys(let secrets): use(secrets, node)
         case .log(let level, let text):
             if level >= .warning, warnings.count < 1_000 { warnings.append("n\(node.index): \(text)") }
-        case .disk(let job): takeJob(job, node)
-        case .archive(let job): takeArchiveJob(job, node)
-        case .blob(let job): takeBlobJob(job, node)
+        // A job that follows `Effect.left` must not block the queue of the next process.
+        case .disk(let job): if node.isRunning { takeJob(job, node) }
+        case .archive(let job): if node.isRunning { takeArchiveJob(job, node) }
+        case .blob(let job): if node.isRunning { takeBlobJob(job, node) }
         // Simulated seeds are addresses, so there are no host names to resolve.
         case .leaving, .resolveSeeds: break
         // Tenants are not simulated. Each would be a separate cluster like this one.
