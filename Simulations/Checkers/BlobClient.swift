@@ -6,7 +6,7 @@ import JSON
 import NodeCore
 
 /// Uploads blobs, writes and deletes references to them, and records the responses for the checks in
-/// `BlobInvariants.swift`. Only `expect` waits for responses.
+/// `BlobInvariants.swift` and `BlobResponses.swift`. Only `expect` waits for responses.
 ///
 /// Each written value has the number of its write, so a later read shows which writes still exist.
 final class BlobClient {
@@ -27,18 +27,27 @@ final class BlobClient {
 
     /// The name of the client's agent, skill, context namespace and topic.
     static let name = "files"
+    /// How long after a fault a node may still be unavailable.
+    private static let recoveryUs: UInt64 = 10_000_000
 
     unowned let cluster: Cluster
     /// The index is the number of the write.
     private(set) var writes: [Write] = []
     /// The holders for which an overwrite or a deletion was requested.
     private(set) var changedHolders: Set<Holder> = []
+    /// The blobs for which a deletion was requested.
+    private(set) var deletedBlobs: Set<BlobDigest> = []
+    private(set) var hasPurged = false
     private(set) var taskIDs: [String] = []
     /// The claimed tasks that wait for a result.
     var claimedTasks: [Holder] = []
     private var uploadCount = 0
     private var pendingCount = 0
     private var responses: [Response] = []
+    /// `Cluster.interruptions` when it was last read, and the last time at which a fault was noticed.
+    private var disturbance = (count: 0, at: UInt64(0))
+    /// The first time at which all nodes had run undisturbed for long enough to know each other.
+    private(set) var acquaintedAt: UInt64?
 
     init(_ cluster: Cluster) { self.cluster = cluster }
 
@@ -46,6 +55,7 @@ final class BlobClient {
         _ request: Request, _ body: String = "", ack level: AckLevel = .local, to node: Node,
         _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
     ) {
+        noteDisturbance()
         pendingCount += 1
         cluster.send(request, body, by: node.operatorClaim, ack: level, to: node) {
             [self] (response) throws(Violation) in
@@ -53,6 +63,32 @@ final class BlobClient {
             responses.append(response)
             try handle(response)
         }
+    }
+
+    /// Sends a request about a blob, and checks a refusal.
+    private func send(
+        _ request: Request, _ body: String = "", as attempt: Attempt,
+        _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
+    ) {
+        send(request, body, ack: attempt.level, to: attempt.node) { [self] (response) throws(Violation) in
+            if !response.isSuccess { try checkRefusal(response, of: attempt) }
+            try handle(response)
+        }
+    }
+
+    private func noteDisturbance() {
+        let now = cluster.now
+        if cluster.isInterrupted || cluster.isDegraded || disturbance.count != cluster.interruptions {
+            disturbance = (cluster.interruptions, now)
+        }
+        disturbance.at = cluster.nodes.map(\.startedAt).reduce(disturbance.at, max)
+        if acquaintedAt == nil, now >= disturbance.at + Self.recoveryUs { acquaintedAt = now }
+    }
+
+    /// Whether a fault, or the start or stop of a node, may have affected a request that was sent at this time.
+    func wasDisturbed(since sentAt: UInt64) -> Bool {
+        noteDisturbance()
+        return sentAt < disturbance.at + Self.recoveryUs
     }
 
     /// For scenarios: waits for the responses to all requests since the last call, and expects these statuses.
@@ -73,16 +109,18 @@ final class BlobClient {
         let text = String(repeating: "file \(uploadCount) of \(cluster.seed)\n", count: 1 + uploadCount % 40)
         let file = earlier.flatMap { cluster.blobs.uploads[$0] } ?? BlobFolder.File(Array(text.utf8), owner: .operator)
         let request = Request.post("/api/blobs").attaching(BlobUpload.received(cluster.blobs.stage(file)))
-        send(request, ack: level, to: node) { [self] (response) throws(Violation) in
+        let attempt = attempt(.upload, file.info.digest, ack: level, at: node)
+        send(request, as: attempt) { [self] (response) throws(Violation) in
             guard response.isSuccess else { return }
             cluster.statistics.add(.blobUploads)
-            try checkCopies(of: file.info.digest, cluster.acknowledgement(of: response, at: level))
+            try checkCopies(cluster.acknowledgement(of: response, at: level).copies, after: attempt)
         }
         return file.info.digest
     }
 
     func download(_ blob: BlobDigest, at node: Node) {
-        send(.get("/api/blobs/\(blob.description)"), to: node) { [self] (response) throws(Violation) in
+        send(.get("/api/blobs/\(blob.description)"), as: attempt(.download, blob, at: node)) {
+            [self] (response) throws(Violation) in
             guard response.isSuccess else { return }
             guard node.blobs.files[blob] != nil else {
                 throw Violation("a node begins a download only if it has the file", "\(blob) at node \(node.index)")
@@ -91,27 +129,31 @@ final class BlobClient {
         }
     }
 
-    func delete(_ blob: BlobDigest, at node: Node) { send(.delete("/api/blobs/\(blob.description)"), to: node) }
+    func delete(_ blob: BlobDigest, at node: Node) {
+        deletedBlobs.insert(blob)
+        send(.delete("/api/blobs/\(blob.description)"), as: attempt(.delete, blob, at: node))
+    }
 
     // MARK: References
 
     /// Stores a reference. `acknowledged` is called if the write succeeds.
     func write(
-        _ blob: BlobDigest, to holder: Holder, ack level: AckLevel = .local, at node: Node,
+        _ blob: BlobDigest, to holder: Holder, statesSize: Bool = true, ack level: AckLevel = .local, at node: Node,
         acknowledged: @escaping () -> Void = {}
     ) {
-        let (number, size) = (writes.count, cluster.blobs.uploads[blob]!.info.size)
+        let (number, attempt) = (writes.count, attempt(.write(holder), blob, ack: level, at: node))
+        let size = statesSize ? #","size":\#(cluster.blobs.uploads[blob]!.info.size)"# : ""
         if writes.contains(where: { $0.holder == holder }) { changedHolders.insert(holder) }
         writes.append(Write(blob: blob, holder: holder))
-        let (request, body) = holder.write(#"{"n":\#(number),"file":{"$blob":"\#(blob)","size":\#(size)}}"#)
+        let (request, body) = holder.write(#"{"n":\#(number),"file":{"$blob":"\#(blob)"\#(size)}}"#)
         if case .event(let id) = holder { notePost(id, body) }
-        send(request, body, ack: level, to: node) { [self] (response) throws(Violation) in
+        send(request, body, as: attempt) { [self] (response) throws(Violation) in
             if case .event = holder { noteAcceptance(response.json["written"] ?? response.json, at: node) }
             guard response.isSuccess else { return }
             let given = cluster.acknowledgement(of: response, at: level)
             writes[number].acknowledgement = given
             if given.copies > 1 { cluster.statistics.add(.replicatedReferences) }
-            try checkCopies(of: blob, given)
+            try checkCopies(given.copies, after: attempt)
             acknowledged()
         }
     }
@@ -127,6 +169,7 @@ final class BlobClient {
 
     /// Purges the client's events and messages.
     func purge(at node: Node) {
+        hasPurged = true
         changedHolders.formUnion(writes.map(\.holder).filter(\.isEvent))
         for case .event(let id) in writes.map(\.holder) { allowDeletion(of: id) }
         for topic in [Self.name, "hypha.direct_messages.\(Self.name)"] {

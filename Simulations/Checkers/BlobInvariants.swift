@@ -14,17 +14,6 @@ extension BlobClient {
     /// longest pause between two searches for a blob.
     private var patienceMs: UInt64 { 2 * cluster.options.blobGraceMs + 150_000 + cluster.clockSpreadMs }
 
-    /// Checks that enough machines have a file at the moment of an acknowledgement.
-    func checkCopies(of blob: BlobDigest, _ given: Acknowledgement) throws(Violation) {
-        let count = cluster.nodes.count { $0.blobs.files[blob] != nil || $0.unmounted?.blobs.files[blob] != nil }
-        // While the write was waiting, a fault or a deletion may have removed a file that was rightly counted.
-        let changedAt = max(cluster.losses.last?.at ?? 0, cluster.blobs.removedAt[blob] ?? 0)
-        guard count < given.copies, changedAt < given.at else { return }
-        throw Violation(
-            "the acknowledgement level of a write covers its blobs",
-            "node \(given.node) has acknowledged \(given.copies) copies of \(blob), and \(count) exist")
-    }
-
     /// Runs all checks on a cluster that has converged. It ends by deleting all references.
     func checkFinalState() throws(Violation) {
         // Collection comes first, so that it has had its chance to delete too much.

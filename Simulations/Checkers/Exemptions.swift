@@ -211,6 +211,15 @@ extension Cluster {
         }
     }
 
+    /// Whether something less than an interruption may make a request fail: a node that is not active, a slow disk, or a
+    /// link that is slow or drops large frames.
+    var isDegraded: Bool {
+        nodes.contains { node in
+            node.core?.engine.mode != .active || now < node.disk?.slowUntil ?? 0
+                || nodes.contains { network.isImpaired(node.index, $0.index) }
+        }
+    }
+
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { statistics[.clockSteps] > 0 || options.brokenClockMs != 0 }
 

@@ -16,14 +16,22 @@ struct BlobRunner {
 
 /// The harness's records about the blobs of a run.
 struct BlobRecords {
+    struct Change {
+        enum Kind { case stored, removed }
+
+        let kind: Kind
+        let node: Int
+        let at: UInt64
+    }
+
     /// A separate generator, so that blobs do not change the behaviour of the network and the disks.
     var rng: SeededRandom
     /// The blobs that clients have sent. All others hold the details of finished work.
     var uploads: [BlobDigest: BlobFolder.File] = [:]
     /// The number of files of each blob that faults have corrupted.
     var corruptions: [BlobDigest: Int] = [:]
-    /// The last time at which a node has removed its file of each blob.
-    var removedAt: [BlobDigest: UInt64] = [:]
+    /// What the nodes have done to their files of each blob, in order.
+    var changes: [BlobDigest: [Change]] = [:]
     /// Uploads are small, to keep runs fast. Some of their transfers take longer, as those of large files would.
     var slowTransfers: (oneIn: UInt64, extraUs: UInt64) = (8, 1_500_000)
     fileprivate var stagedCount: UInt64 = 0
@@ -113,7 +121,7 @@ extension Cluster {
         case .remove(let digest):
             statistics.add(.blobRemovals)
             node.blobs.remove(digest)
-            blobs.removedAt[digest] = now
+            blobs.changes[digest, default: []].append(.init(kind: .removed, node: node.index, at: now))
             return [.removed(digest)]
         }
     }
@@ -122,6 +130,7 @@ extension Cluster {
         guard file.bytes.count <= node.disk?.freeBytes ?? .max else { return .failure(.diskFull) }
         if node.blobs.files[file.info.digest]?.isIntact == false { statistics.add(.blobRepairs) }
         node.blobs.store(file)
+        blobs.changes[file.info.digest, default: []].append(.init(kind: .stored, node: node.index, at: now))
         return .success(file.info)
     }
 

@@ -108,6 +108,9 @@ struct Network {
 
     private func slowdown(_ a: Int, _ b: Int) -> UInt64 { slowTimes.isEmpty ? 1 : slowTimes[a * size + b] }
 
+    /// Whether the link from `a` to `b` is slowed, or drops large frames.
+    func isImpaired(_ a: Int, _ b: Int) -> Bool { slowdown(a, b) > 1 || dropsFrame(bytes: .max, a, b) }
+
     /// The current bandwidth from `a` to `b`. A slowdown never reduces it below 100 bytes per millisecond (800 kbit/s).
     func bytesPerMs(_ a: Int, _ b: Int) -> UInt64 { max(min(bytesPerMs, 100), bytesPerMs / slowdown(a, b)) }
 

@@ -69,8 +69,11 @@ struct BlobsOnBothSides: BlobScenario {
         try client.expectFiles(
             overwritten, "a blob stays until all members have read the removal of its last reference")
 
-        client.write(replacement, to: .key("unreachable"), at: other)
-        try client.expect(503..<504, "a node accepts a reference only if it has the bytes")
+        // Without a size, only the lack of the bytes can be the reason for the refusal.
+        for holder in [BlobClient.Holder.message(PostedID(&cluster.faults)), .key("unreachable")] {
+            client.write(replacement, to: holder, statesSize: false, at: other)
+            try client.expect(503..<504, BlobClient.present)
+        }
         for blob in overwritten + purged { client.write(blob, to: .key(blob.hex), at: other) }
         try client.expect()
         try cluster.passAYear()
@@ -148,11 +151,14 @@ struct BlobsInHistory: BlobScenario {
         for node in 0..<3 { try cluster.overflowLog(at: node) }
         try client.awaitRemoval(of: [event], at: [plain])
 
-        // After their start, the nodes cannot read the references in their archives for a while.
-        let outageMs = 4 * cluster.options.blobGraceMs
+        // A start would count the event's reference if it were still in the write-ahead log.
+        for round in 0..<9 { try cluster.overflowLog(at: round % 3) }
+
+        // After their start, the nodes cannot read their archives for longer than garbage is kept.
+        let outageMs = cluster.options.blobGraceMs + 60_000
         for node in archives { cluster.inject(DiskFault.flakyArchive(percent: 100, ms: outageMs), node) }
         cluster.losePower([0, 1, 2], downMs: 500)
-        try cluster.run(milliseconds: 2 * outageMs)
+        try cluster.run(milliseconds: outageMs + 10_000)
         try client.expectFiles([event], at: archives, Self.invariant)
         try client.expectFiles([message], "a waiting message keeps its blob")
     }

@@ -41,12 +41,41 @@ struct BlobInvariantsTests {
         #expect(violation?.invariant == BlobClient.readable)
     }
 
-    @Test("An acknowledgement of more copies than exist is noticed")
+    @Test("A missing copy is excused only by a fault at its own machine")
     func copies() throws {
         let blob = try storeOnTwoDisks()
-        let given = Acknowledgement(node: 0, history: 0, copies: 3, at: cluster.now)
-        try client.checkCopies(of: blob, given)
+        let attempt = client.attempt(.write(.key("a")), blob, at: cluster.nodes[0])
+        try client.checkCopies(3, after: attempt)
         cluster.nodes[2].blobs.lose(blob)
-        #expect(throws: Violation.self) { try client.checkCopies(of: blob, given) }
+        cluster.markDamaged(cluster.nodes[1])
+        #expect(throws: Violation.self) { try client.checkCopies(3, after: attempt) }
+        cluster.markDamaged(cluster.nodes[2])
+        try client.checkCopies(3, after: attempt)
+    }
+
+    @Test("A removed copy is excused only if the reference may be gone")
+    func removal() throws {
+        let blob = try storeOnTwoDisks()
+        let attempt = client.attempt(.write(.key("a")), blob, at: cluster.nodes[0])
+        cluster.nodes[2].blobs.remove(blob)
+        cluster.blobs.changes[blob]?.append(.init(kind: .removed, node: 2, at: cluster.now))
+        #expect(throws: Violation.self) { try client.checkCopies(3, after: attempt) }
+        client.delete(.key("a"), at: cluster.nodes[0])
+        try client.checkCopies(3, after: attempt)
+    }
+
+    @Test("A refusal without a reason is noticed")
+    func refusals() throws {
+        let blob = try storeOnTwoDisks()
+        try cluster.run(milliseconds: 11_000)
+        let attempt = client.attempt(.write(.key("b")), blob, at: cluster.nodes[1])
+        func refuse(_ status: Int) throws {
+            let source = Acknowledgement(node: 1, history: 0)
+            try client.checkRefusal(.init(status: status, json: .null, source: source), of: attempt)
+        }
+        for status in [404, 409, 422, 500, 503, 504, 507] { #expect(throws: Violation.self) { try refuse(status) } }
+        cluster.crash(2)
+        try refuse(503)
+        #expect(throws: Violation.self) { try refuse(422) }
     }
 }
