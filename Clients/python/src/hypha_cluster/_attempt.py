@@ -94,10 +94,15 @@ class Attempt:
         async with self._checkpointing:
             await self.report("checkpoint", {"value": value})
 
+    def is_of(self, task: dict[str, Any]) -> bool:
+        """False if this attempt's task was deleted, and another one has its id."""
+        return task.get("incarnation") == self.assignment.get("incarnation")
+
     async def has_ended(self) -> bool:
         """Whether the task is known to need no further work."""
         with contextlib.suppress(HyphaError):
-            return TaskInfo.model_validate((await self.transport.send("GET", self.path)).json()).has_ended
+            task = (await self.transport.send("GET", self.path)).json()
+            return not self.is_of(task) or TaskInfo.model_validate(task).has_ended
         return False
 
     async def keep_lease(self, on_end: Callable[[], None]) -> None:

@@ -267,6 +267,9 @@ class _AgentWorker:
             run = self.running[assignment["id"]] = _Run(Attempt(self._transport, assignment))
             run.attempt.is_draining = self._capacity == 0
             run.job = asyncio.ensure_future(self._work(run))
+        elif not run.attempt.is_of(assignment):
+            run.successor = assignment
+            run.withdrawn.set()
         elif run.is_returning and assignment["token"] <= run.attempt.token:
             return
         elif run.is_returning or run.withdrawn.is_set() or assignment["attempt"] != run.attempt.assignment["attempt"]:

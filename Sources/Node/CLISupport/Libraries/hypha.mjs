@@ -437,7 +437,7 @@ async function runTask(transport, blobs, work, handler) {
   const [path, cancellation, done] = [`/api/tasks/${segment(work.id)}`, new AbortController(), new AbortController()];
   const { signal } = cancellation;
   const warn = (error) => error.status === 409 || transport.onError(error);
-  let [outbox, checkpoints, taskHasEnded, isAccepted] = [Promise.resolve(), Promise.resolve(), false, false];
+  let [outbox, checkpoints, taskHasEnded, isAccepted, wasRenewed] = [Promise.resolve(), Promise.resolve(), false, false, false];
 
   /** Retries a conflict, because the node may not have replicated the claim yet. */
   const report = (verb, fields, options, pauseMs = 50) =>
@@ -493,12 +493,15 @@ async function runTask(transport, blobs, work, handler) {
     let pauseMs = 500;
     try {
       const receipt = await transport.post(`${path}/heartbeat`, { token: work.token }, options);
+      wasRenewed = true;
       // A quarter of the lease, clamped because this machine's clock may differ from the node's.
       pauseMs = Math.min(Math.max((Date.parse(receipt.lease_expires_at) - Date.now()) / 4 || HEARTBEAT_MS, 200), HEARTBEAT_MS);
     } catch (error) {
       const now = error.status === 409 && (await transport.get(path, {}, options).catch(() => null));
-      if (now && (now.status !== "claimed" || now.attempt !== work.attempt)) {
-        taskHasEnded = hasEnded(now);
+      // Before the first renewal, a 404 may come from a node that has not replicated the task yet.
+      const isDeleted = now ? now.incarnation !== work.incarnation : error.status === 404 && wasRenewed;
+      if (isDeleted || (now && (now.status !== "claimed" || now.attempt !== work.attempt))) {
+        taskHasEnded = !isDeleted && hasEnded(now);
         cancellation.abort(new DOMException(error.message, "AbortError"));
         // Further heartbeats keep the concurrency key until the handler has stopped.
         if (!work.confirms_stop) return;

@@ -98,8 +98,9 @@ public final class AssignedTask: Sendable {
 
     /// Whether the task has ended, as opposed to only this attempt. False if no node responds.
     package func isOver() async -> Bool {
-        let status = await currentState()?["status"]?.string
-        return ["completed", "failed", "expired", "cancelled"].contains(status)
+        guard let task = await currentState() else { return false }
+        let isReplaced = task["incarnation"] != json["incarnation"]
+        return isReplaced || ["completed", "failed", "expired", "cancelled"].contains(task["status"]?.string)
     }
 
     private func currentState() async -> JSONValue? {
@@ -110,6 +111,10 @@ public final class AssignedTask: Sendable {
 
     /// The API key, without a token, that charges model calls to this attempt.
     package func modelKey(of agent: String) -> String { "hypha:\(agent.percentEncoded):\(id)@\(token.withLock { $0 })" }
+
+    func isSameAttempt(as assignment: JSONValue) -> Bool {
+        assignment["attempt"] == json["attempt"] && assignment["incarnation"] == json["incarnation"]
+    }
 
     func adoptToken(of assignment: JSONValue) {
         token.withLock { $0 = max($0, assignment["token"]?.wholeNumber ?? 0) }

@@ -114,10 +114,11 @@ public actor Worker {
         guard let current = running[task.id] else {
             return running[task.id] = Running(task: task, execution: Task { await execute(task) })
         }
-        if current.execution.isCancelled || current.task.attempt != task.attempt || reporting.contains(task.id) {
+        let isSameAttempt = current.task.isSameAttempt(as: assignment)
+        if current.execution.isCancelled || !isSameAttempt || reporting.contains(task.id) {
             running[task.id]?.successor = assignment
         }
-        if current.task.attempt != task.attempt {
+        if !isSameAttempt {
             current.execution.cancel()
         } else if running[task.id]?.successor == nil {
             current.task.adoptToken(of: assignment)

@@ -34,6 +34,12 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
 
     package var firstOfNextTerm: FencingToken { FencingToken(clamping: (term + 1) << Self.counterBits | 1) }
 
+    /// A token with a pseudo-random term and counter, far above the usual first one. Both have room to rise.
+    init(firstOfSeries hash: UInt64) {
+        let (term, counter) = (1 << 16 + Int(hash >> 44), 1 + Int(hash & 0x7fff_ffff))
+        self.init(clamping: term << Self.counterBits | counter)
+    }
+
     private init(clamping value: Int) { rawValue = min(value, Self.maximum) }
 
     /// Increases whenever another node starts to decide.

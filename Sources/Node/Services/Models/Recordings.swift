@@ -31,7 +31,7 @@ struct Recordings: Sendable {
     private let request: String
 
     init(_ worker: TaskWorker, _ endpoint: ModelEndpoint, body: [UInt8]) {
-        let seed = XXH64.hash(Array(endpoint.rawValue.utf8).span.bytes)
+        let seed = XXH64.hash(Array((endpoint.rawValue + (worker.incarnation?.text ?? "")).utf8).span.bytes)
         (self.worker, request) = (
             worker, "\(worker.attempt)/\(String(XXH64.hash(body.span.bytes, seed: seed), radix: 16))/"
         )

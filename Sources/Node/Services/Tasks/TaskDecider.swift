@@ -117,7 +117,7 @@ struct TaskDecider: Sendable {
             node: cluster.me, agent: agent, token: token, lease: until, state: .claimed,
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
         (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
-        if let offer = state.offer { claim.namesBasis = offer.isDispatched && !offer.voidAttempts.isEmpty }
+        claim.namesBasis = state.offer?.isDispatched == true && state.sharesID
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
         if isAward { claim.ending = Ending(after: state.highest, lacksMajority: false) }
@@ -592,10 +592,10 @@ struct TaskDecider: Sendable {
 
     private var nextToken: FencingToken {
         if let last = state.claims.lastToken { return .next(after: last, by: cluster.me) }
-        if let void = state.offer?.lastVoidToken { return void.firstOfNextTerm }
+        let first = state.incarnation?.firstToken ?? .next(after: nil, by: cluster.me)
+        if let void = state.offer?.lastVoidToken { return max(void.firstOfNextTerm, first) }
         // Only the node that created the document begins with the first term, so a successor's tokens are higher.
         let creator = state.created.replica == cluster.log ? cluster.me : state.created.replica
-        let first = FencingToken.next(after: nil, by: creator)
         return cluster.me == creator ? first : .next(after: (first, creator), by: cluster.me)
     }
 

@@ -14,6 +14,10 @@ enum TaskField {
     static let terms = Stored(.task, "terms", TaskTerms.jsonType)
     static let allowedAgents = Stored(.task, "agents", AllowedAgents.jsonType)
     static let trace = Stored(.task, "trace", TraceContext.jsonType)
+    static let incarnation = WorkIncarnation.field(of: .task)
+    /// The start of the `TaskAddress.prefix` of a posted task with an `WorkIncarnation`. The fields that are written by
+    /// posting it, and the reward, never have a prefix.
+    static let incarnationPrefix = "in/"
     /// The last decision of each node, by `<node>[/<log>]`.
     static let claims = Table(.task, "claim", TaskClaim.jsonType)
     /// The attempts that have ended without a result, by `<first token>/<granting node>`.

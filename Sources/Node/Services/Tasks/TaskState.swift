@@ -21,24 +21,36 @@ package struct TaskState: Equatable, Sendable {
     var record: TaskRecord
     /// Nil for a posted task.
     let offer: Offer?
+    let incarnation: WorkIncarnation?
 
     package init(
         _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
-        offer: Offer? = nil
+        offer: Offer? = nil, incarnation: WorkIncarnation? = nil
     ) {
         (self.terms, self.created, createdMs) = (terms, created, atMs ?? created.milliseconds)
-        (self.record, self.offer) = (record, offer)
+        (self.record, self.offer, self.incarnation) = (record, offer, incarnation)
     }
 
     /// Reads the document of a posted task; nil if it has no terms.
     init?(_ fields: [DocumentMap.Field], created: HybridTimestamp) throws(NodeError) {
         guard let terms = try TaskField.terms.value(in: fields) else { return nil }
-        self.init(terms, created: created, atMs: fields.wallMs(of: created))
-        for field in fields { try record.read(field, named: field.name) }
+        let incarnation = try TaskField.incarnation.value(in: fields)
+        self.init(terms, created: created, atMs: fields.wallMs(of: created), incarnation: incarnation)
+        let prefix = address.prefix
+        for field in fields {
+            if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name {
+                try record.read(field, named: field.name)
+            } else if let name = field.name.dropping(prefix: prefix) {
+                try record.read(field, named: name)
+            }
+        }
     }
 
     var id: Name { terms.id }
-    var address: TaskAddress { offer?.address ?? TaskAddress(.task, id, prefix: "") }
+    var address: TaskAddress {
+        offer?.address
+            ?? TaskAddress(.task, id, prefix: incarnation.map { "\(TaskField.incarnationPrefix)\($0.text)/" } ?? "")
+    }
     /// The name against which grants are checked.
     var subject: Name { offer?.workflow ?? id }
     var demand: Offer.Demand { offer?.demand ?? .wanted }
@@ -93,6 +105,8 @@ package struct TaskState: Equatable, Sendable {
     var needsAttention: Bool { status.isFinal || question != nil }
     /// The claim did not reach its agent.
     var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
+    /// Whether deleted or void work has had its id.
+    var sharesID: Bool { incarnation != nil || offer?.voidAttempts.isEmpty == false }
     /// A report about the claim could also be about void work (`VoidClaim`).
     var isAmbiguous: Bool {
         guard let offer, !offer.voidAttempts.isEmpty, let claimed, claimed.isGranted else { return false }

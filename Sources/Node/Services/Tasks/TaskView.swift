@@ -49,7 +49,7 @@ package struct TaskView: JSONView {
     package static let schemaName: String? = "Task"
     package static let fields: [JSONField<Self>] = [
         .inline(computed: \.terms), .computed("status", \.status, .choice),
-        .computed("created_at", \.state.createdMs, .time),
+        .computed("created_at", \.state.createdMs, .time), .incarnation { $0.state.incarnation },
         .computed("execution_id", \.state.offer?.execution, .optional(.anyName), "For a step.").omittingNull,
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
         .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,

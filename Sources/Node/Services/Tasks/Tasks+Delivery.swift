@@ -14,7 +14,7 @@ struct Assignment: JSONView {
 
     static let schemaName: String? = "Work"
     static let fields: [JSONField<Self>] = [
-        .computed("id", \.state.id, .anyName),
+        .computed("id", \.state.id, .anyName), .incarnation { $0.state.incarnation },
         .computed("execution_id", \.state.offer?.execution, .optional(.anyName)).omittingNull,
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
         .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
@@ -63,6 +63,7 @@ struct Delivery: Sendable {
     let token: FencingToken
     /// See `TaskState.subject`.
     let subject: Name
+    let incarnation: WorkIncarnation?
     /// Whether the agent has reported its end, and so needs no `cancel`.
     var isReported = false
     var search: InputSearch?
@@ -249,7 +250,8 @@ extension Tasks {
                 out += text
             }
         }
-        deliveries[task] = Delivery(session: session, token: claim.firstToken, subject: state.subject)
+        deliveries[task] = Delivery(
+            session: session, token: claim.firstToken, subject: state.subject, incarnation: state.incarnation)
         if !session.isPoll, claim.atMs != claim.startedMs { resendInputs(of: task, startedMs: claim.startedMs, &tx) }
     }
 

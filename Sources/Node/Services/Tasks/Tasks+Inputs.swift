@@ -74,6 +74,10 @@ extension Tasks {
             event["subject"]?.string.map({ Name($0) }) ?? sent.subject == sent.subject,
             event["topic"]?.string == Self.topic(of: task, .input)
         else { return }
+        // Only the events of nodes have a subject and name an incarnation.
+        guard event["subject"]?.string == nil || event["data"]?["incarnation"]?.string == sent.incarnation?.text else {
+            return
+        }
         tx.clients.send("input", to: sent.session) { out in
             out.append(member: "task", canonical: task.canonical)
             out.append(key: "data")

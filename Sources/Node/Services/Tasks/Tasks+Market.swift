@@ -49,7 +49,10 @@ extension Tasks {
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
         var changes = try reward.changes(TaskField.reward, in: name, tx)
-        if let worker { changes.append(TaskField.payments["\(me)"].set(TaskPayment(agent: worker, amount: price))) }
+        if let worker {
+            let payment = TaskField.payments["\(me)"].set(TaskPayment(agent: worker, amount: price))
+            changes.append(state.address.prefixed(payment))
+        }
         let (task, poster) = (state.terms.id, pays ? state.terms.createdBy : owner(at: origins.first ?? me))
         do {
             try tx.atomically { tx in
@@ -91,10 +94,12 @@ extension Tasks {
         }
         if !state.bids.contains(where: { $0.agent == agent }) {
             try tx.checkCapacity(
-                of: DocumentKind.task.name(task), prefix: TaskField.bids.prefix, limit: TaskState.maximumBids,
+                of: DocumentKind.task.name(task), prefix: state.address.prefix + TaskField.bids.prefix,
+                limit: TaskState.maximumBids,
                 unit: "bids for task \(task.shown)", remedy: "bid for another task", code: .conflict)
         }
-        let stamp = try tx.set(TaskField.bids[agent], in: task, to: Bid(price: price, note: offer.note, atMs: nowMs))
+        let bid = TaskField.bids[agent].set(Bid(price: price, note: offer.note, atMs: nowMs))
+        let stamp = try tx.put(state.address.document, [state.address.prefixed(bid)])
         let data: JSONValue = ["task_id": .name(task), "agent_id": .name(agent), "price": .number(price)]
         try tx.publish(topic: Self.topic, "TaskBid", source: agent, correlation: task, data)
         return .ok(try view(of: task, tx), stamp: stamp)

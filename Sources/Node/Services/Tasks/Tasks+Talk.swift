@@ -46,7 +46,7 @@ extension Tasks {
         }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
         let data = JSONValue.members([
-            "task_id": .name(task),
+            "task_id": .name(task), "incarnation": state.incarnation?.json,
             input.data == .null ? "text" : "data": input.data == .null ? input.text : input.data,
             "parts": input.parts.isEmpty ? nil : input.parts.json, "metadata": input.metadata,
         ])
@@ -165,6 +165,7 @@ extension Tasks {
             // The entries of one log have rising stamps, so the cursor skips none.
             let entry = tx.events.name(of: event)
             cursor.advance(entry.log, to: entry.sequence)
+            guard state.incarnation == nil || event.stamp > state.created else { continue }
             guard let json = read(event, about: task, for: reader, tx, { $0.array }) else { continue }
             tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
             events.append(json)

@@ -6,7 +6,7 @@ import Spending
 
 /// The claim under which an agent makes model calls for a task.
 package struct TaskWorker: Sendable {
-    package let task: Name
+    package let task: Name, incarnation: WorkIncarnation?
     /// The agent that pays. For a gateway, it is the agent whose prompt the gateway runs.
     package let agent: Name
     /// The attempt's number and first token. A worker that replaces a lost one has the same number and a higher token.
@@ -57,7 +57,8 @@ extension Tasks {
             (payer, denials) = (owner, state.offer?.modelDenials ?? [])
         }
         return TaskWorker(
-            task: task, agent: payer, attempt: found.number, token: found.token, execution: state.offer?.owner,
+            task: task, incarnation: state.incarnation, agent: payer, attempt: found.number, token: found.token,
+            execution: state.offer?.owner,
             modelDenials: denials, address: state.address, workflow: state.offer?.workflow)
     }
 
@@ -83,7 +84,9 @@ extension Tasks {
         if let worker, try MovedDetails(of: worker.address.document, tx) != nil {
             workflow = worker.workflow
             try Self.record(call.usage, at: worker.address, worker.token, &tx)
-        } else if let task = call.task, let state = try find(task, tx) {
+        } else if let task = call.task, let state = try find(task, tx),
+            worker == nil || worker?.incarnation == state.incarnation
+        {
             (isFirst, workflow) = (state.offer?.isWithoutUsage ?? false, state.offer?.workflow)
             let token = worker?.token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest
             try Self.record(call.usage, at: state.address, token, &tx)

@@ -17,7 +17,7 @@ package struct Tasks: Service {
             .task: .except([
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
-                TaskField.reward + "/",
+                TaskField.reward + "/", TaskField.incarnation.name, TaskField.incarnationPrefix,
                 TaskField.payments.prefix, TaskField.stopping.prefix, TaskField.stopped.prefix, MovedDetails.prefix,
             ])
         ],
@@ -155,12 +155,13 @@ package struct Tasks: Service {
             changes += try reward.changes(TaskField.reward, in: name, tx)
             changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
         }
-        let stamp = try tx.create(name, changes)
+        let (stamp, incarnation) = try tx.createWork(.task, terms.id, changes)
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
         }
         try publish("TaskPosted", terms, subject: terms.id, source: terms.createdBy, Posted(terms: terms), &tx)
-        return .done(.created(TaskView(TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp)), tx), stamp: stamp))
+        let state = TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp), incarnation: incarnation)
+        return .done(.created(TaskView(state, tx), stamp: stamp))
     }
 
     // MARK: - Reading
@@ -432,17 +433,11 @@ package struct Tasks: Service {
     private func put(
         _ changes: [DocumentMap.Change], in state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        guard let address = state.offer?.address else {
+        let address = state.address
+        let changes = changes.map(address.prefixed)
+        guard state.offer != nil else {
             // A result is stored for the poster, and only the poster can delete it.
-            let document = state.address.document
-            return try tx.put(document, changes, for: Owner(tx.documents.owner(of: document)))
-        }
-        let changes = changes.map { change -> DocumentMap.Change in
-            if case .set(let field, let value) = change {
-                .set(field: address.prefix + field, value: value)
-            } else {
-                change
-            }
+            return try tx.put(address.document, changes, for: Owner(tx.documents.owner(of: address.document)))
         }
         if isLimited { try source?.reserve(changes, for: state.id, tx) }
         return try tx.put(address.document, changes)
@@ -577,6 +572,7 @@ package struct Tasks: Service {
         guard let state else {
             queue(task, nil, isHere: false, tx)
             _ = try found.get()
+            outputs[task] = nil
             return .settled(.onChange)
         }
         return .undecided(.whole(task, state))

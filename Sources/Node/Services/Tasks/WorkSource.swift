@@ -73,7 +73,7 @@ package struct SourceChanges: Sendable {
 package struct TaskAddress: Equatable, Sendable {
     let kind: DocumentKind
     let key: Name
-    /// The prefix of its field names; empty for a posted task, which has a document of its own.
+    /// The prefix of its field names; empty for a posted task, unless it has an `WorkIncarnation`.
     let prefix: String
 
     package init(_ kind: DocumentKind, _ key: Name, prefix: String) {
@@ -81,6 +81,12 @@ package struct TaskAddress: Equatable, Sendable {
     }
 
     var document: String { kind.name(key) }
+
+    /// Adds the prefix to a write of a `TaskField`.
+    func prefixed(_ change: DocumentMap.Change) -> DocumentMap.Change {
+        guard case .set(let field, let value) = change else { return change }
+        return .set(field: prefix + field, value: value)
+    }
 }
 
 /// The conditions under which a `WorkSource` offers a task, besides its `TaskTerms`.

@@ -1,5 +1,6 @@
 import CRDT
 import JSON
+import Kit
 
 /// A hash of the request, the step definition and the step outcomes on which a write to an execution depends.
 ///
@@ -47,6 +48,10 @@ struct Basis: Hashable, JSONRepresentable {
 
     func adding(_ other: Basis) -> Basis { adding(bits: other.hash) }
     func adding(_ number: Int) -> Basis { adding(bits: UInt64(truncatingIfNeeded: number)) }
+
+    func adding(incarnation: WorkIncarnation?) -> Basis {
+        incarnation.map { adding(Basis(digesting: $0.json)) } ?? self
+    }
 
     /// Like `adding`, but the order of several calls does not matter.
     func including(_ other: Basis) -> Basis { Basis(hash: hash &+ XXH64.avalanche(other.hash)) }

@@ -101,8 +101,9 @@ struct Execution: Sendable {
     /// The wall time of `created`.
     let createdMs: UInt64
     let workflow: Workflow
-    /// See `ExecutionTerms.requestDigest`.
+    /// `ExecutionTerms.requestDigest`, combined with the incarnation.
     let requestDigest: Basis
+    let incarnation: WorkIncarnation?
     /// The key of the `ExecutionStart` that counts, and the other starts.
     let startKey: Name
     var lostStarts: [ExecutionStart] = []
@@ -156,7 +157,8 @@ struct Execution: Sendable {
         (self.id, self.terms, self.workflow, self.created) = (id, terms, workflow, created)
         (createdMs, parent) = (fields.wallMs(of: created), ExecutionIndex.ParentLink(terms))
         let request = terms.requestDigest
-        requestDigest = request
+        incarnation = try ExecutionField.incarnation.value(in: fields)
+        requestDigest = request.adding(incarnation: incarnation)
         startKey = terms.startKey(withRequest: request)
         for field in fields { _ = try read(field, meter) }
         fold(meter)
@@ -226,12 +228,12 @@ struct Execution: Sendable {
         case .wish:
             var wish = try value(ExecutionWish.jsonType)
             (wish.stamp, wish.atMs) = (field.stamp, field.wallMs)
-            wishes[writer] = wish
+            if wish.incarnation == incarnation { wishes[writer] = wish }
         case .orphan: if field.stamp > orphan.stamp { orphan = (try value(.bool), field.stamp, field.wallMs) }
         case .end:
             var end = try value(ExecutionEnd.jsonType)
             end.stamp = field.stamp
-            ends[field.name] = end
+            if end.incarnation == incarnation { ends[field.name] = end }
         }
         return nil
     }

@@ -24,6 +24,7 @@ extension HybridTimestamp {
 /// | field | written by | value |
 /// |---|---|---|
 /// | `terms/<key>` | a node that accepted it | `ExecutionTerms`; see `ExecutionStart` |
+/// | `incarnation` | the same | `WorkIncarnation`; it is a part of each step's `Basis`, and of wishes and endings |
 /// | `task/<part>/<basis>/…` | `Tasks` | the `TaskRecord` of a part that an agent does |
 /// | `call/<part>/<basis>/<name>` | the node that started the child | `Call`: a child that the part's agent has started |
 /// | `outcome/<part>/<basis>/<name>` | the node that gave it to the agent | `CallOutcome`; the latest counts |
@@ -42,6 +43,7 @@ enum ExecutionField: String {
     case claim, result, wish, orphan, end
 
     static let termsPrefix = "terms/"
+    static let incarnation = WorkIncarnation.field(of: .execution)
 
     /// The prefix of the fields of a part's task.
     static func taskPrefix(_ part: String, _ basis: Basis) -> String { "task/\(part)/\(basis.text)/" }
@@ -261,11 +263,13 @@ struct ExecutionWish: JSONRecord {
     var by: Name = ""
     /// Nil for a cancellation.
     var pause: Pause?
+    var incarnation: WorkIncarnation?
     /// The stamp and the wall time of its field.
     var stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
         .required("state", \.state, .choice), .field("by", \.by, .anyName), .ifSet("pause", \.pause, .choice),
+        .ifSet("incarnation", \.incarnation, .record),
     ]
 }
 
@@ -284,6 +288,7 @@ struct ExecutionEnd: JSONRecord {
     var stamp = HybridTimestamp.none
     /// The key of the `ExecutionStart` that counted at its writer.
     var start: Name?
+    var incarnation: WorkIncarnation?
 
     /// The execution could not continue, for example because its author has lost access. It undoes nothing.
     var isAbort: Bool { basis == nil }
@@ -295,6 +300,6 @@ struct ExecutionEnd: JSONRecord {
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
         .field("at", \.atMs, .count), .ifSet("output", \.output, .record),
         .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
-        .ifSet("start", \.start, .anyName),
+        .ifSet("start", \.start, .anyName), .ifSet("incarnation", \.incarnation, .record),
     ]
 }

@@ -85,7 +85,7 @@ extension Execution {
 
     /// Whether a new field may change which start counts, so that the execution has to be read again.
     func mayChangeStart(_ field: DocumentMap.Field) -> Bool {
-        field.name.utf8.starts(with: ExecutionField.termsPrefix.utf8)
+        field.name.utf8.starts(with: ExecutionField.termsPrefix.utf8) || field.name == ExecutionField.incarnation.name
             || !lostStarts.isEmpty && field.name.utf8.starts(with: ExecutionStart.ends.prefix.utf8)
     }
 
@@ -101,7 +101,7 @@ extension Execution {
         for at in 0..<workflow.ownStepCount { begun[workflow.steps[at].id]?.remove(steps[at].basis) }
         var found: [Overruled] = []
         for start in lostStarts {
-            let request = start.terms.requestDigest
+            let request = start.terms.requestDigest.adding(incarnation: incarnation)
             let hasOtherInput = request != requestDigest && !start.terms.input.means(terms.input)
             let lost = start.terms.workflowAndVersion + (hasOtherInput ? ", with another input" : "")
             found.append(.start(key: start.key.text, step: "", lost: lost))

@@ -54,7 +54,8 @@ struct StepSource: WorkSource {
         guard let (execution, part) = try find(task, tx) else { return nil }
         return TaskState(
             terms(task, part, execution, tx), created: execution.created, atMs: execution.createdMs,
-            execution.task(part.name) ?? TaskRecord(), offer: offer(part, execution, tx))
+            execution.task(part.name) ?? TaskRecord(), offer: offer(part, execution, tx),
+            incarnation: execution.incarnation)
     }
 
     func voidClaim(of task: Name, _ agent: Name, _ token: FencingToken, _ tx: borrowing Transaction) throws(NodeError)

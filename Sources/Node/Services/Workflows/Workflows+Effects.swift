@@ -97,10 +97,12 @@ extension Workflows {
             let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
             tx.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
-        case .expire: decided.set(ExecutionField.wish.own(nil, tx), ExecutionWish(state: .failed).encoded())
+        case .expire:
+            let wish = ExecutionWish(state: .failed, incarnation: execution.incarnation)
+            decided.set(ExecutionField.wish.own(nil, tx), wish.encoded())
         case .end(var end):
             end.atMs = decider.nowMs
-            end.start = execution.startKey
+            (end.start, end.incarnation) = (execution.startKey, execution.incarnation)
             // An overruled ending stays in the document, from which any node can report it.
             decided.set(ExecutionField.end.own(end.key, tx), end.encoded())
             decided.events.append(

@@ -121,7 +121,8 @@ extension Workflows {
         guard case .cancel(let reason) = verdict(on: execution, tx), let name = execution.terms.schedule else {
             return false
         }
-        let wish = ExecutionWish(state: .cancelled, by: "schedule \(name) (\(reason))")
+        let wish = ExecutionWish(
+            state: .cancelled, by: "schedule \(name) (\(reason))", incarnation: execution.incarnation)
         try tx.atomically { tx in
             try ExecutionField.wish.put(wish.encoded(), of: execution.id, &tx)
             replace(execution, of: name, &tx)

@@ -342,8 +342,8 @@ package struct Workflows: Service {
             throw NodeError(.tooLarge, "the input has more than 400,000 values; pass it as a blob instead")
         }
         let field = ExecutionField.termsPrefix + terms.key
-        let stamp = try tx.create(
-            DocumentKind.execution.name(id), [.set(field: field, value: text)] + fields, for: terms.author.owner)
+        let (stamp, _) = try tx.createWork(
+            .execution, id, [.set(field: field, value: text)] + fields, for: terms.author.owner)
         index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
         if terms.parent != nil, terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
         counters.started += 1
@@ -468,7 +468,8 @@ package struct Workflows: Service {
             }
             return .ok(view(of: known, tx))
         }
-        var wish = ExecutionWish(state: state, by: tx.caller.name ?? Name(tx.settings.name))
+        var wish = ExecutionWish(
+            state: state, by: tx.caller.name ?? Name(tx.settings.name), incarnation: known.incarnation)
         if !state.isFinal {
             wish.pause = try (known.latestWish?.pause ?? .off)
                 .changed(toPaused: state == .paused, "execution \(id.shown)", for: known.terms.workflow, tx)

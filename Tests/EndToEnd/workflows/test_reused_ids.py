@@ -1,0 +1,115 @@
+"""Nothing about a deleted task or execution counts for later work with the same id."""
+
+import threading
+
+import pytest
+from hypha_cluster import Client, agent, errors
+from hypha_cluster.testing import LocalCluster, eventually
+
+
+class Posted:
+    task = "/api/tasks/t"
+
+    def start(self, client: Client, strict: bool = False):
+        client.request("POST", "/api/tasks", {"id": "t", "description": "d", "strict": strict})
+
+    def cancel(self, client: Client):
+        client.request("DELETE", self.task)
+
+    def delete(self, client: Client):
+        client.request("DELETE", "/api/tasks?id=t")
+
+
+class Executed:
+    task = "/api/tasks/e:a"
+
+    def start(self, client: Client, strict: bool = False):
+        steps = [{"id": "a", "agent_id": "bob", "strict": strict}]
+        client.request("POST", "/api/executions?wait_ms=0", {"id": "e", "steps": steps})
+
+    def cancel(self, client: Client):
+        client.cancel("e")
+        eventually(lambda: client.request("GET", "/api/executions/e")["status"] == "cancelled", "the execution ends")
+
+    def delete(self, client: Client):
+        client.delete_execution("e")
+
+
+both_kinds = pytest.mark.parametrize("work", [Posted(), Executed()], ids=["task", "execution"])
+
+
+def claim(work, client: Client) -> dict:
+    return {"token": client.request("POST", f"{work.task}/claim", {})["token"]}
+
+
+def replace(work, client: Client, **options):
+    work.cancel(client)
+    work.delete(client)
+    work.start(client, **options)
+
+
+@both_kinds
+@pytest.mark.parametrize("strict", [False, True])
+def test_the_reports_and_events_of_deleted_work_do_not_count(tmp_path, work, strict):
+    reports = {"complete": {"result": "old"}, "fail": {}, "heartbeat": {}, "checkpoint": {"value": 1}, "output": {"text": "old"}}
+    with LocalCluster(tmp_path, size=1) as cluster:
+        bob = cluster.client_as("bob")
+        bob.register()
+        work.start(bob, strict)
+        holders = [claim(work, bob)]
+        for _ in range(2):
+            bob.request("POST", f"{work.task}/output", holders[-1] | {"text": "old"})
+            replace(work, bob, strict=strict)
+            holders.append(claim(work, bob))
+        for old in holders[:-1]:
+            for verb, body in reports.items():
+                with pytest.raises(errors.Conflict):
+                    bob.request("POST", f"{work.task}/{verb}", old | body)
+        types = [event["type"] for event in bob.request("GET", f"{work.task}/events")["events"]]
+        assert "chunk" not in types and types.count("TaskClaimed") == 1
+        cluster.nodes[0].restart()
+        assert bob.request("POST", f"{work.task}/complete", holders[-1] | {"result": "new"})["result"] == "new"
+
+
+@both_kinds
+@pytest.mark.parametrize("ending", ["complete", "cancel"])
+def test_an_isolated_node_ends_only_the_deleted_work(tmp_path, work, ending):
+    with LocalCluster(tmp_path, size=2) as cluster:
+        here, there = (node.client("bob") for node in cluster.nodes)
+        here.register()
+        work.start(here)
+        old = claim(work, here)
+        eventually(lambda: there.request("GET", work.task)["token"], "both nodes have the claim")
+        cluster.partition(cluster.nodes[:1], cluster.nodes[1:])
+        replace(work, here)
+        if ending == "cancel":
+            work.cancel(there)
+        else:
+            there.request("POST", f"{work.task}/complete", old | {"result": "old"})
+        cluster.nodes[1].client("last-write").register()
+        cluster.heal()
+        eventually(lambda: "last-write" in str(here.request("GET", "/api/agents")), "the sides have merged")
+        assert here.request("GET", work.task)["status"] == "open"
+        assert here.request("POST", f"{work.task}/complete", claim(work, here) | {"result": "new"})["result"] == "new"
+
+
+def test_a_worker_that_still_runs_the_deleted_work_also_runs_the_new_one(tmp_path):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @agent(concurrency=2)
+    def echo(text: str) -> str:
+        has_begun.set()
+        may_end.wait(20)
+        return text
+
+    with LocalCluster(tmp_path, size=1) as cluster:
+        client = cluster.client
+        cluster.serve(echo)
+        client.start(echo, "old", id="e")
+        assert has_begun.wait(20)
+        Executed().cancel(client)
+        client.delete_execution("e")
+        client.start(echo, "new", id="e")
+        eventually(lambda: client.request("GET", "/api/executions/e")["steps"][0]["attempt"], "the new step is assigned")
+        may_end.set()
+        assert client.result("e", timeout=20) == "new"
