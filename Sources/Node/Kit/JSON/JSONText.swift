@@ -97,9 +97,11 @@ public enum JSONText {
 
     /// Appends a text with the fewest escapes that JSON needs, without quotes.
     package static func escape(_ text: RawSpan, into out: inout [UInt8]) {
+        let scanner = JSONScanner(0..<text.byteCount)
+        var next = scanner.plainEnd(from: 0, text)
         // The node concatenates strings, which can create a run of combining marks that its own scanner would reject.
         // Break such runs up.
-        if text.byteCount > 2 * CombiningMarks.maximum, text.withUnsafeBytes({ $0.contains { $0 >= 0xcc } }),
+        if text.byteCount > 2 * CombiningMarks.maximum, text.withUnsafeBytes({ $0[next...].contains { $0 >= 0xcc } }),
             let safe = CombiningMarks.streamSafe(text.withUnsafeBytes { String(decoding: $0, as: UTF8.self) })
         {
             let bytes = Array(safe.utf8)
@@ -107,11 +109,12 @@ public enum JSONText {
         }
         // Copy the runs between escapes at once. Appending single bytes dominates the time for a long text.
         var start = 0
-        for i in 0..<text.byteCount {
-            let byte = text.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self)
+        while next < text.byteCount {
+            let (i, byte) = (next, text.unsafeLoad(fromUncheckedByteOffset: next, as: UInt8.self))
+            next += 1
             guard byte < 0x20 || byte == UInt8(ascii: "\"") || byte == UInt8(ascii: "\\") else { continue }
             out.append(copying: text.extracting(start..<i))
-            start = i + 1
+            (start, next) = (next, scanner.plainEnd(from: next, text))
             switch byte {
             case UInt8(ascii: "\""): out.append(constant: "\\\"")
             case UInt8(ascii: "\\"): out.append(constant: "\\\\")
