@@ -1,7 +1,9 @@
 """Nothing about a deleted task or execution counts for later work with the same id."""
 
+import logging
 import threading
 
+import httpx
 import pytest
 from hypha_cluster import Client, agent, errors
 from hypha_cluster.testing import LocalCluster, eventually
@@ -113,3 +115,59 @@ def test_a_worker_that_still_runs_the_deleted_work_also_runs_the_new_one(tmp_pat
         eventually(lambda: client.request("GET", "/api/executions/e")["steps"][0]["attempt"], "the new step is assigned")
         may_end.set()
         assert client.result("e", timeout=20) == "new"
+
+
+@both_kinds
+def test_the_late_events_logs_and_files_of_deleted_work_are_left_out(tmp_path, work):
+    def report(client: Client, holder: dict, text: str) -> dict:
+        file = httpx.post(f"{urls[client]}/api/blobs", content=text).json()
+        client.request("POST", f"{work.task}/output", holder | {"data": file})
+        client.request("POST", f"{work.task}/log", holder | {"message": text})
+        return file
+
+    def is_unused(file: dict) -> bool:
+        return httpx.delete(f"{urls[here]}/api/blobs/{file['$blob']}").status_code != 409
+
+    with LocalCluster(tmp_path, size=2) as cluster:
+        here, there = urls = {node.client("bob"): node.url for node in cluster.nodes}
+        here.register()
+        work.start(here)
+        old = claim(work, here)
+        eventually(lambda: there.request("GET", work.task)["token"], "both nodes have the claim")
+        cluster.partition(cluster.nodes[:1], cluster.nodes[1:])
+        replace(work, here)
+        new_file = report(here, claim(work, here), "new")
+        old_file = report(there, old, "old")
+        work.cancel(there)
+        cluster.nodes[1].client("last-write").register()
+        cluster.heal()
+        eventually(lambda: "last-write" in str(here.request("GET", "/api/agents")), "the sides have merged")
+
+        events = here.request("GET", f"{work.task}/events")["events"]
+        assert [event["type"] for event in events if event["type"] != "TaskPosted"] == ["TaskClaimed", "chunk"]
+        lines = here.request("GET", f"/api/logs?task_id={work.task.removeprefix('/api/tasks/')}")
+        assert [line["message"] for line in lines] == ["new"]
+        eventually(lambda: is_unused(old_file), "the deleted work's file is released")
+        assert not is_unused(new_file)
+
+
+def test_a_worker_logs_no_error_for_a_step_of_a_deleted_execution(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "hypha_cluster")
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @agent
+    def echo(text: str) -> str:
+        has_begun.set()
+        may_end.wait(20)
+        return text
+
+    with LocalCluster(tmp_path, size=1) as cluster:
+        cluster.serve(echo)
+        cluster.client.start(echo, "old", id="e")
+        assert has_begun.wait(20)
+        Executed().cancel(cluster.client)
+        cluster.client.delete_execution("e")
+        may_end.set()
+        eventually(lambda: "unknown task" in caplog.text, "the worker has reported")
+        assert {record.levelname for record in caplog.records if "unknown task" in record.message} == {"INFO"}
+        assert "was deleted" in caplog.text

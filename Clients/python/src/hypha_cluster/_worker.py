@@ -19,7 +19,7 @@ from ._loop import call_soon, io_loop, submit, wait_until_set
 from ._sync import Client
 from ._transport import Session, Transport, logger
 from ._values import Duration, present, references, seconds, segment, truncate
-from .errors import APIError, BlobError, Conflict, HyphaError, NonRetryableError, Unauthenticated
+from .errors import APIError, BlobError, Conflict, HyphaError, NonRetryableError, NotFound, Unauthenticated
 
 _MAX_REASON_BYTES = 1000
 _REMEMBERED_COMPLETIONS = 1000
@@ -286,7 +286,7 @@ class _AgentWorker:
             # A node that has not replicated a result yet may assign its task again.
             if attempt.id not in self._completed or not await attempt.has_ended():
                 await self._report(run, None if self._is_closing else await self._load_and_invoke(run))
-        except Conflict as error:
+        except (Conflict, NotFound) as error:
             logger.info("%s: the outcome of task %s is no longer needed: %s", name, attempt.id, error)
         except HyphaError as error:
             logger.error("%s: cannot report on task %s: %s", name, attempt.id, error)

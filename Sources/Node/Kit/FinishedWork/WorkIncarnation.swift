@@ -23,9 +23,17 @@ package struct WorkIncarnation: Hashable, Sendable, JSONRepresentable {
 
     package var text: String { String(hash, radix: 36) }
     package var firstToken: FencingToken { FencingToken(firstOfSeries: hash) }
+    /// The member that the `data` of the work's events has.
+    package var eventField: (key: String, value: JSONValue) { ("incarnation", json) }
 }
 
 extension Transaction {
+    /// The incarnation of a task or execution. Throws like `details(of:)`.
+    package func incarnation(of kind: DocumentKind, _ id: Name) throws(NodeError) -> WorkIncarnation? {
+        guard documents.lastRemoval(of: kind.name(id)) != nil else { return nil }
+        return try WorkIncarnation.field(of: kind).value(in: details(of: kind.name(id)))
+    }
+
     /// Creates the document of a task or execution, with an `WorkIncarnation` if its name has a tombstone.
     package mutating func createWork(
         _ kind: DocumentKind, _ id: Name, _ changes: [DocumentMap.Change], for owner: Owner? = nil

@@ -8,20 +8,24 @@ import Kit
 /// execution, because the history would otherwise keep its files.
 ///
 /// The container `attachments/DOCUMENT` has a field `LOG/SEQUENCE` for each event. It is separate from the work's
-/// document, so that it outlives that, whichever node deletes it and for whatever reason.
+/// document, so that it outlives that, whichever node deletes it and for whatever reason. A field's value is the
+/// creation stamp of the work that its writer knew, because a partitioned node may publish after the deletion.
 enum Attachments {
     static let kind = DocumentKind(rawValue: "attachments")
     /// The kinds of documents that contain tasks.
     private static let workKinds = [DocumentKind.task, DocumentKind(rawValue: "execution")]
     /// Limits the memory that a worker can take from the owner of a document. Further events stay until a purge.
     private static let maximumCount = DocumentMap.maximumChanges
+    private static let creation = JSONType<HybridTimestamp>.stamp
 
     /// Records an event that has just been published, if its data refers to a blob.
-    static func add(_ event: EntryName?, with data: JSONValue, to work: String, _ tx: inout Transaction) {
+    static func add(
+        _ event: EntryName?, with data: JSONValue, to work: String, created: HybridTimestamp, _ tx: inout Transaction
+    ) {
         guard let event, data.hasBlobReference, case let list = kind.name(Name(work)),
             tx.documents.fieldCount(of: list) < maximumCount
         else { return }
-        let field = DocumentMap.Change.set(field: "\(event.log)/\(event.sequence)", value: JSONValue.null.encoded())
+        let field = DocumentMap.Change.set(field: "\(event.log)/\(event.sequence)", value: creation.encoded(created))
         do throws(NodeError) { try tx.put(list, [field], for: Owner(tx.documents.owner(of: work))) } catch {
             tx.report(error, while: "recording a file of \(work.shown)")
         }
@@ -39,7 +43,10 @@ enum Attachments {
     static func reconcile(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let (list, removal) = (kind.name(key), tx.documents.lastRemoval(of: key.text))
         guard removal != nil || !tx.documents.exists(key.text) else { return .onChange }
-        let fields = tx.documents.fields(of: list).filter { $0.stamp <= removal ?? $0.stamp }.prefix(maximumCount)
+        let fields = tx.documents.fields(of: list).filter { field in
+            guard let removal else { return true }
+            return ((try? creation.read(stored: field.value, at: list)) ?? field.stamp) <= removal
+        }.prefix(maximumCount)
         guard let first = fields.first else { return .onChange }
         guard tx.cluster.coordinator(of: list, preferred: nil) == tx.cluster.me else {
             return NextCheck(atMs: nil, isLive: true)

@@ -34,16 +34,22 @@ package struct LogLine: JSONRecord {
         }
     }
 
+    /// Like `matcher(forTask:)`, for the lines of one incarnation.
+    package static func matcher(forIncarnation incarnation: WorkIncarnation) -> (RawSpan) -> Bool {
+        let lastMember = Array(JSONValue.object([incarnation.eventField]).encoded().dropFirst())
+        return { event in event.withUnsafeBytes { $0.firstRange(of: lastMember) != nil } }
+    }
+
     /// Publishes the line without its secrets.
     package func publish(
-        execution: (id: Name, workflow: Name)?, attempt: (task: Name, number: Int)? = nil, id: UUID? = nil,
-        by agent: Name?,
-        _ tx: inout Transaction
+        execution: (id: Name, workflow: Name)?, attempt: (task: Name, number: Int)? = nil,
+        incarnation: WorkIncarnation?, id: UUID? = nil, by agent: Name?, _ tx: inout Transaction
     ) throws(NodeError) {
         var fields: [(key: String, value: JSONValue)] =
             attempt.map { [("task_id", .name($0.task)), ("attempt", .number($0.number))] } ?? []
         fields.append(("message", .string(scrubbedMessage)))
         if let metadata { fields.append(("metadata", SecretScrubber.clean(metadata))) }
+        if let incarnation { fields.append(incarnation.eventField) }
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
             source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,

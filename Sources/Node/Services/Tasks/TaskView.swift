@@ -143,11 +143,11 @@ extension Tasks {
 
     /// The `data` of an event on `Tasks.topic`.
     struct EventData<Details: JSONView>: JSONView {
-        let terms: TaskTerms, details: Details
+        let terms: TaskTerms, incarnation: WorkIncarnation?, details: Details
 
         static var fields: [JSONField<Self>] {
             [
-                .computed("task_id", { $0.terms.id }, .anyName),
+                .computed("task_id", { $0.terms.id }, .anyName), .incarnation { $0.incarnation },
                 .computed("created_by", { $0.terms.createdBy }, .anyName),
                 .inline(computed: { $0.details }),
             ]

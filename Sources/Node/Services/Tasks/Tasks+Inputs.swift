@@ -72,12 +72,8 @@ extension Tasks {
     private mutating func send(input event: JSONValue, of task: Name, _ tx: inout Transaction) {
         guard let sent = deliveries[task], tx.clients.sessions[sent.session] != nil,
             event["subject"]?.string.map({ Name($0) }) ?? sent.subject == sent.subject,
-            event["topic"]?.string == Self.topic(of: task, .input)
+            event["topic"]?.string == Self.topic(of: task, .input), Self.isEvent(event, of: sent.incarnation) ?? true
         else { return }
-        // Only the events of nodes have a subject and name an incarnation.
-        guard event["subject"]?.string == nil || event["data"]?["incarnation"]?.string == sent.incarnation?.text else {
-            return
-        }
         tx.clients.send("input", to: sent.session) { out in
             out.append(member: "task", canonical: task.canonical)
             out.append(key: "data")
@@ -94,7 +90,9 @@ extension Tasks {
         var inputs: [JSONValue] = []
         let slice = tx.meter.slice()
         for found in events where !tx.meter.isOver(slice) {
-            guard let event = read(found, about: task, for: .node, tx, tx.meter.parse) else { continue }
+            guard let event = read(found, about: task, for: .node, tx, tx.meter.parse),
+                Self.isEvent(event, of: deliveries[task]?.incarnation) ?? true
+            else { continue }
             let (topic, type) = (event["topic"]?.string, event["type"]?.string)
             if topic == Self.topic(of: task, .input) {
                 inputs.append(event)

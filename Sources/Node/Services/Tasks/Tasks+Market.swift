@@ -100,7 +100,10 @@ extension Tasks {
         }
         let bid = TaskField.bids[agent].set(Bid(price: price, note: offer.note, atMs: nowMs))
         let stamp = try tx.put(state.address.document, [state.address.prefixed(bid)])
-        let data: JSONValue = ["task_id": .name(task), "agent_id": .name(agent), "price": .number(price)]
+        let data = JSONValue.members([
+            "task_id": .name(task), "incarnation": state.incarnation?.json, "agent_id": .name(agent),
+            "price": .number(price),
+        ])
         try tx.publish(topic: Self.topic, "TaskBid", source: agent, correlation: task, data)
         return .ok(try view(of: task, tx), stamp: stamp)
     }

@@ -16,6 +16,7 @@ struct OutputBuffer: Sendable {
     let subject: Name
     /// The document that contains the task.
     let document: String
+    let created: HybridTimestamp, incarnation: WorkIncarnation?
     /// The first token of the attempt.
     let token: FencingToken
     var due: Instant
@@ -25,7 +26,8 @@ struct OutputBuffer: Sendable {
     /// An empty buffer that collects the pieces of the next pause.
     func next(after now: Instant) -> OutputBuffer {
         OutputBuffer(
-            agent: agent, subject: subject, document: document, token: token,
+            agent: agent, subject: subject, document: document, created: created, incarnation: incarnation,
+            token: token,
             due: now.advanced(milliseconds: Self.pauseMs))
     }
 
@@ -41,11 +43,13 @@ extension Tasks {
         _ type: String, _ task: Name, _ fields: [(key: String, value: JSONValue)], like output: OutputBuffer,
         _ tx: inout Transaction
     ) throws(NodeError) {
+        var fields = fields
+        if let incarnation = output.incarnation { fields.append(incarnation.eventField) }
         let data = JSONValue.object([("task_id", .name(task)), ("token", output.token.json)] + fields)
         let event = try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
             subject: output.subject, as: .content, data)
-        Attachments.add(event, with: data, to: output.document, &tx)
+        Attachments.add(event, with: data, to: output.document, created: output.created, &tx)
     }
 
     /// The first piece is published at once; those that follow soon are collected.

@@ -234,7 +234,8 @@ extension Tasks {
     ) throws(NodeError) {
         func buffer(_ tx: borrowing Transaction) throws(NodeError) -> OutputBuffer {
             OutputBuffer(
-                agent: agent, subject: state.subject, document: state.address.document,
+                agent: agent, subject: state.subject, document: state.address.document, created: state.created,
+                incarnation: state.incarnation,
                 token: try Self.claim(of: agent, token, in: state).firstToken, due: tx.now)
         }
         switch remark {
@@ -260,7 +261,7 @@ extension Tasks {
             }
             try line.publish(
                 execution: state.offer.map { ($0.execution, $0.workflow) },
-                attempt: (state.id, attempt.number),
+                attempt: (state.id, attempt.number), incarnation: state.incarnation,
                 by: agent, &tx)
         }
     }

@@ -53,7 +53,7 @@ extension Tasks {
         let event = try tx.publish(
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject,
             as: .content, data)
-        Attachments.add(event, with: data, to: state.address.document, &tx)
+        Attachments.add(event, with: data, to: state.address.document, created: state.created, &tx)
         try note(question: nil, of: state, &tx)
         return .ok(try view(of: task, tx))
     }
@@ -145,6 +145,12 @@ extension Tasks {
         }
     }
 
+    /// Whether an event about a task belongs to an incarnation; nil for a client's event, which names none.
+    static func isEvent(_ event: JSONValue, of incarnation: WorkIncarnation?) -> Bool? {
+        guard event["subject"]?.string != nil || event["topic"]?.string == topic else { return nil }
+        return event["data"]?["incarnation"]?.string == incarnation?.text
+    }
+
     /// Events about a task in the order of their stamps, and the cursor after them if more follow. Pages are short,
     /// about 2 MiB of text, because adapters parse them on the loop.
     private func page(
@@ -165,9 +171,11 @@ extension Tasks {
             // The entries of one log have rising stamps, so the cursor skips none.
             let entry = tx.events.name(of: event)
             cursor.advance(entry.log, to: entry.sequence)
-            guard state.incarnation == nil || event.stamp > state.created else { continue }
             guard let json = read(event, about: task, for: reader, tx, { $0.array }) else { continue }
             tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
+            if state.incarnation != nil, let parsed = tx.meter.parse(json.span.bytes) {
+                guard Self.isEvent(parsed, of: state.incarnation) ?? (event.stamp > state.created) else { continue }
+            }
             events.append(json)
         }
         return (events, archived.next == nil ? nil : cursor)

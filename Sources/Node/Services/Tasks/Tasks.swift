@@ -159,8 +159,8 @@ package struct Tasks: Service {
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
         }
-        try publish("TaskPosted", terms, subject: terms.id, source: terms.createdBy, Posted(terms: terms), &tx)
         let state = TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp), incarnation: incarnation)
+        try publish("TaskPosted", about: state, source: terms.createdBy, Posted(terms: terms), &tx)
         return .done(.created(TaskView(state, tx), stamp: stamp))
     }
 
@@ -243,7 +243,8 @@ package struct Tasks: Service {
     static func unknown(_ task: Name) -> NodeError {
         let hint =
             task.isOfferedTask
-            ? "no execution has reached an agent step with this name" : "post it with POST /api/tasks"
+            ? "its execution was deleted, or has not reached an agent step with this name"
+            : "post it with POST /api/tasks"
         return .notFound(
             "unknown task \(task.shown): \(hint); if it was created at another node, send the Hypha-Clock of that "
                 + "response")
@@ -404,7 +405,7 @@ package struct Tasks: Service {
             case .publish(var event):
                 let by = event.by.flatMap { $0.isEmpty ? nil : $0 } ?? Name(tx.settings.name)
                 event.by = by
-                try publish(event.kind.rawValue, state.terms, subject: state.subject, source: by, event, &tx)
+                try publish(event.kind.rawValue, about: state, source: by, event, &tx)
                 countAttempt(endedBy: event, of: state, tx)
                 guard state.offer != nil else { break }
                 do throws(NodeError) { try source?.announce(event, of: state.id, &tx) } catch { refusal = error }
@@ -444,12 +445,12 @@ package struct Tasks: Service {
     }
 
     private mutating func publish(
-        _ type: String, _ terms: TaskTerms, subject: Name, source: Name, _ details: some JSONView,
+        _ type: String, about state: TaskState, source: Name, _ details: some JSONView,
         _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.publish(
-            topic: Self.topic, type, source: source, correlation: terms.id, subject: subject,
-            EventData(terms: terms, details: details))
+            topic: Self.topic, type, source: source, correlation: state.id, subject: state.subject,
+            EventData(terms: state.terms, incarnation: state.incarnation, details: details))
         published[type, default: 0] += 1
     }
 

@@ -26,7 +26,9 @@ extension Workflows {
                 return .ok(MessageView(message: "The line was already logged"))
             }
             if let known { try tx.check(.write, .task, known.terms.workflow) }
-            try new.line.publish(execution: known.map { ($0.id, $0.terms.workflow) }, id: new.id, by: agent, &tx)
+            try new.line.publish(
+                execution: known.map { ($0.id, $0.terms.workflow) }, incarnation: known?.incarnation, id: new.id,
+                by: agent, &tx)
             return .created(MessageView(message: "Logged"))
         }.idempotent(.byID),
     ]
@@ -77,11 +79,19 @@ package struct LogQuery: JSONRecord {
 
     package init() {}
 
+    /// The incarnation of the work that the query names.
+    private func incarnation(_ tx: borrowing Transaction) throws(NodeError) -> WorkIncarnation? {
+        if let id = execution ?? task?.executionAndPart?.execution { return try tx.incarnation(of: .execution, id) }
+        guard let task else { return nil }
+        return try tx.incarnation(of: .task, task)
+    }
+
     /// The matching lines before the cursor, newest first.
     package func find(atMost most: Int, _ tx: borrowing Transaction) throws(NodeError) -> EventPage {
         let (agent, execution) = (agent?.canonical, execution?.canonical)
         let (prefix, level) = (Array(Workflows.logTopic.utf8), level.map { Array($0.rawValue.utf8) })
         let isOfTask = task.map(LogLine.matcher(forTask:))
+        let isCurrent = try incarnation(tx).map(LogLine.matcher(forIncarnation:))
         let lines = try Filter(scope: nil, topic: Workflows.logTopic + ">")
         func stamp(_ ms: UInt64?) throws(NodeError) -> HybridTimestamp? {
             try tx.stamp(before: ms.map { ISOTime.text(milliseconds: $0) })
@@ -95,6 +105,7 @@ package struct LogQuery: JSONRecord {
                 && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
                 && isOfTask?(json) ?? true
+                && isCurrent?(json) ?? true
         }
         guard let start else { return found }
         found.events.removeAll { $0.stamp < start }

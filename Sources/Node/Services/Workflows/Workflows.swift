@@ -342,12 +342,12 @@ package struct Workflows: Service {
             throw NodeError(.tooLarge, "the input has more than 400,000 values; pass it as a blob instead")
         }
         let field = ExecutionField.termsPrefix + terms.key
-        let (stamp, _) = try tx.createWork(
+        let (stamp, incarnation) = try tx.createWork(
             .execution, id, [.set(field: field, value: text)] + fields, for: terms.author.owner)
         index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
         if terms.parent != nil, terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
         counters.started += 1
-        Self.publish("started", id, terms, [("by", .name(terms.by))], &tx)
+        Self.publish("started", id, incarnation, terms, [("by", .name(terms.by))], &tx)
         return stamp
     }
 
@@ -368,7 +368,7 @@ package struct Workflows: Service {
         _ part: String, by agent: Name, error: String?, _ execution: Execution, _ tx: inout Transaction
     ) {
         publish(
-            "step", execution.id, execution.terms,
+            "step", execution.id, execution.incarnation, execution.terms,
             [
                 ("step", .string(part)), ("agent_id", .name(agent)),
                 ("status", error == nil ? "completed" : "failed"), ("reason", .optional(error)),
@@ -376,15 +376,16 @@ package struct Workflows: Service {
     }
 
     static func publish(
-        _ type: String, _ id: Name, _ terms: ExecutionTerms, _ fields: [(key: String, value: JSONValue)],
-        _ tx: inout Transaction
+        _ type: String, _ id: Name, _ incarnation: WorkIncarnation?, _ terms: ExecutionTerms,
+        _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
     ) {
         // A call is a part of its caller's execution, and subscribers must not take its end for the end of that.
         let caller = terms.call.flatMap { _ in ExecutionIndex.ParentLink(terms)?.id }
         if caller != nil, type == "started" || type == "ended" { return }
-        let fields =
+        var fields: [(key: String, value: JSONValue)] =
             [("execution_id", .name(id)), ("workflow", .name(terms.workflow))]
             + (caller.map { [("parent_id", .name($0))] } ?? []) + fields
+        if let incarnation { fields.append(incarnation.eventField) }
         do throws(NodeError) {
             try tx.publish(
                 topic: "\(Self.executionTopic)\(terms.workflow).\(Tasks.segment(of: caller ?? id))", type,
