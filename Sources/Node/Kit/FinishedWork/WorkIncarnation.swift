@@ -28,10 +28,14 @@ package struct WorkIncarnation: Hashable, Sendable, JSONRepresentable {
 }
 
 extension Transaction {
-    /// The incarnation of a task or execution. Throws like `details(of:)`.
+    /// The incarnation of a task or execution; also nil if its details are lost. It throws to wait for the disk.
     package func incarnation(of kind: DocumentKind, _ id: Name) throws(NodeError) -> WorkIncarnation? {
-        guard documents.lastRemoval(of: kind.name(id)) != nil else { return nil }
-        return try WorkIncarnation.field(of: kind).value(in: details(of: kind.name(id)))
+        let field = WorkIncarnation.field(of: kind)
+        guard let moved = try MovedDetails(of: kind.name(id), self) else { return try field.value(of: id, self) }
+        do throws(NodeError) { return try field.value(in: moved.fields(self)) } catch {
+            guard error == .blobIsSlow else { return nil }
+            throw error
+        }
     }
 
     /// Creates the document of a task or execution, with an `WorkIncarnation` if its name has a tombstone.
