@@ -211,10 +211,11 @@ extension Cluster {
         }
     }
 
-    /// Whether something less than an interruption may make a request fail: a node that is not active, a slow disk, or a
-    /// link that is slow or drops large frames.
+    /// Whether something less than an interruption may make a request fail: a node that is not active, a slow disk, a
+    /// link that is slow or drops large frames, or a destroyed machine whose member is still on a roster.
     var isDegraded: Bool {
-        nodes.contains { node in
+        if formerMember != nil { return true }
+        return nodes.contains { node in
             node.core?.engine.mode != .active || now < node.disk?.slowUntil ?? 0
                 || nodes.contains { network.isImpaired(node.index, $0.index) }
         }
