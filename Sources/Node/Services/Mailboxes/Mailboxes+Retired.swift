@@ -56,12 +56,22 @@ extension Mailboxes {
         guard RetiredMark.isSet(in: name, tx), let agent = Name(canonical: key.bytes.span.bytes) else {
             return .onChange
         }
-        // A mailbox is not a container, so removing the mark alone would not survive a concurrent expiry.
-        if tx.agents.exists(agent), tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me {
+        if tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me {
             index.rebuild(tx)
-            reinstate(key, &tx)
+            if tx.agents.exists(agent) {
+                // A mailbox is not a container, so removing the mark alone would not survive a concurrent expiry.
+                reinstate(key, &tx)
+            } else if hasMessageAfterLastWrite(key, tx) {
+                postponeClosing(key, &tx)
+            }
         }
         return try RetiredMark.reconcile(key, in: &retired.queue, &tx) { !$0.agents.exists(agent) }
+    }
+
+    /// Whether a node has accepted a direct message without postponing the closing, because it did not know the mark.
+    private mutating func hasMessageAfterLastWrite(_ key: Name, _ tx: borrowing Transaction) -> Bool {
+        guard let newest = index.mailbox(of: key, tx)?.direct.last else { return false }
+        return tx.documents.fields(of: DocumentKind.mailbox.name(key)).allSatisfy { $0.stamp.time < newest.time }
     }
 
     /// Closes marked mailboxes, empty ones first, if that lets the caller open another.
