@@ -81,10 +81,11 @@ extension Cluster {
         }
     }
 
-    /// In a partial mesh, chooses new random neighbours in place of lost ones, and closes links that neither end needs.
+    /// In a partial mesh, chooses new neighbours in place of lost ones, and closes links that neither end needs.
     mutating func keepNeighbours(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !mesh.isFull else { return }
         mesh.closeUnwanted(hasLeft: { membership.member($0)?.state == .left }, now: now, into: &meshEffects)
+        for link in mesh.setNextInRing(membership.nextInRing, now: now) { sendPurpose(link, into: &effects, &out) }
         let wanted = Mesh.choices(members: membership.presentCount)
         var lacking = mesh.lackingNeighbours(of: wanted, now: now)
         guard lacking > 0 else { return }

@@ -519,6 +519,16 @@ extension Membership {
         return nil
     }
 
+    /// The present member with the next higher id, or else the lowest, among those that this node can link to.
+    var nextInRing: Member? {
+        let start = records.position(of: me.replica)
+        for step in records.indices {
+            let member = records[(start + step) % records.count].member
+            if member.isPresent, me.protocols.overlaps(member.protocols) { return member }
+        }
+        return nil
+    }
+
     /// Scales a duration for `Profile.lan` to the current profile, in proportion to the probe interval.
     func scaled(_ lanMs: UInt64) -> UInt64 { max(1, lanMs * profile.probeIntervalMs / Profile.lan.probeIntervalMs) }
 }

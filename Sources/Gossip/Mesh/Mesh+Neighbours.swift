@@ -5,7 +5,7 @@ import CRDT
 /// Each node chooses a few random members, and accepts every member that chooses it. Both kinds are its *neighbours*,
 /// and entries spread over these links. A lost neighbour is replaced immediately. Such a graph stays connected when a
 /// third of its nodes fail together (Fenner, Frieze: "On the connectivity of random m-orientable graphs and digraphs",
-/// 1982).
+/// 1982). One of the choices is always the next member by id, which reconnects the graph after a partition.
 ///
 /// This is the active view of HyParView (Leitão, Pereira, Rodrigues, DSN 2007). Its passive view is not needed, because
 /// `Membership` knows all members.
@@ -50,7 +50,7 @@ extension Mesh {
 
     /// The members that this node has chosen as neighbours, and those that have chosen it.
     var neighbours: Set<ReplicaID> {
-        var found = Set(targets.lazy.filter(\.isNeighbour).map(\.replica))
+        var found = Set(targets.lazy.filter { $0.purpose == .entries }.map(\.replica))
         for link in links where link.theirs == .entries { if let peer = link.peer { found.insert(peer) } }
         return found
     }
@@ -68,6 +68,21 @@ extension Mesh {
         let was = targets[at].purpose
         if purpose == .entries { targets[at].isNeighbour = true } else { targets[at].isNeeded = true }
         return targets[at].purpose > was ? link(to: member.replica) : nil
+    }
+
+    /// Chooses the next member by id as a neighbour, in place of the previous one. Unlike a random neighbour, it is
+    /// dialled for as long as it is present. Returns the existing links whose purpose may have changed.
+    mutating func setNextInRing(_ member: Member?, now: Instant) -> [LinkID] {
+        let before = targets.first(where: \.isNextInRing)?.replica
+        guard !isLeaving, before != member?.replica else { return [] }
+        if let at = targets.firstIndex(where: \.isNextInRing) {
+            (targets[at].isNextInRing, targets[at].isNeighbour) = (false, false)
+            if targets[at].purpose == .nothing { targets.remove(at: at) }
+        }
+        if let member, let at = target(member, now: now) {
+            (targets[at].isNextInRing, targets[at].isNeighbour) = (true, true)
+        }
+        return [before, member?.replica].compactMap { $0.flatMap(link(to:)) }
     }
 
     /// Requests temporary links to these members, which last until the next call. Returns the existing links whose

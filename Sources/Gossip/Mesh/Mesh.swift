@@ -101,8 +101,10 @@ package struct Mesh: Sendable {
         var isNeeded = false
         /// Whether the link is temporary (`borrow`).
         var isBorrowed = false
+        /// Whether the peer is the next member by id (`setNextInRing`).
+        var isNextInRing = false
 
-        var purpose: Purpose { isNeighbour ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
+        var purpose: Purpose { isNeighbour || isNextInRing ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
     }
 
     /// A *visit* is a single connection attempt to an address that is not a target, to find out which node is there.

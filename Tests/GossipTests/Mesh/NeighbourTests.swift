@@ -8,7 +8,7 @@ struct NeighbourTests {
     static let size = 12
 
     /// A cluster that has formed a partial mesh.
-    private static func world(operationsMs: UInt64 = 600_000) -> LinkWorld {
+    private static func world(size: Int = size, operationsMs: UInt64 = 600_000) -> LinkWorld {
         var world = LinkWorld(0)
         (world.hasNetwork, world.meshLimit) = (true, 4)
         let replication = Replication.Settings(operationsMs: operationsMs, tombstonesMs: operationsMs)
@@ -67,6 +67,19 @@ struct NeighbourTests {
         for i in living { #expect(world.states[i].contains("after it")) }
         world.run(milliseconds: 60_000)
         for i in living { #expect(world.clusters[i].neighbourCount >= 2) }
+    }
+
+    @Test("The sides of a healed partition become neighbours again, although each has enough of its own")
+    func heals() {
+        var world = Self.world(size: 2 * Self.size)
+        world.partition(Set(0..<Self.size))
+        world.run(milliseconds: 60_000)
+        world.partition([])
+        world.run(milliseconds: 60_000)
+        #expect(world.clusters.allSatisfy { $0.membership.presentCount == 2 * Self.size })
+        _ = world.write(0, "after it")
+        world.run(milliseconds: 5_000)
+        #expect(world.states.allSatisfy { $0.contains("after it") })
     }
 
     @Test("All nodes learn how far every member has read, and then surveys stop")
