@@ -147,8 +147,9 @@ struct BlobStoreTests {
     func slowPeer() {
         let node = Bench(hasFile: false)
         node.refer()
+        #expect(node.run() == ["fetch from 2"])
         #expect(node.status() == nil)
-        #expect(node.run() + node.miss(.tooSlow) + node.miss() == ["fetch from 2", "fetch from 1", "fetch from 2"])
+        #expect(node.miss(.tooSlow) + node.miss() == ["fetch from 1", "fetch from 2"])
         #expect(node.limits.map(\.windowMs) == [5_000, 5_000, 20_000])
         #expect(node.status() == nil)
     }
