@@ -30,7 +30,7 @@ struct BlobRecords {
     var uploads: [BlobDigest: BlobFolder.File] = [:]
     /// The number of files of each blob that faults have corrupted.
     var corruptions: [BlobDigest: Int] = [:]
-    /// What the nodes have done to their files of each blob, in order.
+    /// The changes to each blob's files at all nodes, in order.
     var changes: [BlobDigest: [Change]] = [:]
     /// Uploads are small, to keep runs fast. Some of their transfers take longer, as those of large files would.
     var slowTransfers: (oneIn: UInt64, extraUs: UInt64) = (8, 1_500_000)
