@@ -91,14 +91,19 @@ extension Cluster {
             // Repeat the comparison if the node's own writes made retention drop entries during it, because that
             // changes the responses too.
             for attempt in 1... {
-                // Run overdue work first.
-                feed(node, .tick)
+                runPendingWork(node)
                 let floor = node.core?.engine.cluster.log.start
                 guard let difference = try differenceAfterRebuilding(node, views) else { break }
                 guard node.core?.engine.cluster.log.start == floor || attempt == 3 else { continue }
                 throw Violation("a rebuilt service returns the same responses", difference)
             }
         }
+    }
+
+    /// Runs one loop iteration and its disk reads. Moved work with late writes is indexed from its blob.
+    private func runPendingWork(_ node: Node) {
+        feed(node, .tick)
+        finishBlobReads(node)
     }
 
     private func differenceAfterRebuilding(_ node: Node, _ views: [View]) throws(Violation) -> String? {
@@ -111,12 +116,13 @@ extension Cluster {
             a == b || node.core?.engine.cluster.log.end != end && Self.withoutLogEnd(a) == Self.withoutLogEnd(b)
         }
         rebuild(node)
+        finishBlobReads(node)
         for (view, before) in zip(views, before) {
             var after = response(of: node, view.request)
             // A rebuild may need several loop iterations.
             for _ in 0..<100 {
                 if isSame(before, after) { break }
-                feed(node, .tick)
+                runPendingWork(node)
                 after = response(of: node, view.request)
             }
             if let violation { throw violation }

@@ -8,6 +8,8 @@ import NodeCore
 struct BlobRunner {
     /// The jobs that must run in the order of their submission. The first one is running.
     var orderedJobs: [BlobJob] = []
+    /// The reads that have not run yet, oldest first.
+    var reads: [BlobDigest] = []
     /// The number of jobs of any kind that have not run yet.
     var pendingCount = 0
     /// The files of a node without a disk.
@@ -62,6 +64,7 @@ extension Node {
 extension Cluster {
     func takeBlobJob(_ job: BlobJob, _ node: Node) {
         node.blobRunner.pendingCount += 1
+        if case .read(let digest) = job { node.blobRunner.reads.append(digest) }
         if job.isOrdered { node.blobRunner.orderedJobs.append(job) }
         if !job.isOrdered || node.blobRunner.orderedJobs.count == 1 { beginBlobJob(job, node) }
     }
@@ -78,6 +81,20 @@ extension Cluster {
         guard node.isRunning, node.life == life else { return }
         guard !isStalled(node) else {
             return eventQueue.add(.blobJobIsDue(node: node.index, life: life, job), at: now + 200_000)
+        }
+        finishBlobJob(job, node)
+    }
+
+    /// Runs a node's pending reads without advancing time.
+    func finishBlobReads(_ node: Node) {
+        for digest in node.blobRunner.reads where node.isRunning { finishBlobJob(.read(digest), node) }
+    }
+
+    private func finishBlobJob(_ job: BlobJob, _ node: Node) {
+        if case .read(let digest) = job {
+            // `finishBlobReads` may have run it before it was due.
+            guard let at = node.blobRunner.reads.firstIndex(of: digest) else { return }
+            node.blobRunner.reads.remove(at: at)
         }
         node.blobRunner.pendingCount -= 1
         if job.isOrdered {
