@@ -86,6 +86,14 @@ struct BlobStoreTests {
         #expect(node.status() == nil)
     }
 
+    @Test("The writer is tried first also if a client has asked before the fetch was scheduled")
+    func writerAfterDemand() {
+        let node = Bench(hasFile: false)
+        node.refer()
+        #expect(node.status() == nil)
+        #expect(node.run() == ["fetch from 2"])
+    }
+
     @Test("A blob that no member has does not keep the node unhealthy")
     func lost() {
         let node = Bench(hasFile: false)

@@ -63,9 +63,12 @@ struct BlobFetches: Sendable {
     var wake: Instant? { timers.min?.at }
     var digests: [BlobDigest] { fetches.keys.sorted() }
 
-    /// Fetches a blob in the background, unless that is already scheduled.
+    /// Fetches a blob in the background, unless that is already scheduled. An earlier hint outranks `writer`.
     mutating func add(_ digest: BlobDigest, writer: ReplicaID?) {
-        guard fetches[digest] == nil else { return }
+        if let scheduled = fetches[digest] {
+            fetches[digest]?.writer = scheduled.writer ?? writer
+            return
+        }
         fetches[digest] = Fetch(writer: writer)
         background.append(digest)
     }
