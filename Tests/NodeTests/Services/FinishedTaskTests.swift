@@ -175,4 +175,18 @@ struct FinishedTaskTests {
         world.run(milliseconds: 27_000)
         #expect(world.readTask().status == 404)
     }
+
+    @Test("A large cluster deletes a task only when every member has the writes of its move")
+    func retentionAfterMissedMove() {
+        var world = cluster(3) { ($0.meshLimit, $0.keepFinishedMs, $0.replication.operationsMs) = (2, 100_000, 4_000) }
+        world.finishTask(result: "1")
+        world.run(milliseconds: 25_000)
+        world.cutOff = [2]
+        world.run(milliseconds: 90_000)
+        #expect(world.hasMoved())
+        #expect(world.nodes[0].engine.counters.compactedEarly == 0)
+        world.cutOff = []
+        world.run(milliseconds: 40_000)
+        for i in 0..<3 { #expect(world.readTask(at: i).status == 404) }
+    }
 }

@@ -210,7 +210,10 @@ package struct ReconcileQueue: Sendable {
         // Keep the document until all members have passed the end of its retention period. Otherwise a partitioned node
         // could still write to it during that period, and the write would be lost. A large cluster waits only for
         // the last write, because its `settledMs` advances only with new writes.
-        let untilMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
+        let retainedMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
+        // A move to a blob does not extend the retention, but `forgetFinished` needs its writes to be settled too.
+        let moves = tx.documents.fields(of: kind.name(key), prefix: MovedDetails.prefix)
+        let untilMs = max(retainedMs, moves.map(\.stamp.milliseconds).max() ?? 0)
         guard held.hold(key, untilMs: untilMs, bytes: bytes, tx.cluster.stability) else { return nil }
         releaseAt = releaseAt ?? tx.now.advanced(milliseconds: Self.retryMs)
         return Self.heldMs
