@@ -39,6 +39,8 @@ final class BlobClient {
     private(set) var deletedBlobs: Set<BlobDigest> = []
     private(set) var hasPurged = false
     private(set) var taskIDs: [String] = []
+    /// Where and when each task was posted.
+    private(set) var taskPosts: [String: (node: Int, at: UInt64)] = [:]
     /// The claimed tasks that wait for a result.
     var claimedTasks: [Holder] = []
     private var uploadCount = 0
@@ -181,6 +183,7 @@ final class BlobClient {
     func postTask(at node: Node) -> String {
         let id = "\(Self.name)-\(taskIDs.count)"
         taskIDs.append(id)
+        taskPosts[id] = (node.index, cluster.now)
         send(
             .put("/api/agents/\(Self.name)"), #"{"status":"active","available_resources":["\#(Self.name)"]}"#, to: node)
         let terms = #""description":"d","skills_required":["\#(Self.name)"],"lease_ms":86400000"#

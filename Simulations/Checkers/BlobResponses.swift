@@ -8,6 +8,8 @@ extension BlobClient {
     static let covered = "the acknowledgement level of a write covers its blobs"
     static let present = "a node accepts a reference only if it has the bytes"
     static let justified = "a request about a blob is refused only for a true reason"
+    /// How long a task and its claim may take to reach another node of a healthy cluster.
+    private static let replicationUs: UInt64 = 2_000_000
 
     /// A request about a blob, and the state of the machines when it was sent.
     struct Attempt {
@@ -105,19 +107,35 @@ extension BlobClient {
             return mayDeny(attempt) || mayHaveCollected && !knowsReference(attempt)
         case (.delete, 404): return !knowsReference(attempt)
         case (.delete, 409): return writes.contains { $0.blob == blob }
-        // The checkers of tasks judge the loss of a task or of its claim.
-        case (.write(.task), 404), (.write(.task), 409): return true
+        case (.write(let holder), 404) where mayLackClaim(holder, at: node): return true
+        case (.write(let holder), 409) where mayLackClaim(holder, at: node): return true
         case (_, 409) where attempt.level != .local:
-            // The node knows too few members for the level.
-            let needed = attempt.level.nodes(cluster.nodes.count)
-            let eligible = cluster.nodes.count { $0.disk != nil || attempt.level == .memory(needed) }
-            return eligible < needed || wasDisturbed(since: attempt.sentAt)
+            return hasTooFewMachines(for: attempt.level) || wasDisturbed(since: attempt.sentAt)
         case (_, 503) where response.json["code"]?.text == "blob_lost": return !knowsMachineWithFile(attempt)
         case (_, 503): return wasDisturbed(since: attempt.sentAt)
-        case (_, 504): return attempt.level != .local || wasDisturbed(since: attempt.sentAt)
+        case (_, 504): return mayMissLevel(attempt) || wasDisturbed(since: attempt.sentAt)
         case (_, 507): return cluster.diskFullViolation(node) == nil
         default: return false
         }
+    }
+
+    private func hasTooFewMachines(for level: AckLevel) -> Bool {
+        let needed = level.nodes(cluster.nodes.count)
+        return cluster.nodes.count { $0.takesClients && ($0.disk != nil || level == .memory(needed)) } < needed
+    }
+
+    /// Whether even a healthy cluster may be unable to make the copies.
+    private func mayMissLevel(_ attempt: Attempt) -> Bool {
+        guard attempt.level != .local else { return false }
+        return hasTooFewMachines(for: attempt.level) || mayBeErased(attempt.blob)
+            || cluster.blobs.corruptions[attempt.blob] != nil
+    }
+
+    /// Whether the holder is a task, and it or its claim may be lost or still on its way to the node.
+    private func mayLackClaim(_ holder: Holder, at node: Node) -> Bool {
+        guard case .task(let id, _) = holder, let post = taskPosts[id] else { return false }
+        let mayBeInTransit = post.node != node.index && cluster.now < post.at + Self.replicationUs
+        return mayBeInTransit || mayBeDeleted(holder) || wasDisturbed(since: post.at)
     }
 
     /// Whether the node may say that the blob does not exist.
