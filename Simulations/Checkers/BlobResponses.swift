@@ -127,7 +127,8 @@ extension BlobClient {
     /// Whether even a healthy cluster may be unable to make the copies.
     private func mayMissLevel(_ attempt: Attempt) -> Bool {
         guard attempt.level != .local else { return false }
-        return hasTooFewMachines(for: attempt.level) || mayBeErased(attempt.blob)
+        let wasSlowed = cluster.blobs.slowedUntil[attempt.blob, default: 0] > attempt.sentAt
+        return wasSlowed || hasTooFewMachines(for: attempt.level) || mayBeErased(attempt.blob)
             || cluster.blobs.corruptions[attempt.blob] != nil
     }
 

@@ -36,6 +36,8 @@ struct BlobRecords {
     var changes: [BlobDigest: [Change]] = [:]
     /// Uploads are small, to keep runs fast. Some of their transfers take longer, as those of large files would.
     var slowTransfers: (oneIn: UInt64, extraUs: UInt64) = (8, 1_500_000)
+    /// The end of each blob's latest slow transfer.
+    fileprivate(set) var slowedUntil: [BlobDigest: UInt64] = [:]
     fileprivate var stagedCount: UInt64 = 0
 
     init(rng: SeededRandom) { self.rng = rng }
@@ -161,7 +163,10 @@ extension Cluster {
         var duration = network.roundTripUs(node.index, source.index, using: &blobs.rng)
         guard let size = source.blobs.files[digest]?.info.size else { return duration }
         let slow = blobs.slowTransfers
-        if blobs.uploads[digest] != nil, blobs.rng.oneIn(slow.oneIn) { duration += slow.extraUs }
+        if blobs.uploads[digest] != nil, blobs.rng.oneIn(slow.oneIn) {
+            duration += slow.extraUs
+            blobs.slowedUntil[digest] = now + duration
+        }
         return duration + UInt64(size) * 1_000 / network.bytesPerMs(source.index, node.index)
     }
 
