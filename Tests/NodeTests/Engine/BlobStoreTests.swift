@@ -86,7 +86,7 @@ struct BlobStoreTests {
         #expect(node.status() == nil)
     }
 
-    @Test("The writer is tried first also if a client has asked before the fetch was scheduled")
+    @Test("A fetch that a client has started tries the writer first")
     func writerAfterDemand() {
         let node = Bench(hasFile: false)
         node.refer()
