@@ -71,7 +71,7 @@ package enum Frame {
     }
 
     /// The protocol versions of this build, on links and in datagrams.
-    package static let protocols: Versions = 7...7
+    package static let protocols: Versions = 8...8
     /// The maximum frame size. A larger frame closes the link.
     package static let maximumBytes = 16 << 20
 

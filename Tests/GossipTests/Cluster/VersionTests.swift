@@ -134,15 +134,15 @@ struct VersionTests {
     func foreignHello() throws {
         var bytes: [UInt8] = []
         bytes.append(littleEndian: Hello.magic)
-        bytes.append(versions: 8...9)
+        bytes.append(versions: 9...10)
         bytes.append(text: "garden")
         bytes.append(replica: ReplicaID(77))
         bytes += [0xff, 0xff, 0xff]
         var cursor = ByteCursor(bytes.span.bytes)
         let hello = try Hello(&cursor, bytes.span.bytes)
-        #expect(hello.protocols == 8...9 && hello.cluster == "garden" && hello.member.replica == ReplicaID(77))
+        #expect(hello.protocols == 9...10 && hello.cluster == "garden" && hello.member.replica == ReplicaID(77))
         var again = ByteCursor(bytes.span.bytes)
-        #expect(throws: DecodeError.self) { try Hello(&again, bytes.span.bytes, speaking: 1...8) }
+        #expect(throws: DecodeError.self) { try Hello(&again, bytes.span.bytes, speaking: 1...9) }
     }
 
     @Test("An incompatible peer is reported once in five minutes, and only the latest ones are remembered")

@@ -66,7 +66,7 @@ struct DatagramTests {
     @Test("The layout matches the documentation byte for byte")
     func layout() {
         let bytes = encode(.nack(sequence: 0x0403_0201), cookie: 9)
-        let head: [UInt8] = [0x48, 0x79, 7, 7, 7, 1]
+        let head: [UInt8] = [0x48, 0x79, 8, 8, 8, 1]
         #expect(Array(bytes[4..<10]) == head)
         #expect(Array(bytes[18..<26]) == [5, 0, 0, 0, 0, 0, 0, 0], "the sender")
         #expect(Array(bytes[34..<42]) == [9, 0, 0, 0, 0, 0, 0, 0], "the cookie")
@@ -103,11 +103,11 @@ struct DatagramTests {
     @Test("A datagram that is not meant for this node is distinguished from a damaged one")
     func refusals() throws {
         var bytes = encode(.gossip)
-        bytes[6] = 8
+        bytes[6] = 9
         #expect(throws: DecodeError.badValue(field: "version")) { try read(resealed(bytes)) }
-        bytes[8] = 8
-        #expect(try read(resealed(bytes)) == .foreignVersion(from: ReplicaID(5), 7...8))
-        bytes[7] = 9
+        bytes[8] = 9
+        #expect(try read(resealed(bytes)) == .foreignVersion(from: ReplicaID(5), 8...9))
+        bytes[7] = 10
         #expect(throws: DecodeError.badValue(field: "protocol range")) { try read(resealed(bytes)) }
         #expect(try read(encode(.gossip, as: 1)) == .foreignCluster)
         bytes = encode(.gossip)

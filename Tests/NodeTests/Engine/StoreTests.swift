@@ -285,7 +285,7 @@ import Testing
         newer.append(littleEndian: CRC32C.sum(newer.span.bytes))
         world.directory.contents[file]!.replaceSubrange(0..<16, with: newer)
         var refused = world
-        #expect { try refused.restart() } throws: { ($0 as? StoreError)?.message.contains("version 9") == true }
+        #expect { try refused.restart() } throws: { ($0 as? StoreError)?.message.contains("version 10") == true }
         var older: [UInt8] = Array("HYPHALOG".utf8)
         older.append(littleEndian: UInt32(1))
         older.append(littleEndian: CRC32C.sum(older.span.bytes))

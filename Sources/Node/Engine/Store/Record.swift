@@ -50,7 +50,7 @@ package enum Record {
         case cluster
     }
 
-    package static let version: UInt32 = 8
+    package static let version: UInt32 = 9
     static let preambleBytes = 16
     package static let headBytes = 12
     /// The size limit of a record. The largest item that is stored in one record is a peer's frame.

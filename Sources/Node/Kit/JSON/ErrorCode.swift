@@ -10,6 +10,9 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case methodNotAllowed = "method_not_allowed"
     case requestTimeout = "request_timeout"
     case conflict
+    case claimLost = "claim_lost"
+    case journalChanged = "journal_changed"
+    case paused
     case gone
     case preconditionFailed = "precondition_failed"
     case tooLarge = "too_large"
@@ -49,7 +52,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .notFound, .unknownRoute: 404
         case .methodNotAllowed: 405
         case .requestTimeout: 408
-        case .conflict: 409
+        case .conflict, .claimLost, .journalChanged, .paused: 409
         case .gone: 410
         case .preconditionFailed: 412
         case .tooLarge: 413

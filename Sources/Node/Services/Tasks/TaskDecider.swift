@@ -50,7 +50,7 @@ struct TaskDecider: Sendable {
     static let maximumLosses = 10
     static let executionWasCancelled = "its execution was cancelled", timedOut = "timeout"
 
-    private(set) var state: TaskState
+    var state: TaskState
     let cluster: ClusterView
 
     init(_ state: TaskState, _ cluster: ClusterView) { (self.state, self.cluster) = (state, cluster) }
@@ -132,7 +132,7 @@ struct TaskDecider: Sendable {
         Lease(untilMs: min(cluster.nowMs + ms, settings.timeoutMs.map { startedMs + $0 } ?? .max))
     }
 
-    private mutating func renew(
+    mutating func renew(
         _ claimed: TaskClaim, forMs ms: UInt64? = nil, at worker: Workers.Worker? = nil, isHeartbeat: Bool = false,
         into effects: inout [Effect]
     ) throws(NodeError) {
@@ -216,7 +216,7 @@ struct TaskDecider: Sendable {
     }
 
     /// Refuses claims of a strict task on the minority side of a partition.
-    private func checkMajority() throws(NodeError) {
+    func checkMajority() throws(NodeError) {
         if state.terms.strict { try cluster.majority.check("task \(id.shown)") }
     }
 
@@ -358,7 +358,7 @@ struct TaskDecider: Sendable {
     }
 
     /// Refuses commands that come after the task has ended.
-    private func checkNotOver() throws(NodeError) {
+    func checkNotOver() throws(NodeError) {
         switch state.status {
         case .open, .claimed, .waiting: return
         case .completed:
@@ -380,7 +380,7 @@ struct TaskDecider: Sendable {
     }
 
     /// The claim under which an agent does the task. Throws if it has ended or was superseded.
-    private func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
+    func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
         guard let claimed = state.claimed, claimed.covers(agent, token) else { throw refusal(of: agent, token) }
         try checkIsCurrent(claimed)
         return claimed
@@ -455,7 +455,7 @@ struct TaskDecider: Sendable {
     private var isLapseCertain: Bool { state.terms.strict || !cluster.mayBePartitioned }
 
     /// Reopens a task whose claim never reached the agent. That is not recorded as an attempt.
-    private mutating func returnTask(_ reason: String, into effects: inout [Effect]) {
+    mutating func returnTask(_ reason: String, into effects: inout [Effect]) {
         reopen(reason, isRecorded: false, into: &effects) { $0.attempt -= 1 }
     }
 
@@ -465,7 +465,7 @@ struct TaskDecider: Sendable {
         reopen(reason, into: &effects) { ($0.attempt, $0.losses) = ($0.attempt - 1, $0.losses + 1) }
     }
 
-    private mutating func reopen(
+    mutating func reopen(
         _ reason: String, isRecorded: Bool = true, into effects: inout [Effect],
         change: (inout TaskClaim) -> Void = { _ in }
     ) {
@@ -495,201 +495,5 @@ struct TaskDecider: Sendable {
         publish(
             .failed, claimed, by: report == nil ? nil : claimed.agent, untilMs: isLast ? nil : claim.lease.untilMs,
             reason: reason, isFinal: isLast, into: &effects)
-    }
-
-    // MARK: - Partitions
-
-    private mutating func check(_ hasRetired: Bool, into effects: inout [Effect]) {
-        revokeSuperseded(into: &effects)
-        guard cluster.decides, let claimed = state.claimed else { return }
-        if hasRetired {
-            reopen("\(claimed.agent.shown) has retired", into: &effects)
-        } else if state.isReturned {
-            returnTask("\(claimed.agent.shown) stopped waiting for the task", into: &effects)
-        } else if state.isAmbiguous, !state.terms.strict {
-            reopenAmbiguous(into: &effects)
-        }
-    }
-
-    /// The attempt is recorded, but does not count. A strict one first keeps its lease, because its agent may still work.
-    private mutating func reopenAmbiguous(into effects: inout [Effect]) {
-        reopen("the other side of a partition has handed out other work under its id", into: &effects) {
-            $0.attempt -= 1
-        }
-    }
-
-    /// Both sides of a partition may have decided. A result outranks any claim, and a higher token a lower one. The
-    /// node that made the losing decision revokes it; the coordinator does if that node is gone.
-    private mutating func revokeSuperseded(into effects: inout [Effect]) {
-        func mayRevoke(_ node: ReplicaID) -> Bool {
-            if node == cluster.me { true } else { cluster.decides && !cluster.present.contains(node) }
-        }
-        guard let kept else { return }
-        for var claim in superseded where mayRevoke(claim.node) {
-            claim.state = .superseded
-            claim.reason = "\(kept.how) by \(kept.agent.shown) on the other side of a partition"
-            write(claim, into: &effects)
-            publish(.revoked, claim, reason: claim.reason, into: &effects)
-        }
-        for var result in losingResults where !result.isSuperseded && mayRevoke(result.node) {
-            result.isSuperseded = true
-            write(result, into: &effects)
-            let revoked = TaskEvent(
-                kind: .revoked, agent: result.agent, token: result.token, attempt: result.attempt,
-                reason: "also completed by \(kept.agent.shown), whose result is kept")
-            effects.append(.publish(revoked))
-        }
-    }
-
-    private var losingResults: [TaskResult] {
-        state.record.losingResults
-    }
-
-    /// The outcome that counts: the result, or else the decision with the highest token.
-    private var kept: (how: String, agent: Name, token: FencingToken)? {
-        if let result = state.result { return ("completed", result.agent, result.token) }
-        return state.highest.map { ("claimed", $0.agent, $0.grant?.token ?? $0.token) }
-    }
-
-    /// Running claims that have lost to a concurrent decision. A claim that has led to a result is excluded: that
-    /// result counts, or is superseded itself.
-    private var superseded: [TaskClaim] {
-        var found = state.claims.superseded(at: cluster.nowMs)
-        if state.result != nil, let claim = state.highest, claim.holds(at: cluster.nowMs) { found.append(claim) }
-        return found.filter { claim in
-            !state.results.contains { $0.token == claim.firstToken && $0.agent == claim.agent }
-        }
-    }
-
-    /// Whether a losing claim or result has yet to be revoked. The responsible node may be unable to write now, or may
-    /// fail before it does.
-    var awaitsRevocation: Bool {
-        !superseded.isEmpty || losingResults.contains { !$0.isSuperseded }
-    }
-
-    /// The claims and results that have lost to the other side of a partition: those not yet revoked, and those revoked
-    /// since `sinceMs`. Every node derives the same list from the document.
-    func conflicts(sinceMs: UInt64) -> [Conflict] {
-        guard let kept else { return [] }
-        func conflict(_ how: String, _ agent: Name, _ token: FencingToken) -> Conflict {
-            Conflict(
-                kind: .doubleClaim, subject: id.text, detail: Conflict.both(agent.text, kept.agent.text),
-                kept: "\(kept.how) by \(kept.agent), token \(kept.token.rawValue)",
-                lost: "\(how) by \(agent), token \(token.rawValue)")
-        }
-        let unrevoked = Set(superseded.map(\.node))
-        let claims = state.claims.filter { claim in
-            let wasRevokedSince = claim.state == .superseded && claim.writtenMs >= sinceMs
-            return wasRevokedSince || unrevoked.contains(claim.node)
-        }.map { conflict("claimed", $0.agent, $0.token) }
-        let results = losingResults.filter { !$0.isSuperseded || $0.writtenMs >= sinceMs }.map {
-            conflict("completed", $0.agent, $0.token)
-        }
-        return claims + results
-    }
-
-    // MARK: - Writing
-
-    private var nextToken: FencingToken {
-        if let last = state.claims.lastToken { return .next(after: last, by: cluster.me) }
-        let first = state.incarnation?.firstToken ?? .next(after: nil, by: cluster.me)
-        if let void = state.offer?.lastVoidToken { return max(void.firstOfNextTerm, first) }
-        // Only the node that created the document begins with the first term, so a successor's tokens are higher.
-        let creator = state.created.replica == cluster.log ? cluster.me : state.created.replica
-        return cluster.me == creator ? first : .next(after: (first, creator), by: cluster.me)
-    }
-
-    private var seen: SeenTokens { state.claims.seen(by: cluster.me, at: cluster.nowMs) }
-
-    /// This node's decision about the claim that counts: under the same token if this node granted it, else under a
-    /// higher one.
-    private func decision(_ new: TaskClaim.State) -> TaskClaim {
-        let highest = state.highest
-        var claim = TaskClaim(
-            node: cluster.me, agent: highest?.agent ?? "",
-            token: highest.flatMap { $0.node == cluster.me ? $0.token : nil } ?? nextToken,
-            lease: highest?.lease ?? Lease(untilMs: cluster.nowMs), state: new, attempt: highest?.attempt ?? 0,
-            atMs: cluster.nowMs, seen: seen)
-        if let highest {
-            (claim.revision, claim.losses, claim.hasHeartbeats) = (
-                highest.revision, highest.losses, highest.hasHeartbeats
-            )
-            (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
-            claim.namesBasis = highest.namesBasis
-            if new == .claimed { (claim.seat, claim.instance) = (highest.seat, highest.instance) }
-        }
-        if new == .claimed || new == .cancelled {
-            claim.revision += 1
-        } else {
-            claim.ending = Ending(after: highest, lacksMajority: lacksMajority)
-        }
-        return claim
-    }
-
-    /// The effect of a new decision on the attempt of an earlier claim.
-    private enum AttemptFate {
-        /// The decision renews it.
-        case continues
-        /// The decision ends it, but it does not count as an attempt.
-        case isWithdrawn
-        /// Its end is in the document already.
-        case wasRecorded
-        case ends
-        /// The decision is about another attempt.
-        case isSuperseded
-    }
-
-    private func fate(of attempt: TaskAttempt, isWinning: Bool, after claim: TaskClaim, isRecorded: Bool) -> AttemptFate
-    {
-        guard attempt.isSame(as: TaskAttempt(claim)) else {
-            return state.record.hasEnded(attempt) ? .wasRecorded : .isSuperseded
-        }
-        if claim.state == .claimed { return .continues }
-        guard isRecorded else { return .isWithdrawn }
-        // The end of the winning claim replaces a record from the other side of a partition.
-        return isWinning || !state.record.hasEnded(attempt) ? .ends : .wasRecorded
-    }
-
-    /// Writes a decision, and records the attempts that it ends: that of the winning claim, and that of a losing claim
-    /// whose field it overwrites.
-    private mutating func write(
-        _ claim: TaskClaim, isRecorded: Bool = true, into effects: inout [Effect]
-    ) {
-        var claim = claim
-        let (replaced, winning) = (state.claims.first { $0.node == claim.node }, state.highest)
-        claim.confirmed = claim.confirmed ?? replaced?.confirmed
-        claim.writer = cluster.decisionField("", of: claim.node)
-        // A revocation concerns only the losing claim, and leaves the winning one running.
-        let endsWinning = isRecorded && claim.state != .superseded
-        for case let old? in [endsWinning ? winning : nil, replaced]
-        where old.isGranted && !state.record.wasReturned(old) {
-            var attempt = TaskAttempt(old)
-            switch fate(of: attempt, isWinning: old.node == winning?.node, after: claim, isRecorded: isRecorded) {
-            case .continues, .isWithdrawn, .wasRecorded: continue
-            case .ends: attempt.error = claim.reason
-            case .isSuperseded: attempt.error = "another decision has superseded its claim"
-            }
-            attempt.endedMs = cluster.nowMs
-            let key = "\(attempt.token.rawValue)/\(old.node)"
-            state.record.set(attempt, key: key)
-            effects.append(.set(field: TaskField.attempts.prefix + key, attempt.encoded()))
-        }
-        state.record.set(claim)
-        effects.append(.set(field: TaskField.claims.prefix + claim.writer, claim.encoded()))
-    }
-
-    private mutating func write(_ result: TaskResult, into effects: inout [Effect]) {
-        state.record.set(result)
-        effects.append(.set(field: TaskField.results.prefix + result.writer, result.encoded()))
-    }
-
-    private func publish(
-        _ kind: TaskEvent.Kind, _ claim: TaskClaim, by: Name? = nil, untilMs: UInt64? = nil, reason: String? = nil,
-        isFinal: Bool = false, into effects: inout [Effect]
-    ) {
-        let event = TaskEvent(
-            kind: kind, agent: claim.agent, by: by, token: claim.token, untilMs: untilMs, attempt: claim.attempt,
-            reason: reason, isFinal: isFinal)
-        effects.append(.publish(event))
     }
 }

@@ -9,6 +9,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// The latest decision of each node, in the order of the nodes.
     package private(set) var claims: [TaskClaim] = []
     package private(set) var results: [TaskResult] = []
+    package internal(set) var journal = TaskJournal()
     /// By the keys of their fields.
     private var endedAttempts: [String: TaskAttempt] = [:]
     private var usage: [String: [Usage]] = [:]
@@ -50,6 +51,8 @@ package struct TaskRecord: Equatable, Sendable {
             var result = try value(TaskResult.jsonType)
             (result.node, result.writer, result.writtenMs) = (node, key, field.wallMs)
             set(result)
+        } else if let key = name.dropping(prefix: TaskField.journal.prefix), let id = JournalCommit.ID(text: key) {
+            journal.add(try JournalCommit(stored: field.value, id: id))
         } else if let key = name.dropping(prefix: TaskField.attempts.prefix) {
             endedAttempts[key] = try value(TaskAttempt.jsonType)
         } else if let key = name.dropping(prefix: TaskField.usage.prefix) {
@@ -87,6 +90,11 @@ package struct TaskRecord: Equatable, Sendable {
     /// The result that counts: the first one. It completes the task, whatever else was decided.
     package var result: TaskResult? { first { !$0.isLate } }
     package var lateResult: TaskResult? { first { $0.isLate } }
+
+    /// The line of the journal that counts. A task that has ended keeps the line that has led to its end.
+    package var line: JournalLine {
+        (result?.journal ?? failure?.journal).flatMap(journal.line(endingAt:)) ?? journal.leadingLine
+    }
 
     /// The results that do not count. Two nodes may also have accepted the same report, which is no conflict.
     package var losingResults: [TaskResult] {

@@ -26,6 +26,8 @@ enum TaskField {
     static let usage = Table(.task, "usage", [Usage].jsonType)
     /// The result that each node has accepted, by `<node>[/<log>]`.
     static let results = Table(.task, "done", TaskResult.jsonType)
+    /// By `JournalCommit.ID`.
+    static let journal = Table(.task, "journal", JournalCommit.jsonType)
     /// The rating of the work, and the worker's rating of the poster.
     static let rating = Stored(.task, "rating", TaskRating.jsonType)
     static let posterRating = Stored(.task, "poster_rating", TaskRating.jsonType)
@@ -96,6 +98,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package internal(set) var atMs: UInt64 = 0
     /// The first token of the attempt and the time of its start, unless they are `token` and `atMs`.
     private var earlierToken: FencingToken?, earlierMs: UInt64?
+    /// The head of the journal with which the agent has suspended or failed the task.
+    package internal(set) var journal: JournalCommit.ID?
     /// Whether the agent has sent a heartbeat in this attempt.
     var hasHeartbeats = false
     /// Whether the source has dispatched this attempt under a correlation id that differs from those of void work.
@@ -164,7 +168,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
-        .ifSet("instance", \.instance, WorkerInstance.type),
+        .ifSet("instance", \.instance, WorkerInstance.type), .ifSet("journal", \.journal, .record),
     ]
 
     package init() {}
@@ -190,6 +194,8 @@ package struct TaskResult: Equatable, JSONRecord {
     package internal(set) var startedMs: UInt64 = 0
     package internal(set) var atMs: UInt64 = 0
     package internal(set) var output = TaskOutput()
+    /// The head of the line that has led to this result.
+    package internal(set) var journal: JournalCommit.ID?
     /// It does not complete the task: it came after a failure (`Offer.acceptsLateResult`), or for a `VoidClaim`.
     package internal(set) var isLate = false
     /// Another node accepted an earlier result, and this one was revoked.
@@ -203,7 +209,7 @@ package struct TaskResult: Equatable, JSONRecord {
         .field("parts", \.output.parts, TaskPart.list).omitting(json: "[]"),
         .ifSet("metadata", \.output.metadata, .object),
         .field("started", \.startedMs, .moment), .field("at", \.atMs, .moment),
-        .flag("late", \.isLate),
+        .flag("late", \.isLate), .ifSet("journal", \.journal, .record),
         .flag("superseded", \.isSuperseded),
     ]
 

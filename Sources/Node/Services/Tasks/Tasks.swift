@@ -19,6 +19,7 @@ package struct Tasks: Service {
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/", TaskField.incarnation.name, TaskField.incarnationPrefix,
                 TaskField.payments.prefix, TaskField.stopping.prefix, TaskField.stopped.prefix, MovedDetails.prefix,
+                TaskField.journal.prefix,
             ])
         ],
         reports: [
@@ -90,79 +91,6 @@ package struct Tasks: Service {
 
     /// The number and the total duration of an agent's completed attempts at the posted tasks that are still kept.
     package func completedWork(of agent: Name) -> (count: Int, ms: UInt64) { index.completed[agent] ?? (0, 0) }
-
-    // MARK: - Posting
-
-    mutating func post(_ request: NewTask, _ tx: inout Transaction) throws -> Response<TaskView> {
-        var terms = request.terms
-        terms.createdBy = try tx.agent(or: terms.createdBy.isEmpty ? nil : terms.createdBy, "created_by")
-        if terms.id.isEmpty { terms.id = Name(tx.newID().text) }
-        try tx.check(.start, .task, terms.id)
-        guard request.status == .open || tx.documents.exists(DocumentKind.task.name(terms.id)) else {
-            throw NodeError.invalid(field: "status", "a new task is open; leave it out")
-        }
-        let poster = poster(of: terms.id, tx)
-        for agent in terms.reservedFor where !poster.may(.write, .agent, agent) {
-            try tx.checkIsNotDenied(.write, .agent, agent)
-            try tx.check(.write, .agent, agent)
-        }
-        // A task with an id and a reward was forwarded to the coordinator of its id.
-        let id = request.terms.id.isEmpty ? nil : terms.id
-        if id == nil || terms.reward == 0, !tx.documents.exists(DocumentKind.task.name(terms.id)),
-            let wait = try Response<TaskView>.waitToCreate(.task, id: id, concurrencyKey: terms.concurrencyKey, &tx)
-        {
-            return wait
-        }
-        return try .spending(&self, &tx) { [terms] in try $0.place(terms, &$1) }
-    }
-
-    /// The caller with its rights over agents. `write task ID` includes all agents that are not denied, unless that grant
-    /// is for a workflow of the same name, whose workers would take the task.
-    private func poster(of task: Name, _ tx: borrowing Transaction) -> Caller {
-        guard !tx.caller.isOperator, tx.may(.write, .task, task), source?.hasSubject(task, tx) != true else {
-            return tx.caller
-        }
-        return tx.caller.granted([Grant(.write, .agent, .everything)])
-    }
-
-    /// Reserves the reward of a task and writes the task, unless it exists.
-    private mutating func place(_ terms: TaskTerms, _ tx: inout Transaction) throws(NodeError) -> Spent<TaskView> {
-        if let known = try find(terms.id, tx) {
-            try tx.check(.read, .task, terms.id)
-            guard known.terms == terms else {
-                throw .conflict(
-                    "task \(terms.id.shown) already exists with different content; use a new id for a different task")
-            }
-            return .done(.ok(TaskView(known, tx), stamp: known.created))
-        }
-        for agent in terms.reservedFor { try tx.agents.check(agent) }
-        if let deadline = terms.deadlineMs, deadline <= tx.nowMs {
-            throw .invalid(
-                field: "deadline_at", "has passed: the time at this node is \(ISOTime.text(milliseconds: tx.nowMs))")
-        }
-        try tx.checkCapacity(toCreate: terms.id, of: .task)
-        try tx.checkCapacity(forDetailsOf: tx.caller.owner)
-        let name = DocumentKind.task.name(terms.id)
-        var changes = [TaskField.terms.set(terms)]
-        if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
-        if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
-        if terms.reward > 0 {
-            guard try Accounts.take(terms.reward, from: terms.createdBy, .init(.reserved, task: terms.id), &tx) else {
-                return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
-            }
-            var reward = BoundedCounter()
-            reward.add(UInt64(terms.reward), by: tx.cluster.me)
-            changes += try reward.changes(TaskField.reward, in: name, tx)
-            changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
-        }
-        let (stamp, incarnation) = try tx.createWork(.task, terms.id, changes)
-        if let key = terms.concurrencyKey {
-            try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
-        }
-        let state = TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp), incarnation: incarnation)
-        try publish("TaskPosted", about: state, source: terms.createdBy, Posted(terms: terms), &tx)
-        return .done(.created(TaskView(state, tx), stamp: stamp))
-    }
 
     // MARK: - Reading
 
@@ -444,7 +372,7 @@ package struct Tasks: Service {
         return try tx.put(address.document, changes)
     }
 
-    private mutating func publish(
+    mutating func publish(
         _ type: String, about state: TaskState, source: Name, _ details: some JSONView,
         _ tx: inout Transaction
     ) throws(NodeError) {

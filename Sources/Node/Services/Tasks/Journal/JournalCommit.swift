@@ -1,0 +1,75 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// Entries that were appended to a `TaskJournal` together. A commit is one field of the task, and never changes.
+package struct JournalCommit: Equatable, JSONRecord {
+    /// Written as `<number>.<hash>`.
+    package struct ID: Hashable, Comparable, JSONRepresentable {
+        /// Its place in its line, from 1. A restart does not reset it.
+        package let number: Int
+        fileprivate let hash: UInt64
+
+        package static let jsonType = JSONType<String>.text.converting(
+            expecting: "the head of a journal", read: { ID(text: $0) }, write: { $0.text })
+
+        package var text: String { "\(number).\(String(hash, radix: 36))" }
+
+        package static func < (a: Self, b: Self) -> Bool { (a.number, a.hash) < (b.number, b.hash) }
+    }
+
+    /// Taken from the name of the field.
+    package private(set) var id = ID(number: 0, hash: 0)
+    /// The size of the field's value.
+    package private(set) var byteCount = 0
+    package private(set) var parent: ID?
+    /// The token of the claim under which it was written.
+    package private(set) var token = FencingToken.lowest
+    private(set) var isStrict = false
+    /// A hash of the worker's request, by which a repetition is recognized.
+    private(set) var request: String?
+    /// In milliseconds since the Unix epoch.
+    package private(set) var atMs: UInt64 = 0
+    package private(set) var entries: [JournalEntry] = []
+
+    package static let fields: [JSONField<Self>] = [
+        .ifSet("after", \.parent, .record), .required("token", \.token, .record), .flag("strict", \.isStrict),
+        .ifSet("request", \.request, .text), .field("at", \.atMs, .count), .field("entries", \.entries, .list(of: .record)),
+    ]
+
+    package init() {}
+
+    init(stored value: [UInt8], id: ID) throws(NodeError) {
+        self = try Self.jsonType.read(stored: value, at: "commit \(id.text) of a journal")
+        (self.id, byteCount) = (id, value.count)
+    }
+
+    /// The number of restarts, if this commit is one.
+    var restarts: Int? { entries.first.flatMap { $0.kind == .restart ? $0.value?.wholeNumber : nil } }
+
+    /// A new commit at the end of a line, and its field's name (without the `TaskAddress.prefix`) and value.
+    package static func appending(
+        _ entries: [JournalEntry], to line: JournalLine, token: FencingToken, isStrict: Bool, request: String? = nil,
+        atMs: UInt64
+    ) -> (commit: JournalCommit, field: String, value: [UInt8]) {
+        var commit = JournalCommit()
+        // A commit must rank above its parent.
+        (commit.parent, commit.token) = (line.head, max(token, line.commits.last?.token ?? token))
+        (commit.isStrict, commit.request, commit.atMs, commit.entries) = (isStrict, request, atMs, entries)
+        let value = commit.encoded()
+        commit.id = ID(number: (line.head?.number ?? 0) + 1, hash: XXH64.hash(value.span.bytes))
+        commit.byteCount = value.count
+        return (commit, commit.field, value)
+    }
+
+    package var field: String { TaskField.journal.prefix + id.text }
+}
+
+extension JournalCommit.ID {
+    package init?(text: String) {
+        let parts = text.split(separator: ".")
+        guard parts.count == 2, let number = UInt32(parts[0]), let hash = UInt64(parts[1], radix: 36) else { return nil }
+        self.init(number: Int(number), hash: hash)
+    }
+}

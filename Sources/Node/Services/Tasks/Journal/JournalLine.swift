@@ -1,0 +1,71 @@
+import JSON
+import Kit
+
+/// A sequence of commits, each of which names the one before it, and the operations that they add up to.
+package struct JournalLine: Equatable, Sendable {
+    /// All entries with one name, folded into one.
+    package struct Operation: Sendable {
+        package fileprivate(set) var entry: JournalEntry
+        /// The number of entries before its first one.
+        package let position: Int
+        /// When its first and its latest status were recorded, in milliseconds since the Unix epoch.
+        package let begunMs: UInt64
+        package fileprivate(set) var recordedMs: UInt64
+
+        /// When a sleep ends or a wait times out, in milliseconds since the Unix epoch.
+        package var dueMs: UInt64? { entry.timeoutMs.map { begunMs + $0 } }
+    }
+
+    package private(set) var commits: [JournalCommit] = []
+    package private(set) var operations: [Name: Operation] = [:]
+    /// The names of the operations for which the node has yet to supply an outcome.
+    package private(set) var openWaitNames: Set<Name> = []
+    /// The ids of the events and messages that have ended waits.
+    package private(set) var consumed: Set<Name> = []
+    /// The latest entry of the kind `attempt`.
+    package private(set) var attempt: JournalEntry?
+    package private(set) var entryCount = 0, byteCount = 0
+
+    package init() {}
+
+    init(_ commits: some Sequence<JournalCommit>) { for commit in commits { append(commit) } }
+
+    /// The id of a commit covers all commits before it.
+    package static func == (a: Self, b: Self) -> Bool { a.head == b.head }
+
+    /// The last commit; nil for an empty line.
+    package var head: JournalCommit.ID? { commits.last?.id }
+    package var restarts: Int { commits.first?.restarts ?? 0 }
+
+    /// In the order in which they began.
+    package var openWaits: [Operation] { openWaitNames.compactMap { operations[$0] }.sorted { $0.position < $1.position } }
+
+    /// The index in `commits`; nil for a commit that is not on this line.
+    package func index(of id: JournalCommit.ID) -> Int? {
+        let index = id.number - (commits.first?.id.number ?? 0)
+        return commits.indices.contains(index) && commits[index].id == id ? index : nil
+    }
+
+    mutating func append(_ commit: JournalCommit) {
+        commits.append(commit)
+        byteCount += commit.byteCount
+        for entry in commit.entries {
+            if entry.kind.isOperation { apply(entry, atMs: commit.atMs) } else { consumed.formUnion(entry.consumed) }
+            if entry.kind == .attempt { attempt = entry }
+            entryCount += 1
+        }
+    }
+
+    private mutating func apply(_ entry: JournalEntry, atMs: UInt64) {
+        let known = operations.removeValue(forKey: entry.name)
+        consumed.subtract(known?.entry.consumed ?? [])
+        openWaitNames.remove(entry.name)
+        guard entry.status != .reset else { return }
+        var operation = known ?? Operation(entry: entry, position: entryCount, begunMs: atMs, recordedMs: atMs)
+        if entry.status != operation.entry.status { operation.recordedMs = atMs }
+        operation.entry.update(with: entry)
+        consumed.formUnion(operation.entry.consumed)
+        if entry.kind.isWait, entry.status == .open { openWaitNames.insert(entry.name) }
+        operations[entry.name] = operation
+    }
+}

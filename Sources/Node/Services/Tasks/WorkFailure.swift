@@ -1,0 +1,43 @@
+import JSON
+import Kit
+
+/// Why an operation or a task has failed, in a form that programs can read.
+package struct WorkFailure: Equatable, JSONRecord {
+    package enum Code: String, CaseIterable, Sendable {
+        /// The work itself has reported an error.
+        case failed
+        case timeout, cancelled, deadline
+        /// A child was deleted before its outcome was read.
+        case deleted
+        /// A limit has refused the operation or its value.
+        case limit
+        /// The code does not match the journal.
+        case mismatch
+        /// An exception outside any operation.
+        case bug
+    }
+
+    package var code = Code.failed
+    package var message = ""
+    package var type: String?
+    package var details: JSONValue?
+    package var step: Name?
+    package var traceback: String?
+
+    package static let schemaName: String? = "Failure"
+    package static let fields: [JSONField<Self>] = [
+        .field("code", \.code, .choice), .required("message", \.message, .text(bytes: 0...8_192)),
+        .ifSet("type", \.type, .shortText, "The class of the exception."),
+        .ifSet("fields", \.details, .object, "The fields of the exception."),
+        .ifSet("step", \.step, JournalEntry.nameType, "The operation or step that has failed."),
+        .ifSet("traceback", \.traceback, .text(bytes: 0...16_384)),
+    ]
+
+    package init() {}
+
+    /// Shortens a message that could not be read back.
+    package init(_ code: Code, _ message: String, step: Name? = nil) {
+        (self.code, self.step) = (code, step)
+        self.message = String(decoding: message.utf8.prefix(8_000), as: UTF8.self)
+    }
+}
