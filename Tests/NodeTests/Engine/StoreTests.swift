@@ -281,7 +281,7 @@ import Testing
         world.post(1)
         let file = world.directory.contents.keys.max()!
         var newer: [UInt8] = Array("HYPHALOG".utf8)
-        newer.append(littleEndian: UInt32(9))
+        newer.append(littleEndian: UInt32(10))
         newer.append(littleEndian: CRC32C.sum(newer.span.bytes))
         world.directory.contents[file]!.replaceSubrange(0..<16, with: newer)
         var refused = world

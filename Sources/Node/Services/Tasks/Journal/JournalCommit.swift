@@ -35,7 +35,8 @@ package struct JournalCommit: Equatable, JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("after", \.parent, .record), .required("token", \.token, .record), .flag("strict", \.isStrict),
-        .ifSet("request", \.request, .text), .field("at", \.atMs, .count), .field("entries", \.entries, .list(of: .record)),
+        .ifSet("request", \.request, .text), .field("at", \.atMs, .count),
+        .field("entries", \.entries, .list(of: .record)),
     ]
 
     package init() {}
@@ -69,7 +70,9 @@ package struct JournalCommit: Equatable, JSONRecord {
 extension JournalCommit.ID {
     package init?(text: String) {
         let parts = text.split(separator: ".")
-        guard parts.count == 2, let number = UInt32(parts[0]), let hash = UInt64(parts[1], radix: 36) else { return nil }
+        guard parts.count == 2, let number = UInt32(parts[0]), let hash = UInt64(parts[1], radix: 36) else {
+            return nil
+        }
         self.init(number: Int(number), hash: hash)
     }
 }

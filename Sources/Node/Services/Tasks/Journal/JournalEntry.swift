@@ -72,7 +72,9 @@ package struct JournalEntry: Equatable, JSONRecord {
 
     package init() {}
 
-    package init(_ name: Name, _ kind: Kind, _ status: Status) { (self.name, self.kind, self.status) = (name, kind, status) }
+    package init(_ name: Name, _ kind: Kind, _ status: Status) {
+        (self.name, self.kind, self.status) = (name, kind, status)
+    }
 
     /// Applies a later entry of the same operation. Unset fields keep their values, but a new status clears the outcome.
     mutating func update(with later: JournalEntry) {

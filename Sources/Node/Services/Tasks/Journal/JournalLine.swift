@@ -38,7 +38,9 @@ package struct JournalLine: Equatable, Sendable {
     package var restarts: Int { commits.first?.restarts ?? 0 }
 
     /// In the order in which they began.
-    package var openWaits: [Operation] { openWaitNames.compactMap { operations[$0] }.sorted { $0.position < $1.position } }
+    package var openWaits: [Operation] {
+        openWaitNames.compactMap { operations[$0] }.sorted { $0.position < $1.position }
+    }
 
     /// The index in `commits`; nil for a commit that is not on this line.
     package func index(of id: JournalCommit.ID) -> Int? {
