@@ -42,7 +42,7 @@ final class GatewayListener: ClientHandler {
     private static let responseHeaders: [StaticString] = [
         "content-type", "retry-after", "x-should-retry", "www-authenticate", "x-request-id", "request-id",
         "hypha-route", "hypha-account",
-        "hypha-gateway", "hypha-attempts", "hypha-replayed",
+        "hypha-gateway", "hypha-attempts",
     ]
 
     private let loop: EventLoop

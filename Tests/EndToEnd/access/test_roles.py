@@ -199,13 +199,11 @@ def test_a_gateway_works_with_its_role(cluster, gateway, provider):
     put(node, "/api/budgets/agent/ada", tokens=10_000)
     put(node, "/api/agents/ada", status="active")
     assert node.post("/api/tasks", {"id": "t1", "description": "d", "created_by": "ada", "retry_ms": 0}).ok
-    for is_replayed in (False, True):
-        claim = poll(lambda: node.post("/api/tasks/t1/claim", {}, headers=ada).json().get("token"), 10, "the task is open")
-        reply = post(node, key=f"{key(cluster, 'ada')}+hypha:ada:t1@{claim}")
-        assert reply.status_code == 200 and ("Hypha-Replayed" in reply.headers) == is_replayed, reply.text
-        assert node.post("/api/tasks/t1/fail", {"token": claim, "reason": "r", "lost": True}, headers=ada).ok
+    claim = poll(lambda: node.post("/api/tasks/t1/claim", {}, headers=ada).json().get("token"), 10, "the task is open")
+    reply = post(node, key=f"{key(cluster, 'ada')}+hypha:ada:t1@{claim}")
+    assert reply.status_code == 200, reply.text
     assert spent(node, "ada")["tokens"] == 15
-    # Only the agent that has claimed a task receives its recorded responses.
+    # Only the agent that has claimed a task may name it.
     assert post(node, key=f"{key(cluster, 'eve')}+hypha:eve:t1@{claim}").status_code == 403
     assert node.post("/compat/aethermind/api/agents", {"name": "poet", "model": "m", "systemPrompt": "Rhyme."}).ok
     assert "ants" in node.post("/api/agents/poet/execute?wait_ms=10000", {"input": "ants"}).json()["output"]

@@ -275,7 +275,7 @@ def test_a_gateway_leaves_a_task_for_any_agent_to_the_agents(three, pair):
     assert (task["id"], task["attempt"]) == ("any", 1)
 
 
-def test_responses_are_replayed_in_order_and_only_to_a_worker_that_takes_over(three, gateways, providers):
+def test_each_call_for_a_task_reaches_the_provider(three, gateways, providers):
     provider = providers(default=lambda _: completion(f"animal {len(provider.seen)}"))
     gateways(three, providers={"p": provider})
     assert three[0].request("PUT", "/api/agents/voter?ack=mem:3", json={"status": "active"}).ok
@@ -290,8 +290,7 @@ def test_responses_are_replayed_in_order_and_only_to_a_worker_that_takes_over(th
         return found
 
     assert work(three[0], 2, lost=True) == ["1", "2"]
-    assert work(three[1], 3) == ["1", "2", "3"]
-    assert work(three[2], 1) == ["4"], "an attempt after a failure calls the model again"
+    assert work(three[1], 2) == ["3", "4"]
     assert post(three[0], key="hypha:other:vote").status_code == 403 and len(provider.seen) == 4
 
 

@@ -8,10 +8,10 @@ import Tasks
 /// A client's request for a model, from its arrival until its response is complete.
 ///
 ///     identifying ──► routing ──► attempting ──► responding
-///          │           ▲  │            │
-///          │           └──┼────────────┘ the attempt failed before its first token
-///          ▼              ▼
-///       replayed       refused
+///                      ▲  │            │
+///                      └──┼────────────┘ the attempt failed before its first token
+///                         ▼
+///                      refused
 struct ModelCall: Sendable {
     enum Phase: Equatable, Sendable {
         /// Waiting until this node knows the task that the call names.
@@ -38,7 +38,6 @@ struct ModelCall: Sendable {
     var agent: Name
     var worker: TaskWorker?
     var executions: [ExecutionReference] = []
-    var recordings: Recordings?
 
     /// The routes that have failed in this round, and those that no later round will try.
     var tried: Set<Pool.Target> = [], excluded: Set<Pool.Target> = []
@@ -50,7 +49,7 @@ struct ModelCall: Sendable {
     var head: GatewayFrame.Head?
     /// Whether the client has received the head of a stream.
     var isStreaming = false
-    /// The response so far: all of a plain one, and of a stream as much as may be recorded.
+    /// The response so far; empty for a stream.
     var response: [UInt8] = []
 
     var endpoint: ModelEndpoint { offer.endpoint }

@@ -53,7 +53,7 @@ extension Models {
 
     // MARK: - Before an attempt
 
-    /// Finds the caller's claim on the task that it names, and replays a recorded response if there is one.
+    /// Finds the caller's claim on the task that it names.
     private mutating func identify(_ id: RequestID, _ task: ModelKey.TaskReference, _ tx: inout Transaction)
         throws(CallError)
     {
@@ -71,13 +71,7 @@ extension Models {
                 worker.agent, worker, .routing(notBefore: tx.now), tx.now
             )
             call.executions = tx.reading(Workflows.self) { $0.ancestry(of: worker.execution) }
-            call.recordings = Recordings(worker, call.endpoint, body: call.body)
             calls[id] = call
-            guard let (contentType, body) = try call.recordings?.replay(&tx) else { return }
-            counters.replayed += 1
-            tx.clients.relay(
-                id, status: 200, headers: [("Content-Type", contentType), ("Hypha-Replayed", "true")], body: body)
-            remove(id, &tx)
         } catch {
             // The call keeps waiting while the details of a finished task are read.
             if error != .blobIsSlow { throw CallError(error) }
@@ -182,17 +176,11 @@ extension Models {
     }
 
     mutating func relay(_ bytes: [UInt8], to id: RequestID, _ tx: inout Transaction) {
-        let isStream = calls[id]?.head?.isStream == true
-        if isStream { tx.clients.relay(id, chunk: bytes) }
+        if calls[id]?.head?.isStream == true { return tx.clients.relay(id, chunk: bytes) }
         let size = (calls[id]?.response.count ?? 0) + bytes.count
         // The call is paid for, so a response of ordinary size may exceed its caller's share.
         let owner = size <= Self.ordinaryResponseBytes ? .operator : calls[id]?.caller.owner ?? .anonymous
         let hasSpace = openCalls.refusal(of: 0, bytes: bytes.count, to: owner) == nil
-        if calls[id]?.recordings != nil, size > Recordings.maximumResponseBytes || !hasSpace {
-            counters.unrecorded += 1
-            update(id) { ($0.recordings, $0.response) = (nil, isStream ? [] : $0.response) }
-        }
-        guard !isStream || calls[id]?.recordings != nil else { return }
         guard size <= Self.maximumResponseBytes, hasSpace else {
             return fail(
                 id, CallError(.unavailable("the response is too large for this node's buffers"), status: 502), &tx)
@@ -214,10 +202,6 @@ extension Models {
             return fail(id, CallError(NodeError(.invalidRequest, message)), &tx)
         } else {
             tx.clients.relay(id, status: head.status, headers: head.lines, body: call.response)
-        }
-        if head.status == 200, call.recordings?.record(contentType: head.contentType, body: call.response, &tx) == false
-        {
-            counters.unrecorded += 1
         }
         remove(id, &tx)
     }

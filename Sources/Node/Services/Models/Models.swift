@@ -23,8 +23,7 @@ package struct Models: Service {
             index: { (models, id, tx) in
                 models.isDirty = true
                 return try models.limits.load(id, tx) ? .undecided(id) : .settled(.onChange)
-            }, decide: { (models, id: Name, _, tx) in try models.limits.end(id, &tx) }),
-        Reconciler<Self>(\.recordings, decide: { (_, task, _, tx) in try Recordings.check(task, &tx) }),
+            }, decide: { (models, id: Name, _, tx) in try models.limits.end(id, &tx) })
     ]
 
     static let maximumCalls = 10_000
@@ -53,13 +52,13 @@ package struct Models: Service {
     var lastNumber: UInt64 = 0
     var counters = Counters()
 
-    private var permits = ReconcileQueue(.modelPermit), recordings = ReconcileQueue(.modelRecordings)
+    private var permits = ReconcileQueue(.modelPermit)
     private var haveBudgetsChanged = false
     private var nextTick: Instant?
     private var isLeaving = false
 
     struct Counters: Sendable {
-        var calls = 0, replayed = 0, unrecorded = 0, fallbacks = 0, failed = 0, overBudget = 0, overLimit = 0
+        var calls = 0, fallbacks = 0, failed = 0, overBudget = 0, overLimit = 0
     }
 
     package init() {}
@@ -274,9 +273,6 @@ package struct Models: Service {
         out.counter("model_calls_total", "Model calls that this node has accepted.", counters.calls)
         out.counter("model_calls_failed_total", "Model calls that ended with an error of this node.", counters.failed)
         out.counter("model_fallbacks_total", "Attempts that failed before their first token.", counters.fallbacks)
-        out.counter("model_replays_total", "Model calls that got a recorded response.", counters.replayed)
-        out.counter(
-            "model_unrecorded_total", "Responses for tasks that were not recorded, at a limit.", counters.unrecorded)
         out.counter("model_limited_total", "Model calls refused by a limit on concurrency or rate.", counters.overLimit)
         out.counter("budget_refused_total", "Model calls refused or stopped by a budget.", counters.overBudget)
     }

@@ -9,8 +9,8 @@ package struct TaskWorker: Sendable {
     package let task: Name, incarnation: WorkIncarnation?
     /// The agent that pays. For a gateway, it is the agent whose prompt the gateway runs.
     package let agent: Name
-    /// The attempt's number and first token. A worker that replaces a lost one has the same number and a higher token.
-    package let attempt: Int, token: FencingToken
+    /// The attempt's first token.
+    package let token: FencingToken
     /// The execution that the task is a step of.
     package let execution: Name?
     /// For a prompt, the `not use model` grants of the callers who started the execution. The gateway calls the model
@@ -57,14 +57,9 @@ extension Tasks {
             (payer, denials) = (owner, state.offer?.modelDenials ?? [])
         }
         return TaskWorker(
-            task: task, incarnation: state.incarnation, agent: payer, attempt: found.number, token: found.token,
+            task: task, incarnation: state.incarnation, agent: payer, token: found.token,
             execution: state.offer?.owner,
             modelDenials: denials, address: state.address, workflow: state.offer?.workflow)
-    }
-
-    /// Whether a task has ended or was deleted.
-    package mutating func isOver(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        try summary(of: task, tx)?.status.isFinal ?? true
     }
 
     /// Counts a model call that this node has relayed, and publishes it.

@@ -37,8 +37,7 @@ exempt(REQUEST, "body of a model request", "a model request: top-level fields; n
        "a budget: dollars; tokens", "reported `usage`: tokens of one call; calls in one report",
        "output of a [program](../guides/run.md) that runs a task")
 exempt(CONNECTION, "silence of a gateway")
-exempt(RUN, "responses recorded for a task: one; all; their number", "lifetime of a task's recorded responses",
-       "log of one attempt, under `hypha run` or in the Python SDK")
+exempt(RUN, "log of one attempt, under `hypha run` or in the Python SDK")
 exempt(EVICTION, "combinations of agent, model and workflow in the costs of one day")
 
 exempt = Section("Graph").exempt

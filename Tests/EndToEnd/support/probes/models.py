@@ -164,50 +164,6 @@ def gateway_file(t):
             gateway.stop()
 
 
-class RecordedTask:
-    """A task whose workers get lost, and a provider whose responses have the size that the prompt names."""
-
-    def __init__(self, t):
-        self.t, self.id = t, ""
-        self.provider = start_provider(t, default=lambda request: (200, self.response(int(request.body["messages"][0]["content"])), {}))
-        start_gateway(t, self.provider)
-        t.send(introduce("bob"))
-
-    @staticmethod
-    def response(size: int) -> bytes:
-        return b'{"text":"%s"}' % (b"x" * (size - 11))
-
-    def create(self):
-        self.id = self.t.send(POST("/api/tasks", {"description": "d", "retry_ms": 0}, by="bob"))["id"]
-
-    def work(self, sizes: list[int]) -> int:
-        """Returns how many of the calls reach the provider."""
-        t, before = self.t, len(self.provider.seen)
-        token = poll(lambda: t.send(POST(f"/api/tasks/{self.id}/claim", {"lease_ms": 600_000}, by="bob"))["token"], PATIENCE_S, "the task is open")
-        for size in sizes:
-            t.send(complete(prompt(str(size)), f"bob:{self.id}@{token}"))
-        t.send(POST(f"/api/tasks/{self.id}/fail", {"token": token, "reason": "r", "lost": True}, by="bob"))
-        return len(self.provider.seen) - before
-
-
-@probe("responses recorded for a task: one; all; their number", slow=True)
-def recorded_responses(t):
-    task = RecordedTask(t)
-    for sizes in ([512 * KIB, 512 * KIB + 1], [512 * KIB] * 8 + [20], list(range(20, 1_021))):
-        task.create()
-        assert [task.work(sizes), task.work(sizes)] == [len(sizes), 1]
-
-
-@probe("lifetime of a task's recorded responses", shifted_clock=True)
-def recording_lifetime(t):
-    task = RecordedTask(t)
-    task.create()
-    assert task.work([20]) == 1
-    for seconds, calls in ((HOUR - 5 * MINUTE, 0), (10 * MINUTE, 1)):
-        t.advance(seconds)
-        assert task.work([20]) == calls
-
-
 @probe("budgets; prices; limits on model calls", slow=True)
 def model_settings(t):
     for listing, scope, body in (("budgets", "agent/", {"tokens": 1}), ("prices", "", {"input": 1}), ("model-limits", "agent/", {"concurrency": 1})):
