@@ -362,13 +362,20 @@ package struct Tasks: Service {
     private func put(
         _ changes: [DocumentMap.Change], in state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
+        if isLimited, state.offer != nil { try source?.reserve(changes.map(state.address.prefixed), for: state.id, tx) }
+        return try Self.write(changes, in: state, &tx)
+    }
+
+    @discardableResult
+    static func write(_ changes: [DocumentMap.Change], in state: TaskState, _ tx: inout Transaction) throws(NodeError)
+        -> HybridTimestamp
+    {
         let address = state.address
         let changes = changes.map(address.prefixed)
         guard state.offer != nil else {
             // A result is stored for the poster, and only the poster can delete it.
             return try tx.put(address.document, changes, for: Owner(tx.documents.owner(of: address.document)))
         }
-        if isLimited { try source?.reserve(changes, for: state.id, tx) }
         return try tx.put(address.document, changes)
     }
 
