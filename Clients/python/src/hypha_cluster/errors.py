@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
@@ -55,17 +57,65 @@ class ExecutionFailed(HyphaError):
         self.execution = execution
 
 
-class CallFailed(HyphaError):
-    """A call of a workflow has failed after all its attempts, or was cancelled."""
+class Cancelled(BaseException):
+    """The task was cancelled or has passed its deadline. Every operation without an outcome raises this, except in cleanup.
 
-    def __init__(self, description: str, reason: str, execution_id: str) -> None:
-        super().__init__(f"{description}: {reason}")
-        self.reason = reason
-        self.execution_id = execution_id
+    It passes through `except Exception`. `code` is `cancelled` or `deadline`.
+    """
+
+    def __init__(self, message: str = "the task was cancelled", code: str = "cancelled") -> None:
+        super().__init__(message)
+        self.code = code
 
 
-class ReplayDiverged(NonRetryableError):
-    """A workflow's function has not repeated the calls that it made before. The function cannot catch this."""
+class RetryAfter(HyphaError):
+    """Raise this in a step to choose the delay before its next try, in seconds or as a timedelta."""
+
+    def __init__(self, delay: float | timedelta, message: str = "the step has asked for another try") -> None:
+        super().__init__(message)
+        self.delay = delay
+
+
+class OperationFailed(HyphaError):
+    """An operation has failed for good, and every replay raises this again. If it is not caught, the function fails."""
+
+    def __init__(self, step: str, error: Mapping[str, Any], description: str | None = None) -> None:
+        #: The operation's name in the journal.
+        self.step = step
+        #: Such as `failed`, `timeout`, `cancelled` or `limit`.
+        self.code: str = error.get("code", "failed")
+        #: The name of the original exception's class, if there was an exception.
+        self.type: str | None = error.get("type")
+        #: The attributes of that exception, as JSON.
+        self.fields: dict[str, Any] = dict(error.get("fields") or {})
+        self.reason: str = error.get("message", self.code)
+        Exception.__init__(self, f"{description or step}: {self.reason}")
+
+
+class StepFailed(OperationFailed):
+    """A step has failed in all its tries.
+
+    If possible, this is also an instance of the class that the step has raised, and has that exception's attributes.
+    """
+
+
+class CallFailed(OperationFailed):
+    """A call has failed after all its attempts, or was cancelled."""
+
+    #: The child execution.
+    execution_id: str = ""
+
+
+class WaitTimedOut(OperationFailed, TimeoutError):
+    """The `timeout` of `ask`, `receive` or `wait_for` has passed."""
+
+
+class OperationRefused(OperationFailed):
+    """The cluster has not recorded an operation, because it is invalid, forbidden or beyond a limit."""
+
+
+class ReplayDiverged(BaseException):
+    """A function does not match its journal, or could not be replayed safely. Catching this does not let it continue."""
 
 
 class APIError(HyphaError):

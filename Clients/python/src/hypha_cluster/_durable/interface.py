@@ -1,0 +1,108 @@
+"""The types that a `Run` exchanges with the worker or the test that drives it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+#: An entry as docs/reference/journal.md describes it. Its `input` and `value` are plain values, with `bytes` and `File`.
+Entry = dict[str, Any]
+#: Has a `code`, which is `cancelled` or `deadline`, and a `message`.
+Cancellation = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """The response to a commit."""
+
+    #: The collected outcomes, with their blobs loaded.
+    entries: Sequence[Entry] = ()
+    has_more: bool = False
+    cancellation: Cancellation | None = None
+
+
+class Refused(Exception):
+    """Nothing was written, because an entry is invalid, forbidden or beyond a limit."""
+
+
+class Paused(Exception):
+    """Nothing was written, because an operator has paused the execution and an entry begins a call."""
+
+
+class Journal(Protocol):
+    """The journal of one task. It keeps the head and the token, moves values to blobs, and repeats lost requests."""
+
+    async def commit(self, entries: Sequence[Entry], collect: bool) -> Receipt:
+        """Appends entries without changing them. Calls never overlap, and come from the loop that has created the run.
+
+        After `Refused`, the run sends the entries one by one. Any exception other than that and `Paused` evicts it.
+        """
+
+    async def cancel_call(self, execution_id: str) -> None:
+        """Cancels a child execution, unless it has ended."""
+
+    def is_claimed(self) -> bool:
+        """Whether the lease is still running. Any thread may ask. If it is not, a step waits for a commit first."""
+
+
+class Hooks(Protocol):
+    """Lets a test act around each step that is not replayed. To simulate a crash, call `Run.evict`."""
+
+    def before_step(self, name: str) -> None:
+        """The step's function is about to run. `name` is the full one, such as `gather#1.0/pay#1`."""
+
+    def before_record(self, name: str) -> None:
+        """The step's function has ended, and its outcome is not recorded yet."""
+
+    def after_step(self, name: str) -> None:
+        """The outcome is recorded, and the caller has not received it yet."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    #: The beginning of all idempotency keys: `TASK_ID[@incarnation]`.
+    id: str
+    version: str | None = None
+    cleanup_timeout_ms: int | None = None
+    is_strict: bool = False
+
+
+@dataclass(frozen=True)
+class Completed:
+    value: Any
+
+
+@dataclass(frozen=True)
+class Failed:
+    """Another attempt cannot help. The last three fields are those of the `fail` request."""
+
+    exception: BaseException
+    error: dict[str, Any]
+    operations: Sequence[str] = ()
+    cleaned_up: bool = False
+
+
+@dataclass(frozen=True)
+class Bug:
+    """An unexpected exception, or a mismatch with the journal. An agent is tried again, and a workflow pauses."""
+
+    exception: BaseException
+    error: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Restarted:
+    """The journal has been emptied. Continue with a new run of these entries."""
+
+    entries: Sequence[Entry]
+
+
+@dataclass(frozen=True)
+class Evicted:
+    """The function was stopped by `Run.evict`, or by this exception of the journal."""
+
+    cause: BaseException | None = None
+
+
+Ending = Completed | Failed | Bug | Restarted | Evicted
