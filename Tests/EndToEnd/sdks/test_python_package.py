@@ -1,5 +1,8 @@
 """The static checks of the Python SDK and its tutorial, and the tutorial with other agents and models."""
 
+import ast
+import graphlib
+import importlib.util
 import json
 import re
 import shutil
@@ -60,6 +63,24 @@ def test_ruff_and_mypy_pass(tmp_path):
     assert set(re.findall(r"^(\S+): error", output, re.M)) == wrong, output
     revealed = [text.replace("builtins.", "") for text in re.findall(r'Revealed type is "(.*)"', output)]
     assert revealed == ["tuple[int, str, float]", "bool", "bool", "int", "str"]
+
+
+def test_the_modules_have_no_import_cycle():
+    """Imports inside functions and under `TYPE_CHECKING` count too."""
+    root = PACKAGE / "src"
+    files = {".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path for path in root.rglob("*.py")}
+
+    def imports(path):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                base = importlib.util.resolve_name("." * node.level + (node.module or ""), ".".join(path.parent.relative_to(root).parts))
+                yield from (f"{base}.{alias.name}" if f"{base}.{alias.name}" in files else base for alias in node.names)
+
+    graph = {name: set(imports(path)) for name, path in files.items()}
+    assert "hypha_cluster._client" in graph["hypha_cluster._sync"]
+    graphlib.TopologicalSorter(graph).prepare()
 
 
 def test_the_package_has_the_version_of_the_binary():

@@ -1,7 +1,8 @@
 """Agents, durable workflows and messaging on a Hypha cluster. See docs/reference/python.md."""
 
-from ._agent import Agent, Target, agent, remote
+from ._agent import Agent, agent
 from ._client import AsyncClient
+from ._definition import Target, remote
 from ._events import AsyncEventStream, EventStream, Subscription
 from ._file import File
 from ._process import run

@@ -1,221 +1,16 @@
-"""Definitions of agents, and references to them."""
+"""The decorator that defines an agent."""
 
 from __future__ import annotations
 
-import collections.abc
-import contextlib
-import functools
-import inspect
-import typing
-import weakref
 from collections.abc import Callable, Coroutine, Sequence
-from datetime import date, datetime
-from decimal import Decimal
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, overload
-from uuid import UUID
+from typing import Any, Protocol, TypeVar, overload
 
-import pydantic
-
-from ._values import Duration, adapter, check_round_trip, from_plain, milliseconds, present, to_plain, to_stable_plain
-from .errors import NonRetryableError
-
-if TYPE_CHECKING:
-    from ._task import AsyncTask, Task
+from ._definition import Definition, names_task
+from ._task import AsyncTask, Task
+from ._values import Duration, milliseconds, present
 
 In = TypeVar("In")
 Out = TypeVar("Out")
-
-
-class Target(Generic[In, Out]):
-    """An agent, a capability or a workflow that can be called with an `In` and returns an `Out`."""
-
-    def __init__(self, kind: str, name: str, returns: Any = Any) -> None:
-        # In a step, braces would be a template.
-        if not name or "{{" in name:
-            raise ValueError(f"{name!r} is not a valid name")
-        self.name = name
-        self._kind, self._returns = kind, returns
-        self._is_strict = False
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name}>"
-
-    def _step(self) -> dict[str, Any]:
-        """The step that passes an execution's input to this target."""
-        return {self._kind: self.name, "input": "{{input}}"}
-
-    def _encode_input(self, value: Any) -> Any:
-        return to_stable_plain(value)
-
-    def _output_type(self) -> Any:
-        return self._returns
-
-    def _output(self, value: Any) -> Out:
-        try:
-            output: Out = from_plain(value, self._output_type(), extra="ignore")
-        except ValueError as error:
-            raise NonRetryableError(f"invalid output of {self.name}: {error}") from None
-        return output
-
-
-@overload
-def remote(*, agent: str = ..., capability: str = ..., workflow: str = ..., returns: type[Out]) -> Target[Any, Out]: ...
-@overload
-def remote(*, agent: str = ..., capability: str = ..., workflow: str = ...) -> Target[Any, Any]: ...
-def remote(
-    *, agent: str | None = None, capability: str | None = None, workflow: str | None = None, returns: Any = Any
-) -> Target[Any, Any]:
-    """Refers to an agent, a capability or a stored workflow whose code is not at hand. Give one of the three."""
-    given = present(agent_id=agent, capability=capability, workflow=workflow)
-    if len(given) != 1:
-        raise TypeError("remote() takes exactly one of agent, capability and workflow")
-    return Target(*given.popitem(), returns)
-
-
-def _caller() -> tuple[str | None, dict[str, Any]]:
-    """The innermost module whose top-level code is running, and the classes in the scope that applies the decorator.
-
-    That module owns the definition, whoever has written the function.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__package__") == __package__:
-        frame = frame.f_back
-    classes = {name: value for name, value in frame.f_locals.items() if isinstance(value, type)} if frame else {}
-    while frame is not None and frame.f_code.co_name != "<module>":
-        frame = frame.f_back
-    return frame and frame.f_globals.get("__name__"), classes
-
-
-def _innermost(function: Any) -> Any:
-    """The function behind decorators, `functools.partial` and callable objects."""
-    while isinstance(function := inspect.unwrap(function), functools.partial):
-        function = function.func
-    return function if inspect.isroutine(function) else type(function).__call__
-
-
-def _names_task(parameter: inspect.Parameter) -> bool:
-    annotation = parameter.annotation
-    if isinstance(annotation, str):
-        return annotation.rpartition(".")[2] in ("Task", "AsyncTask")
-    return getattr(annotation, "__module__", None) == f"{__package__}._task"
-
-
-class Definition(Target[In, Out]):
-    """A target whose code is in this process, so that a `Worker` can run it."""
-
-    _instances: ClassVar[weakref.WeakSet[Definition[Any, Any]]] = weakref.WeakSet()
-
-    def __init__(self, kind: str, function: Callable[..., Any], name: str | None, concurrency: int) -> None:
-        code = _innermost(function)
-        if not (name := name or getattr(function, "__name__", None)):
-            raise TypeError(f"{function!r} has no name; pass name=")
-        super().__init__(kind, name)
-        if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
-            raise TypeError(f"{self.name} must return its result; stream partial results with task.output()")
-        if not 1 <= concurrency <= 1000:
-            raise ValueError(f"concurrency: expected 1 to 1000, found {concurrency}")
-        #: The undecorated function, for unit tests.
-        self.function = function
-        self.concurrency = concurrency
-        self.cluster_concurrency: int | None = None
-        self.description = (inspect.getdoc(code) or "").partition("\n\n")[0]
-        self.capabilities: Sequence[str] = ()
-        self.timeout_ms: int | None = None
-        #: Further fields for its registration.
-        self._manifest: dict[str, Any] = {}
-        self._is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(code)
-        self._module, self._local_classes = _caller()
-        self._signature = inspect.signature(function)
-        self._input_parameter, self._task_parameter = self._find_parameters()
-        self._instances.add(self)
-
-    def _find_parameters(self) -> tuple[inspect.Parameter | None, inspect.Parameter | None]:
-        """The first parameter receives the input. The task goes to one that is annotated as such, or is a plain `task`."""
-        others = list(self._signature.parameters.values())
-        input = (
-            others.pop(0) if others and others[0].kind < others[0].VAR_POSITIONAL and not _names_task(others[0]) else None
-        )
-        task = next(
-            (it for it in others if _names_task(it) or (it.name == "task" and it.annotation in (it.empty, "Any", Any))), None
-        )
-        for it in others:
-            if it is not task and (it.default is it.empty and it.kind != it.VAR_KEYWORD):
-                raise TypeError(
-                    f"{self.name} takes one input and `task`, not `{it.name}`; put several values into a dataclass"
-                )
-        return input, task
-
-    @functools.cached_property
-    def _types(self) -> dict[str, Any]:
-        """The types of `input` and `output`. This is lazy, because they may be classes that the module defines later."""
-        given = {"output": self._signature.return_annotation}
-        given |= {"input": self._input_parameter.annotation} if self._input_parameter else {}
-        annotated = SimpleNamespace(
-            __annotations__={key: it for key, it in given.items() if it is not inspect.Parameter.empty}
-        )
-        # Linters move imports that only annotations use under `if TYPE_CHECKING`.
-        scope = {"Decimal": Decimal, "UUID": UUID, "datetime": datetime, "date": date, **vars(collections.abc)}
-        scope |= getattr(_innermost(self.function), "__globals__", {}) | self._local_classes
-        try:
-            types = typing.get_type_hints(annotated, scope, include_extras=True)
-            for it in types.values():
-                adapter(it)
-        except (NameError, AttributeError, pydantic.PydanticUserError) as error:
-            raise TypeError(
-                f"cannot use the annotations of {self.name}; they must name JSON-compatible types at run time: {error}"
-            ) from None
-        return {"input": Any, "output": Any} | types
-
-    def _output_type(self) -> Any:
-        return self._types["output"]
-
-    def _input(self, value: Any) -> In:
-        try:
-            parsed: In = from_plain(value, self._types["input"])
-        except ValueError as error:
-            raise NonRetryableError(f"invalid input for {self.name}: {error}") from None
-        return parsed
-
-    def _encode_input(self, value: Any) -> Any:
-        plain = to_stable_plain(value)
-        # An invalid input fails at the worker, which may have a newer version of the function.
-        with contextlib.suppress(NonRetryableError):
-            check_round_trip(value, self._input(plain), f"the input for {self.name}")
-        return plain
-
-    def _encode_output(self, value: Any) -> Any:
-        try:
-            plain = to_plain(value)
-            # The work is done, so a result that contradicts its annotation is stored, and only a typed caller refuses it.
-            with contextlib.suppress(NonRetryableError):
-                check_round_trip(value, self._output(plain))
-        except TypeError as error:
-            raise NonRetryableError(f"the result of {self.name} cannot be stored: {error}") from None
-        return plain
-
-    if not TYPE_CHECKING:
-
-        def __call__(self, *args, **kwargs):
-            name = self.name
-            raise TypeError(f"use call({name}, …) in a workflow, client.execute({name}, …), or {name}.function(…)")
-
-    def _apply(self, input: Any, task: Any) -> Any:
-        """Calls the function. For an async one, it returns the coroutine."""
-        arguments = [input] if self._input_parameter else []
-        if (parameter := self._task_parameter) is None:
-            return self.function(*arguments)
-        if parameter.kind == parameter.POSITIONAL_ONLY:
-            return self.function(*arguments, task)
-        return self.function(*arguments, **{parameter.name: task})
-
-    def _invoke(self, value: Any, task: Any) -> Any:
-        """Runs one attempt with a plain input."""
-        return self._apply(self._input(value), task)
-
-    def _stored_workflow(self) -> dict[str, Any] | None:
-        """The workflow that a worker stores under this name."""
-        return None
 
 
 class Agent(Definition[In, Out]):
@@ -239,7 +34,7 @@ class Agent(Definition[In, Out]):
         self.capabilities, self.timeout_ms = list(capabilities), milliseconds(timeout)
         if (
             self._task_parameter
-            and _names_task(self._task_parameter)
+            and names_task(self._task_parameter)
             and ("AsyncTask" in str(self._task_parameter.annotation)) != self._is_async
         ):
             raise TypeError(f"{self.name}: an async function receives an AsyncTask, and a plain function a Task")

@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, TypeVar, overload
 
-from ._agent import Definition, Target
 from ._attempt import Attempt
 from ._base_client import BaseClient
+from ._definition import Definition, Target
 from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
 from ._loading import Loader
 from ._packing import LARGE_BYTES, MAX_VALUE_BYTES

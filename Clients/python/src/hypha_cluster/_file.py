@@ -16,8 +16,8 @@ from typing import Any, BinaryIO, Protocol
 
 from pydantic_core import core_schema
 
+from ._base_errors import BlobError
 from ._loop import block, in_thread, iterate
-from .errors import BlobError
 
 DEFAULT_MEDIA_TYPE = "application/octet-stream"
 #: Each chunk of a download is one request, so a failover repeats at most this much.

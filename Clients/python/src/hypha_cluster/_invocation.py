@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ._agent import Definition
 from ._attempt import Attempt
+from ._definition import Definition
 from ._loop import call_soon
 from ._task import AsyncTask, Task, current
 from .errors import TaskCancelled

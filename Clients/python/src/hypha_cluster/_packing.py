@@ -10,9 +10,9 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from ._base_errors import BlobError
 from ._file import File, is_reference
 from ._values import dump, references, substitute, to_plain
-from .errors import BlobError
 
 #: A value whose JSON is longer moves into a blob.
 LARGE_BYTES = 64 << 10

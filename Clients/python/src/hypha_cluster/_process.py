@@ -9,9 +9,9 @@ import signal
 import sys
 from typing import Any
 
-from ._agent import Definition
 from ._attribution import TaskStream
 from ._client import AsyncClient
+from ._definition import Definition
 from ._sync import Client
 from ._values import Duration
 from ._worker import Worker

@@ -16,8 +16,9 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from . import compat
-from ._agent import Agent, Definition, Target
+from ._agent import Agent
 from ._attempt import Attempt
+from ._definition import Definition, Target
 from ._process import configure_logging, serve
 from ._task import current_task
 from ._worker import Observer, Worker

@@ -6,9 +6,9 @@ import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
-from ._agent import Target
 from ._attempt import Attempt
 from ._client import AsyncClient
+from ._definition import Target
 from ._events import EventStream
 from ._file import File
 from ._loop import block, iterate

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import _attribution
-from ._agent import Definition
 from ._attempt import Attempt
 from ._client import AsyncClient
+from ._definition import Definition
 from ._invocation import FinalError, Invocation, Outcome, Suspend, format_error
 from ._loop import call_soon, io_loop, submit, wait_until_set
 from ._sync import Client

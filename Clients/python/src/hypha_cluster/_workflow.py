@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, Protocol, TypeVar, overload
 
-from ._agent import Definition, Target
 from ._attempt import Attempt
+from ._definition import Definition, Target
 from ._invocation import FinalError, Suspend
 from ._loading import Loader
 from ._loop import submit

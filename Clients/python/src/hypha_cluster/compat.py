@@ -20,7 +20,8 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, ClassVar
 
-from ._agent import Agent, Definition
+from ._agent import Agent
+from ._definition import Definition
 from ._file import fingerprint
 from ._loop import submit
 from ._pipeline import Pipeline

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
-if TYPE_CHECKING:
-    from .models import Execution
-
-
-class HyphaError(Exception):
-    """The base class of this package's errors."""
+from ._base_errors import BlobError as BlobError
+from ._base_errors import HyphaError as HyphaError
+from .models import Execution
 
 
 class ClusterUnreachable(HyphaError, ConnectionError):
@@ -39,10 +36,6 @@ class ModelError(HyphaError):
     def __init__(self, message: str, status: int | None = None) -> None:
         super().__init__(message)
         self.status = status
-
-
-class BlobError(HyphaError):
-    """A file or a large value is unreadable, does not match its digest, or is too large to load. A retry cannot help."""
 
 
 class EventsMissed(HyphaError):

@@ -21,7 +21,8 @@ from typing import Any, Generic, TypeVar
 
 import httpx
 
-from ._agent import Agent, Definition, Target
+from ._agent import Agent
+from ._definition import Definition, Target
 from ._sync import Client
 from ._task import Task
 from ._worker import Worker
