@@ -32,7 +32,7 @@ struct TaskDecider: Sendable {
         /// The agent returns a step, which its source offers again when one of these calls has ended.
         case suspend(Name, FencingToken, until: [String])
         /// The task cannot be done, and fails without another attempt.
-        case reject(String)
+        case reject(String, WorkFailure.Code = .failed)
         case cancel(by: Name)
         /// 1 for good, -1 for bad. The worker rates the poster; any other caller rates the work.
         case rate(Int, by: Name, note: String? = nil)
@@ -75,7 +75,7 @@ struct TaskDecider: Sendable {
         case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
         case .suspend(let agent, let token, let calls): try suspend(agent, token, until: calls, into: &effects)
-        case .reject(let reason): reject(reason, into: &effects)
+        case .reject(let reason, let code): reject(reason, code, into: &effects)
         case .cancel(let by): try cancel(by, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
         }
@@ -285,7 +285,7 @@ struct TaskDecider: Sendable {
     ) throws(NodeError) {
         if hasEndedWithoutResult(agent, token) { return }
         let claim = try checkHolds(agent, token)
-        let reason = failure.reason.map(Self.storedReason)
+        let reason = (failure.reason ?? failure.error?.message).map(Self.storedReason)
         if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
         end(claim, reason ?? "\(agent.shown) failed", report: failure, into: &effects)
     }
@@ -315,10 +315,10 @@ struct TaskDecider: Sendable {
         }
     }
 
-    private mutating func reject(_ reason: String, into effects: inout [Effect]) {
+    private mutating func reject(_ reason: String, _ code: WorkFailure.Code, into effects: inout [Effect]) {
         guard !state.status.isFinal else { return }
         var claim = decision(.failed)
-        claim.reason = Self.storedReason(reason)
+        (claim.reason, claim.code) = (Self.storedReason(reason), code)
         write(claim, into: &effects)
         let event = TaskEvent(
             kind: .failed, agent: claim.namedAgent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
@@ -438,11 +438,11 @@ struct TaskDecider: Sendable {
             } else if state.isAmbiguous {
                 reopenAmbiguous(into: &effects)
             } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {
-                end(claimed, Self.timedOut, into: &effects)
+                end(claimed, Self.timedOut, code: .timeout, into: &effects)
             } else if claimed.hasHeartbeats {
                 lose(claimed, "\(claimed.agent.shown) has stopped sending heartbeats", into: &effects)
             } else {
-                end(claimed, "the lease of \(claimed.agent.shown) has ended", into: &effects)
+                end(claimed, "the lease of \(claimed.agent.shown) has ended", code: .timeout, into: &effects)
             }
             // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
             if state.status == .waiting, state.dueMs == moment { reopen("its pause is over", into: &effects) }
@@ -479,15 +479,18 @@ struct TaskDecider: Sendable {
 
     /// Ends an attempt that has failed. `report` is nil if a timer has ended it.
     private mutating func end(
-        _ claimed: TaskClaim, _ reason: String, report: FailureReport? = nil, into effects: inout [Effect]
+        _ claimed: TaskClaim, _ reason: String, code: WorkFailure.Code = .failed, report: FailureReport? = nil,
+        into effects: inout [Effect]
     ) {
         // A merge may overrule the failure of the execution, and the task is then wanted again.
         guard !state.isDraining else {
             return reopen(reason, into: &effects) { $0.attempt -= 1 }
         }
-        let isLast = report?.mayRetry == false || claimed.attempt >= state.terms.maxAttempts
+        let isLast =
+            report?.cleanedUp == true || report?.mayRetry == false || claimed.attempt >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
         (claim.reason, claim.isReported) = (reason, report != nil)
+        (claim.code, claim.report) = (code, report.flatMap { ReportedFailure($0, about: state) })
         claim.lease = Lease(
             untilMs: cluster.nowMs + (isLast ? 0 : report?.retryMs ?? state.terms.pauseMs(after: claimed.attempt)))
         write(claim, into: &effects)

@@ -106,6 +106,9 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package internal(set) var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
     package internal(set) var isReported = false
+    package internal(set) var report: ReportedFailure?
+    /// The kind of a failure that the node has decided. See `failure`.
+    var code = WorkFailure.Code.failed
     package var seen = SeenTokens()
     var connection = GrantConnection()
     /// The process at the other end of `connection`, if it has named itself.
@@ -166,6 +169,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .flag("reported", \.isReported), .field("awaits", \.awaitedCalls, .list(of: .text)).omitting(json: "[]"),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
+        .ifSet("report", \.report, .record), .field("code", \.code, .choice).omitting(json: #""failed""#),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
         .ifSet("instance", \.instance, WorkerInstance.type), .ifSet("journal", \.journal, .record),

@@ -98,12 +98,25 @@ struct FailureReport: ReportBody {
     static let verb: StaticString = "fail", done: StaticString = "failed"
     var token: FencingToken?
     var reason: String?
+    var error: WorkFailure?
+    var operations: [Name] = []
+    var cleanedUp = false, pause = false
     var isLost = false, mayRetry = true
     var retryMs: UInt64?
     var usage: [ReportedCall] = []
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true), .ifSet("reason", \.reason, .shortText),
+        .ifSet("error", \.error, .record, "Shown as `failure`. Its `message` is the default of `reason`."),
+        .field(
+            "operations", \.operations, .list(of: JournalEntry.nameType, count: 0...1_000),
+            "The failed operations of the journal, which a retry runs again."),
+        .field(
+            "cleaned_up", \.cleanedUp, .bool,
+            "True if the function may have undone earlier operations. The task is then never retried."),
+        .field(
+            "pause", \.pause, .bool,
+            "True for a bug: the step waits for a worker with another `version`, or for `resume`."),
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
         .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
         .field("retry", \.mayRetry, .bool, "False if the task should not be retried."), .usage(\.usage),
@@ -113,6 +126,10 @@ struct FailureReport: ReportBody {
 
     func validate() throws(NodeError) {
         guard retryMs == nil || mayRetry else { throw .invalid(field: "retry_after_ms", "excludes retry: false") }
+        guard !pause || mayRetry && !isLost && !cleanedUp && retryMs == nil else {
+            throw .invalid(field: "pause", "cannot be combined with lost, cleaned_up, retry or retry_after_ms")
+        }
+        guard !cleanedUp || !isLost else { throw .invalid(field: "cleaned_up", "excludes lost") }
         guard !isLost || mayRetry && retryMs == nil else {
             throw .invalid(
                 field: "lost",

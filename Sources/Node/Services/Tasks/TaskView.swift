@@ -62,6 +62,8 @@ package struct TaskView: JSONView {
         .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
         .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
         .computed("reason", \.reason, .optional(.text), "The reason why the last attempt did not complete the task."),
+        .computed("failure", \.state.failure, .optional(.record), "Why it has ended, is paused or will be retried.")
+            .omittingNull,
         .computed(
             "waiting_for", \.waitingFor, .optional(.text), "Set if a concurrency key or an agent's limit delays it."
         ).omittingNull,

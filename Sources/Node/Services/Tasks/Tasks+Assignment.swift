@@ -71,7 +71,7 @@ extension Tasks {
     /// Fails a step whose input cannot be computed. The agent's node computes it again, and must not fail then.
     mutating func hasValidInput(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError) -> Bool {
         do throws(NodeError) { _ = try input(of: decider.state, tx) } catch {
-            try apply(.reject(error.message), to: &decider, &tx)
+            try apply(.reject(error.message, .init(error)), to: &decider, &tx)
             return false
         }
         return true
@@ -146,7 +146,7 @@ extension Tasks {
                 guard isRunning else { return false }
                 // The response stays in the log, and the next check reads it again.
                 guard error.code != .limitReached else { throw error }
-                return try apply(.reject(error.message), to: &decider, &tx) != nil
+                return try apply(.reject(error.message, .init(error)), to: &decider, &tx) != nil
             }
         case .failure(let reason) where isRunning:
             try noteStop(of: attempt.agent, attempt.token, in: state, &tx)

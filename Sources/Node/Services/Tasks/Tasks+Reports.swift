@@ -190,7 +190,7 @@ extension Tasks {
             } catch {
                 // Further attempts would only repeat the work and the refusal.
                 if error.code == .tooLarge, state.offer != nil, state.claimed?.firstToken == attempt?.token {
-                    try decide(.reject(error.message), self.state(of: task, tx), &tx)
+                    try decide(.reject(error.message, .init(error)), self.state(of: task, tx), &tx)
                 }
                 throw error
             }

@@ -304,7 +304,7 @@ package struct Tasks: Service {
         let isLimited = if case .complete = input { true } else { false }
         let (stamp, refusal) = try tx.atomically { try write(effects, next.state, isLimited: isLimited, &$0) }
         decider = next
-        if let refusal { try apply(.reject(refusal.message), to: &decider, &tx) }
+        if let refusal { try apply(.reject(refusal.message, .init(refusal)), to: &decider, &tx) }
         return stamp
     }
 

@@ -15,7 +15,14 @@ package struct WorkFailure: Equatable, JSONRecord {
         case mismatch
         /// An exception outside any operation.
         case bug
+
+        /// The code for work that the node has refused with an error.
+        package init(_ error: NodeError) {
+            self = error.code == .tooLarge || error.code == .limitReached ? .limit : .failed
+        }
     }
+
+    private static let maximumDetailBytes = 16 << 10
 
     package var code = Code.failed
     package var message = ""
@@ -39,5 +46,21 @@ package struct WorkFailure: Equatable, JSONRecord {
     package init(_ code: Code, _ message: String, step: Name? = nil) {
         (self.code, self.step) = (code, step)
         self.message = String(decoding: message.utf8.prefix(8_000), as: UTF8.self)
+    }
+
+    package init(_ error: NodeError) { self.init(Code(error), SecretScrubber.clean(error.message)) }
+
+    /// Without secrets, and within the limits of `fields`, which the replacement of a short secret could exceed.
+    /// Oversized `details` are dropped, because a report of a failure must not be refused for them.
+    package var scrubbed: WorkFailure {
+        var clean = WorkFailure(code, SecretScrubber.clean(message), step: step)
+        clean.type = type
+        if let details, details.encoded().count <= Self.maximumDetailBytes {
+            clean.details = SecretScrubber.clean(details)
+        }
+        clean.traceback = traceback.map {
+            String(decoding: SecretScrubber.clean($0).utf8.suffix(16_000), as: UTF8.self)
+        }
+        return clean
     }
 }

@@ -132,7 +132,8 @@ extension Execution {
         case .expired:
             let error =
                 evidence.failures.first?.error ?? "it did not end within its timeout_ms of \(terms.timeoutMs ?? 0)"
-            return ExecutionEnd(status: .failed, error: error, basis: .start)
+            let cause = evidence.failures.first?.cause ?? WorkFailure(.deadline, error)
+            return ExecutionEnd(status: .failed, error: error, cause: cause, basis: .start)
         case .undoBegun:
             return ExecutionEnd(
                 status: .failed, error: "an undo had begun on one side of a partition, so it could not continue",

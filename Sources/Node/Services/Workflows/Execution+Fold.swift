@@ -40,6 +40,7 @@ extension Execution {
                 if steps[at].hasBegun { sortParts(ofStep: at, budget) }
             } catch {
                 steps[at] = StepState(status: .failed, error: SecretScrubber.clean(error.message))
+                steps[at].code = WorkFailure.Code(error)
             }
             steps[at].basis = basis
             if steps[at].status != .skipped { steps[at].handled = handledFailures(before: at) }
@@ -50,6 +51,7 @@ extension Execution {
             evidence.failures.append(
                 ExecutionEnd(
                     status: .failed, error: "\(workflow.steps[at].id): \(steps[at].error ?? "failed")",
+                    cause: failure(ofStep: at),
                     basis: basis.adding(at).adding(version).adding(steps[at].digest)))
         }
         reversal = findReversal(evidence)
@@ -209,7 +211,7 @@ extension Execution {
     }
 
     /// Why a part counts as failed. That includes an approval that was not given.
-    private func error(of part: Part) -> String? {
+    func error(of part: Part) -> String? {
         guard let result = result(part.name) else { return failure(part.name)?.reason }
         guard workflow.steps[part.step].isApproval, result.value["approved"] != .bool(true) else { return nil }
         return result.value["by"]?.string.map { "rejected by \($0.isEmpty ? "an operator" : $0)" }

@@ -27,6 +27,8 @@ struct Execution: Sendable {
         var hasBegun = false
         var output = JSONValue.null
         var error: String?
+        /// The kind of `error`, if the step has failed before it began.
+        var code = WorkFailure.Code.failed
         /// For a failed `for_each`: the reason for each element that has failed, and null for the others.
         var errors: [JSONValue]?
         /// The failed steps that cause it to be skipped.

@@ -17,7 +17,7 @@ struct ExecutionDecider: Sendable {
 
     enum PartOutcome: Sendable {
         case value(JSONValue)
-        case failure(String)
+        case failure(String, WorkFailure.Code = .failed)
         /// The part's value after a timeout.
         case timeout(JSONValue)
         case child(ChildOutcome)
@@ -105,11 +105,12 @@ struct ExecutionDecider: Sendable {
         return [.decision(part.name, reopened), settled]
     }
 
-    func fail(_ part: String, _ reason: String) -> PartDecision {
+    func fail(_ part: String, _ failure: WorkFailure, reason: String? = nil) -> PartDecision {
         var decision = new(part, .failed)
         // It replaces an outcome that was copied from a child.
         if execution.copiedEnding(part) != nil { decision.revision += 1 }
-        decision.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
+        decision.failure = failure
+        decision.reason = String(decoding: (reason ?? failure.message).utf8.prefix(Name.maximumBytes), as: UTF8.self)
         return decision
     }
 
@@ -173,7 +174,7 @@ struct ExecutionDecider: Sendable {
             return [settlement(of: part, .timeout(["approved": .bool(isApproved), "by": .null]))]
         case .pause: return [settlement(of: part, .timeout(.null))]
         case .event:
-            var failed = fail(part.name, "no event came in time")
+            var failed = fail(part.name, WorkFailure(.timeout, "no event came in time"))
             (failed.isProvisional, failed.untilMs) = (true, decision.untilMs)
             return [.decision(part.name, failed)]
         }
@@ -189,11 +190,14 @@ struct ExecutionDecider: Sendable {
         case .child(let child) where child.end.status == .completed:
             (result.value, result.childEnding, result.revision) = (child.output, child.ending, revision)
         case .child(let child):
-            var failed = fail(part.name, child.end.error ?? child.end.status.rawValue)
+            var failure = child.end.failure ?? WorkFailure(.failed, child.end.status.rawValue)
+            // The child keeps it. A list may have thousands of children.
+            failure.traceback = nil
+            var failed = fail(part.name, failure, reason: child.end.error)
             failed.undoError = child.undoError
             (failed.childEnding, failed.revision, failed.isProvisional) = (child.ending, revision, true)
             return .decision(part.name, failed)
-        case .failure(let reason): return .decision(part.name, fail(part.name, reason))
+        case .failure(let reason, let code): return .decision(part.name, fail(part.name, WorkFailure(code, reason)))
         }
         return .result(part.name, result)
     }

@@ -179,6 +179,7 @@ struct PartDecision: JSONRecord, Equatable {
     /// The end of the wait, in milliseconds since the Unix epoch; 0 for none.
     var untilMs: UInt64 = 0
     var reason: String?
+    var failure: WorkFailure?
     var atMs: UInt64 = 0
     var basis = Basis.start
     /// How often a merge has changed the part's outcome.
@@ -197,6 +198,7 @@ struct PartDecision: JSONRecord, Equatable {
         .field("basis", \.basis, .record).omitting(json: #""0""#),
         .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"), .flag("provisional", \.isProvisional),
         .ifSet("child", \.childEnding, .record), .ifSet("reason", \.reason, .text),
+        .ifSet("failure", \.failure, .record),
     ]
 }
 
@@ -277,6 +279,8 @@ struct ExecutionWish: JSONRecord {
 struct ExecutionEnd: JSONRecord {
     var status = Execution.Status.failed
     var error: String?
+    /// Nil if `status` and `error` say everything. See `failure`.
+    var cause: WorkFailure?
     /// The basis of a completion, or of a step's failure. `start` for a cancellation or a deadline. Nil for an abort,
     /// which always holds.
     var basis: Basis?
@@ -293,12 +297,14 @@ struct ExecutionEnd: JSONRecord {
     /// The execution could not continue, for example because its author has lost access. It undoes nothing.
     var isAbort: Bool { basis == nil }
 
+    var failure: WorkFailure? { cause ?? error.map { WorkFailure(status == .cancelled ? .cancelled : .failed, $0) } }
+
     /// The last part of its field's name. Endings that a client can tell apart do not overwrite each other.
     var key: String { status.rawValue + (output.map { ".\($0.text)" } ?? "") }
 
     static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
-        .field("at", \.atMs, .count), .ifSet("output", \.output, .record),
+        .field("at", \.atMs, .count), .ifSet("output", \.output, .record), .ifSet("cause", \.cause, .record),
         .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
         .ifSet("start", \.start, .anyName), .ifSet("incarnation", \.incarnation, .record),
     ]

@@ -208,7 +208,9 @@ extension Workflows {
             return false
         } catch {
             guard error.status != 503 else { throw error }
-            return try carryOut([.end(ExecutionEnd(status: .failed, error: error.message))], of: decider, &tx)
+            return try carryOut(
+                [.end(ExecutionEnd(status: .failed, error: error.message, cause: WorkFailure(error)))], of: decider, &tx
+            )
         }
     }
 
@@ -266,7 +268,7 @@ extension Workflows {
         let slice = tx.meter.slice()
         for part in parts where !hasOutcome || !tx.meter.isOver(slice) {
             tx.meter.charge(steps: 20)
-            var outcome = mandate.refusal(of: part, execution, tx).map(ExecutionDecider.PartOutcome.failure)
+            var outcome = mandate.refusal(of: part, execution, tx).map { ExecutionDecider.PartOutcome.failure($0) }
             if outcome == nil, execution.decision(part.name) != nil {
                 if case .workflow = execution.work(part) { outcome = try self.outcome(ofChildFor: part, execution, tx) }
                 if case .event = execution.work(part) {
@@ -306,7 +308,7 @@ extension Workflows {
     ) throws(NodeError) -> ExecutionDecider.PartOutcome? {
         let id = Self.child(for: part, execution)
         guard tx.documents.exists(DocumentKind.execution.name(id)) else {
-            return .failure("its child \(id) was deleted before its outcome was read")
+            return .failure("its child \(id) was deleted before its outcome was read", .deleted)
         }
         guard index.all[id]?.status.isFinal == true,
             let child = try find(id, for: .node, tx),

@@ -63,7 +63,7 @@ extension Workflows {
                 skipped = part
                 decided.set(
                     ExecutionField.claim.own(part, tx),
-                    decider.fail(part, SecretScrubber.clean(error.message)).encoded())
+                    decider.fail(part, WorkFailure(error)).encoded())
             }
         }
         guard !decided.changes.isEmpty else { return false }

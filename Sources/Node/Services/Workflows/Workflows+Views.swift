@@ -53,6 +53,10 @@ package struct ExecutionView: JSONView {
             "The output of the last step; if there are several, an object with each output by step id."),
         .computed("author", \.head.author, .anyName, "The caller with whose grants its steps run."),
         .computed("error", \.error, .optional(.record)),
+        .computed(
+            "failure", \.failure, .optional(.record),
+            "Why it has failed, was cancelled, or has paused on a bug. Lists omit `traceback` and `fields`."
+        ).omittingNull,
         .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
         .computed("labels", \.head.labels, .labels).omitting(json: "{}"),
         .computed(
@@ -85,6 +89,12 @@ package struct ExecutionView: JSONView {
         return execution.steps.indices.map { StepView(execution: execution, at: $0) }
     }
 
+    private var failure: WorkFailure? {
+        guard var failure = execution?.failure else { return nil }
+        if !isFull { (failure.traceback, failure.details) = (nil, nil) }
+        return failure
+    }
+
     private var agent: Name? {
         execution?.workflow.steps.count == 1 ? execution?.workflow.steps[0].agentName : nil
     }
@@ -114,6 +124,7 @@ package struct ExecutionView: JSONView {
             .computed("kind", \.kind, .choice), .computed("error", \.state.error, .optional(.text)),
             .computed("agent_id", { $0.execution.agent($0.id) }, .optional(.anyName)),
             .computed("attempt", \.attempt, .count),
+            .computed("failure", { $0.execution.failure(ofStep: $0.at) }, .optional(.record)).omittingNull,
             .computed(
                 "task_id", \.task, .optional(.anyName), "For `/api/tasks/{id}`. The task of an element adds `.INDEX`."
             ).omittingNull,
