@@ -21,3 +21,76 @@ package struct Cancellation: Equatable, JSONRecord {
 
     package var failure: WorkFailure { WorkFailure(cause == .deadline ? .deadline : .cancelled, message) }
 }
+
+/// A cancellation that cannot be taken back. That of an execution is stored only once an agent has the task, because
+/// until then a merge may overrule it.
+package struct StoredCancellation: Equatable, JSONRecord {
+    package internal(set) var notice = Cancellation()
+    /// The client that has cancelled the task itself; nil for a deadline, or if it comes from the task's source.
+    package internal(set) var by: Name?
+
+    package static let fields: [JSONField<Self>] = [.inline(\.notice), .ifSet("by", \.by, .anyName)]
+
+    package init() {}
+
+    init(_ notice: Cancellation, by: Name? = nil) { (self.notice, self.by) = (notice, by) }
+}
+
+/// The progress of the cleanup after a cancellation.
+package struct Cleanup: Equatable, JSONRecord {
+    package enum Status: String, CaseIterable, Sendable {
+        /// It waits for an agent, and its time limit does not run.
+        case pending
+        case running, failed, timedOut = "timed_out"
+        /// The task has ended without it, or before it had finished.
+        case skipped
+        case completed
+    }
+
+    package private(set) var status = Status.pending
+    package private(set) var error: WorkFailure?
+
+    package static let schemaName: String? = "Cleanup"
+    package static let fields: [JSONField<Self>] = [
+        .required("status", \.status, .choice), .ifSet("error", \.error, .record),
+    ]
+
+    package init() {}
+
+    init(_ status: Status, _ error: WorkFailure? = nil) { (self.status, self.error) = (status, error) }
+}
+
+extension TaskRecord {
+    /// The time for cleanup that the latest attempt has asked for; nil if a cancellation ends the task at once.
+    package var cleanupLimitMs: UInt64? { journal.leadingLine.attempt?.timeoutMs }
+
+    /// Whether the task is unfinished, and has to clean up if it is cancelled.
+    package var needsCleanup: Bool { (cancellation != nil || cleanupLimitMs != nil) && result == nil && failure == nil }
+
+    /// Nil unless the task has asked for cleanup and was cancelled.
+    ///
+    /// - Parameters:
+    ///   - current: The cancellation for which it has yet to finish its cleanup.
+    ///   - isWithdrawn: Whether its source has stopped waiting for it.
+    package func cleanup(under current: Cancellation?, isWithdrawn: Bool) -> Cleanup? {
+        if let current { return Cleanup(current.expiresMs == nil ? .pending : .running) }
+        if let ended = failure?.cleanup { return ended }
+        guard cleanupLimitMs != nil, result == nil else { return nil }
+        return failure.map({ $0.state != .failed }) ?? isWithdrawn ? Cleanup(.skipped) : nil
+    }
+}
+
+extension TaskState {
+    /// Set from a cancellation or the deadline until the task has cleaned up. Agents can claim it during that time.
+    package var cancellation: Cancellation? {
+        (record.cancellation?.notice ?? offer?.cancellation).flatMap { status.isFinal ? nil : $0 }
+    }
+
+    /// Whether the task has to be woken, because no living agent knows of its cancellation.
+    package var isCancellationUnseen: Bool { cancellation.map { $0.expiresMs == nil } ?? false }
+
+    var cleanup: Cleanup? { record.cleanup(under: cancellation, isWithdrawn: isCancelledBySource) }
+
+    /// In milliseconds since the Unix epoch. The time limit of cleanup replaces the deadline in the terms.
+    var deadlineMs: UInt64? { if let cancellation { cancellation.expiresMs } else { terms.deadlineMs } }
+}

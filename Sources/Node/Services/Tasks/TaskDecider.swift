@@ -24,7 +24,8 @@ struct TaskDecider: Sendable {
         case confirm
         /// The connection over which an agent was given the task is gone for good.
         case lost
-        case heartbeat(Name, FencingToken)
+        /// A nil `isWaiting` leaves that unchanged.
+        case heartbeat(Name, FencingToken, isWaiting: Bool? = nil)
         /// Writes the claim again, unchanged, so that it outranks an `Ending` from a node that cannot see its agent.
         case reaffirm
         case complete(Name, FencingToken, TaskOutput)
@@ -33,7 +34,8 @@ struct TaskDecider: Sendable {
         case suspend(Name, FencingToken, until: [String])
         /// The task cannot be done, and fails without another attempt.
         case reject(String, WorkFailure.Code = .failed)
-        case cancel(by: Name)
+        /// A forced cancellation skips the cleanup.
+        case cancel(by: Name, isForced: Bool = false)
         /// 1 for good, -1 for bad. The worker rates the poster; any other caller rates the work.
         case rate(Int, by: Name, note: String? = nil)
     }
@@ -49,6 +51,7 @@ struct TaskDecider: Sendable {
     /// would otherwise never end.
     static let maximumLosses = 10
     static let executionWasCancelled = "its execution was cancelled", timedOut = "timeout"
+    private static let deadlineHasPassed = "its deadline has passed"
 
     var state: TaskState
     let cluster: ClusterView
@@ -70,15 +73,16 @@ struct TaskDecider: Sendable {
         case .confirm: confirm(into: &effects)
         case .lost:
             if let claimed = state.claimed { lose(claimed, "\(claimed.agent.shown) has disconnected", into: &effects) }
-        case .heartbeat(let agent, let token): try heartbeat(agent, token, into: &effects)
+        case .heartbeat(let agent, let token, let isWaiting): try heartbeat(agent, token, isWaiting, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
         case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
         case .suspend(let agent, let token, let calls): try suspend(agent, token, until: calls, into: &effects)
         case .reject(let reason, let code): reject(reason, code, into: &effects)
-        case .cancel(let by): try cancel(by, into: &effects)
+        case .cancel(let by, let isForced): try cancel(by, isForced: isForced, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
         }
+        advanceCleanup(into: &effects)
     }
 
     // MARK: - Commands
@@ -111,47 +115,59 @@ struct TaskDecider: Sendable {
         try checkMajority()
         // A gateway may claim a step on behalf of its agent.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
-        let until = lease(forMs: leaseMs ?? settings.leaseMs(hasHeartbeats: false), startedMs: cluster.nowMs)
         let token = state.offer?.unambiguous(nextToken, for: agent) ?? nextToken
         var claim = TaskClaim(
-            node: cluster.me, agent: agent, token: token, lease: until, state: .claimed,
+            node: cluster.me, agent: agent, token: token, lease: Lease(untilMs: cluster.nowMs), state: .claimed,
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
+        claim.lease = lease(for: claim, ms: leaseMs)
         (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
         claim.namesBasis = state.offer?.isDispatched == true && state.sharesID
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
         if isAward { claim.ending = Ending(after: state.highest, lacksMajority: false) }
         write(claim, into: &effects)
-        publish(.claimed, claim, by: agent, untilMs: until.untilMs, into: &effects)
+        publish(.claimed, claim, by: agent, untilMs: claim.lease.untilMs, into: &effects)
     }
 
     private var settings: AttemptSettings { state.terms.settings }
 
     /// A lease that begins now. It never outlasts the timeout of the attempt.
-    private func lease(forMs ms: UInt64, startedMs: UInt64) -> Lease {
-        Lease(untilMs: min(cluster.nowMs + ms, settings.timeoutMs.map { startedMs + $0 } ?? .max))
+    private func lease(for claim: TaskClaim, ms: UInt64?) -> Lease {
+        var (settings, timeoutMs) = (self.settings, state.timeoutMs(of: claim))
+        if timeoutMs == nil { settings.timeoutMs = nil }
+        let length = ms ?? settings.leaseMs(hasHeartbeats: claim.hasHeartbeats)
+        return Lease(untilMs: min(cluster.nowMs + length, timeoutMs ?? .max))
     }
 
     mutating func renew(
         _ claimed: TaskClaim, forMs ms: UInt64? = nil, at worker: Workers.Worker? = nil, isHeartbeat: Bool = false,
-        into effects: inout [Effect]
+        isWaiting: Bool? = nil, into effects: inout [Effect]
     ) throws(NodeError) {
         try checkMajority()
         var renewed = decision(.claimed)
         if let worker { (renewed.seat, renewed.instance) = (worker.connection, worker.instance) }
         renewed.hasHeartbeats = claimed.hasHeartbeats || isHeartbeat
-        renewed.lease = lease(
-            forMs: ms ?? settings.leaseMs(hasHeartbeats: renewed.hasHeartbeats), startedMs: claimed.startedMs)
+        if let isWaiting { renewed.waiting.note(isWaiting: isWaiting, atMs: cluster.nowMs) }
+        // Another process starts the work again.
+        if renewed.instance != claimed.instance {
+            renewed.waiting.note(isWaiting: false, atMs: cluster.nowMs)
+            resetCleanupTime(into: &effects)
+        }
+        renewed.lease = lease(for: renewed, ms: ms)
         guard state.terms.strict else { return write(renewed, into: &effects) }
         propose(renewed, as: claimed.proposal ?? .renewal, into: &effects)
     }
 
-    private mutating func heartbeat(_ agent: Name, _ token: FencingToken, into effects: inout [Effect])
+    private mutating func heartbeat(
+        _ agent: Name, _ token: FencingToken, _ isWaiting: Bool?, into effects: inout [Effect]
+    )
         throws(NodeError)
     {
         let claimed = try checkHolds(agent, token)
         try checkNotOver()
-        if !wasJustRenewed(claimed) { try renew(claimed, isHeartbeat: true, into: &effects) }
+        let change = isWaiting == claimed.waiting.isWaiting ? nil : isWaiting
+        guard change != nil || !wasJustRenewed(claimed) else { return }
+        try renew(claimed, isHeartbeat: true, isWaiting: change, into: &effects)
     }
 
     /// Whether this node has renewed a claim for a heartbeat so recently that the next one can be skipped. A renewal is a
@@ -185,8 +201,7 @@ struct TaskDecider: Sendable {
         }
         var claim = decision(.claimed)
         if kind == .claim { claim.startedMs = cluster.nowMs }
-        claim.lease = lease(
-            forMs: proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs), startedMs: claim.startedMs)
+        claim.lease = lease(for: claim, ms: proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs))
         guard cluster.mayConfirm(proposed) else { return propose(claim, as: kind, into: &effects) }
         claim.revision = proposed.revision
         claim.confirmed = claim.grant
@@ -261,6 +276,8 @@ struct TaskDecider: Sendable {
             try checkIsCurrent(highest)
         }
         try checkDeadline()
+        // An agent could otherwise earn the reward of a cancelled or overdue task by asking for cleanup.
+        if state.cancellation != nil, state.terms.reward > 0 { return endCleanup(Cleanup(.skipped), into: &effects) }
         let other = state.record.claimed.flatMap { $0.covers(agent, token) ? nil : $0 }
         if let other {
             var ending = decision(.open)
@@ -287,6 +304,10 @@ struct TaskDecider: Sendable {
         let claim = try checkHolds(agent, token)
         let reason = (failure.reason ?? failure.error?.message).map(Self.storedReason)
         if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
+        guard state.cancellation == nil else {
+            let error = failure.error ?? WorkFailure(.failed, reason ?? "\(agent.shown) failed")
+            return endCleanup(with: error, into: &effects)
+        }
         end(claim, reason ?? "\(agent.shown) failed", report: failure, into: &effects)
     }
 
@@ -295,7 +316,8 @@ struct TaskDecider: Sendable {
         guard state.result == nil, let highest = state.highest, highest.covers(agent, token) else { return false }
         switch highest.state {
         case .waiting, .failed, .open: return true
-        case .claimed, .expired, .cancelled, .superseded: return false
+        case .expired, .cancelled: return highest.cleanup.map { $0.status != .timedOut } ?? false
+        case .claimed, .superseded: return false
         }
     }
 
@@ -317,6 +339,7 @@ struct TaskDecider: Sendable {
 
     private mutating func reject(_ reason: String, _ code: WorkFailure.Code, into effects: inout [Effect]) {
         guard !state.status.isFinal else { return }
+        guard state.cancellation == nil else { return endCleanup(with: WorkFailure(code, reason), into: &effects) }
         var claim = decision(.failed)
         (claim.reason, claim.code) = (Self.storedReason(reason), code)
         write(claim, into: &effects)
@@ -325,12 +348,17 @@ struct TaskDecider: Sendable {
         effects.append(.publish(event))
     }
 
-    private mutating func cancel(_ by: Name, into effects: inout [Effect]) throws(NodeError) {
+    private mutating func cancel(_ by: Name, isForced: Bool, into effects: inout [Effect]) throws(NodeError) {
         // A repeated command.
         guard state.status != .cancelled else { return }
         try checkNotOver()
+        let reason = "cancelled by \(by)"
+        guard isForced || !state.record.needsCleanup else {
+            return beginCleanup(after: Cancellation(.cancelled, reason), by: by, into: &effects)
+        }
+        guard state.cancellation == nil else { return endCleanup(Cleanup(.skipped), into: &effects) }
         var claim = decision(.cancelled)
-        claim.reason = "cancelled by \(by)"
+        claim.reason = reason
         write(claim, into: &effects)
         effects.append(.publish(TaskEvent(kind: .cancelled, agent: claim.namedAgent, by: by, isFinal: true)))
     }
@@ -375,7 +403,7 @@ struct TaskDecider: Sendable {
 
     /// Refuses a client's claim or result after the deadline, even if the task has not been marked as expired yet.
     func checkDeadline() throws(NodeError) {
-        guard let deadlineMs = state.terms.deadlineMs, !state.status.isFinal else { return }
+        guard let deadlineMs = state.terms.deadlineMs, !state.status.isFinal, state.cancellation == nil else { return }
         try cluster.checkDeadline(deadlineMs, of: "task \(id.shown)")
     }
 
@@ -424,9 +452,15 @@ struct TaskDecider: Sendable {
         guard cluster.decides, state.dueMs == moment else { return }
         guard !lacksMajority else { return }
         let claimed = state.claimed
-        if let deadline = state.terms.deadlineMs, deadline <= moment {
+        if let deadline = state.deadlineMs, deadline <= moment {
+            guard state.cancellation == nil else { return timeOutCleanup(into: &effects) }
+            guard !state.record.needsCleanup else {
+                beginCleanup(after: Cancellation(.deadline, Self.deadlineHasPassed), into: &effects)
+                // The lease may end at the same moment.
+                return due(moment, into: &effects)
+            }
             var claim = decision(.expired)
-            claim.reason = "its deadline has passed"
+            claim.reason = Self.deadlineHasPassed
             write(claim, into: &effects)
             if let claimed, isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
             let expired = TaskEvent(
@@ -439,7 +473,7 @@ struct TaskDecider: Sendable {
                 reopenAmbiguous(into: &effects)
             } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {
                 end(claimed, Self.timedOut, code: .timeout, into: &effects)
-            } else if claimed.hasHeartbeats {
+            } else if claimed.hasHeartbeats || state.cancellation != nil {
                 lose(claimed, "\(claimed.agent.shown) has stopped sending heartbeats", into: &effects)
             } else {
                 end(claimed, "the lease of \(claimed.agent.shown) has ended", code: .timeout, into: &effects)
@@ -456,12 +490,14 @@ struct TaskDecider: Sendable {
 
     /// Reopens a task whose claim never reached the agent. That is not recorded as an attempt.
     mutating func returnTask(_ reason: String, into effects: inout [Effect]) {
+        resetCleanupTime(into: &effects)
         reopen(reason, isRecorded: false, into: &effects) { $0.attempt -= 1 }
     }
 
     /// Ends the attempt of an agent that has disappeared. The next attempt begins at once, under the same number.
     private mutating func lose(_ claimed: TaskClaim, _ reason: String, into effects: inout [Effect]) {
         guard claimed.losses < Self.maximumLosses else { return end(claimed, reason, into: &effects) }
+        resetCleanupTime(into: &effects)
         reopen(reason, into: &effects) { ($0.attempt, $0.losses) = ($0.attempt - 1, $0.losses + 1) }
     }
 
@@ -482,6 +518,7 @@ struct TaskDecider: Sendable {
         _ claimed: TaskClaim, _ reason: String, code: WorkFailure.Code = .failed, report: FailureReport? = nil,
         into effects: inout [Effect]
     ) {
+        guard state.cancellation == nil else { return endCleanup(with: WorkFailure(code, reason), into: &effects) }
         // A merge may overrule the failure of the execution, and the task is then wanted again.
         guard !state.isDraining else {
             return reopen(reason, into: &effects) { $0.attempt -= 1 }

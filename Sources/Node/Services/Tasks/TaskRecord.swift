@@ -13,6 +13,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// By the keys of their fields.
     private var endedAttempts: [String: TaskAttempt] = [:]
     private var usage: [String: [Usage]] = [:]
+    package internal(set) var cancellation: StoredCancellation?
     var rating: TaskRating?, posterRating: TaskRating?
     /// By price, then by age.
     private(set) var bids: [Bid] = []
@@ -74,6 +75,7 @@ package struct TaskRecord: Equatable, Sendable {
         } else {
             switch name {
             case TaskField.allowedAgents.name: allowedAgents = try value(AllowedAgents.jsonType)
+            case TaskField.cancellation.name: cancellation = try value(StoredCancellation.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.question.name: question = try value(TaskQuestion.jsonType)

@@ -28,6 +28,7 @@ enum TaskField {
     static let results = Table(.task, "done", TaskResult.jsonType)
     /// By `JournalCommit.ID`.
     static let journal = Table(.task, "journal", JournalCommit.jsonType)
+    static let cancellation = Stored(.task, "cancellation", StoredCancellation.jsonType)
     /// The rating of the work, and the worker's rating of the poster.
     static let rating = Stored(.task, "rating", TaskRating.jsonType)
     static let posterRating = Stored(.task, "poster_rating", TaskRating.jsonType)
@@ -102,6 +103,9 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package internal(set) var journal: JournalCommit.ID?
     /// Whether the agent has sent a heartbeat in this attempt.
     var hasHeartbeats = false
+    var waiting = WaitingTime()
+    /// Set if this decision has ended the cleanup after a cancellation.
+    package internal(set) var cleanup: Cleanup?
     /// Whether the source has dispatched this attempt under a correlation id that differs from those of void work.
     package internal(set) var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
@@ -164,6 +168,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .required("state", \.state, .choice), .field("attempt", \.attempt, .integer(0...1 << 31)),
         .ifSet("reason", \.reason, .text), .field("at", \.atMs, .moment),
         .field("seen", \.seen, .record).omitting(json: "{}"),
+        .field("waiting", \.waiting, .record).omitting(json: "{}"), .ifSet("cleanup", \.cleanup, .record),
         .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
         .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),
         .flag("reported", \.isReported), .field("awaits", \.awaitedCalls, .list(of: .text)).omitting(json: "[]"),

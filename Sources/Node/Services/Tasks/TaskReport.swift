@@ -7,7 +7,7 @@ enum Statement: Sendable {
     case complete(CompletionReport)
     case fail(FailureReport)
     case suspend(until: [String])
-    case heartbeat
+    case heartbeat(isWaiting: Bool?)
     case checkpoint(JSONValue)
     case remark(Remark)
 
@@ -169,10 +169,14 @@ struct SuspensionReport: ReportBody {
 struct HeartbeatReport: ReportBody {
     static let verb: StaticString = "heartbeat", done: StaticString = "renewed"
     var token: FencingToken?
+    var isWaiting: Bool?
 
-    static let fields: [JSONField<Self>] = [.token(\.token, isRequired: true)]
+    static let fields: [JSONField<Self>] = [
+        .token(\.token, isRequired: true),
+        .ifSet("waiting", \.isWaiting, .bool, "The time from true until false does not count toward `timeout_ms`."),
+    ]
 
-    var statement: Statement { .heartbeat }
+    var statement: Statement { .heartbeat(isWaiting: isWaiting) }
 }
 
 struct CheckpointReport: ReportBody {

@@ -67,7 +67,7 @@ package struct TaskState: Equatable, Sendable {
 
     /// Whether the claim's lease or the task's deadline has passed, so that another node may have ended the claim.
     func hasLapsed(_ claim: TaskClaim, at nowMs: UInt64) -> Bool {
-        let isPastDeadline = terms.deadlineMs.map { $0 <= nowMs } ?? false
+        let isPastDeadline = deadlineMs.map { $0 <= nowMs } ?? false
         return isPastDeadline || !claim.holds(at: nowMs)
     }
 
@@ -90,8 +90,11 @@ package struct TaskState: Equatable, Sendable {
     /// The end of bidding, in milliseconds since the Unix epoch; nil unless the task takes bids now.
     var bidsUntilMs: UInt64? { highest == nil && result == nil ? terms.bidMs.map { createdMs + $0 } : nil }
 
-    /// The time at which an attempt times out, in milliseconds since the Unix epoch.
-    func timeoutMs(of claim: TaskClaim) -> UInt64? { terms.settings.timeoutMs.map { claim.startedMs + $0 } }
+    /// The time at which an attempt times out, in milliseconds since the Unix epoch; nil while it waits or cleans up.
+    func timeoutMs(of claim: TaskClaim) -> UInt64? {
+        guard !claim.waiting.isWaiting, cancellation == nil else { return nil }
+        return terms.settings.timeoutMs.map { claim.startedMs + claim.waiting.totalMs + $0 }
+    }
 
     /// The credits that an agent is paid for the task.
     func price(of agent: Name) -> Int {
@@ -139,10 +142,10 @@ package struct TaskState: Equatable, Sendable {
         if case .cancelled(let untilMs) = demand { return claimed.map { min(untilMs, $0.lease.untilMs) } }
         switch status {
         case .completed, .failed, .expired, .cancelled: return nil
-        case .open: return [terms.deadlineMs, bidsUntilMs].compactMap { $0 }.min()
+        case .open: return [deadlineMs, bidsUntilMs].compactMap { $0 }.min()
         case .claimed, .waiting:
-            guard let highest, !highest.isProposal else { return terms.deadlineMs }
-            return min(terms.deadlineMs ?? .max, highest.lease.untilMs)
+            guard let highest, !highest.isProposal else { return deadlineMs }
+            return min(deadlineMs ?? .max, highest.lease.untilMs)
         }
     }
 }

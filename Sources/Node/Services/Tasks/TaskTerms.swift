@@ -22,7 +22,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
     package static let fields: [JSONField<Self>] = [
         .ifSet(
             "timeout_ms", \.timeoutMs, .integer(1...longestMs),
-            "The time limit of one attempt. It cannot be extended."),
+            "The time limit of one attempt, not counting the time in which it waits."),
         .ifSet(
             "lease_ms", \.leaseMs, .integer(leases),
             "How long a claim lasts unless it is renewed. By default until the timeout, or 300,000 without one."),

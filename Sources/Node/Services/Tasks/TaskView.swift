@@ -67,6 +67,8 @@ package struct TaskView: JSONView {
         .computed(
             "waiting_for", \.waitingFor, .optional(.text), "Set if a concurrency key or an agent's limit delays it."
         ).omittingNull,
+        .computed("cleanup", \.state.cleanup, .optional(.record), "The cleanup after a cancellation or the deadline.")
+            .omittingNull,
         .computed("result", { $0.result?.output.value ?? .null }, .json),
         .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
         .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,

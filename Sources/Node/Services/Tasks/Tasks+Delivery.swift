@@ -45,6 +45,8 @@ struct Assignment: JSONView {
             "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,
             "The timeout of the attempt; without one, the end of its lease."),
         .computed("lease_expires_at", \.claim.lease.untilMs, .time, "Each heartbeat extends this time."),
+        .computed("cancellation", \.state.cancellation, .optional(.record), "Set if the task only has to clean up.")
+            .omittingNull,
         .computed(
             "agent_id", { $0.prompt?.agent }, .optional(.anyName),
             "For a gateway: the prompt agent that the task is for."
@@ -66,6 +68,7 @@ struct Delivery: Sendable {
     let incarnation: WorkIncarnation?
     /// Whether the agent has reported its end, and so needs no `cancel`.
     var isReported = false
+    var knowsCancellation = false
     var search: InputSearch?
 }
 
@@ -214,6 +217,7 @@ extension Tasks {
     /// Sends a task to its agent if that is connected to this node, and tells an earlier agent to stop. `state` is nil
     /// for a task that no longer exists.
     mutating func deliver(_ task: Name, _ state: TaskState?, _ tx: inout Transaction) {
+        defer { if let cancellation = state?.cancellation { send(cancellation, of: task, &tx) } }
         let claim = state?.active.flatMap { $0.seat?.node == tx.cluster.me ? $0 : nil }
         if let sent = deliveries[task] {
             guard sent.session != claim?.seat?.session || sent.token != claim?.firstToken else { return }
@@ -252,7 +256,21 @@ extension Tasks {
         }
         deliveries[task] = Delivery(
             session: session, token: claim.firstToken, subject: state.subject, incarnation: state.incarnation)
+        deliveries[task]?.knowsCancellation = state.cancellation != nil
         if !session.isPoll, claim.atMs != claim.startedMs { resendInputs(of: task, startedMs: claim.startedMs, &tx) }
+    }
+
+    /// Tells the agent that holds a task to clean up, once the coordinator has started the time limit.
+    private mutating func send(_ cancellation: Cancellation, of task: Name, _ tx: inout Transaction) {
+        guard let sent = deliveries[task], !sent.knowsCancellation, cancellation.expiresMs != nil,
+            tx.clients.sessions[sent.session] != nil
+        else { return }
+        deliveries[task]?.knowsCancellation = true
+        tx.clients.send("cancelling", to: sent.session) { out in
+            out.append(member: "task", canonical: task.canonical)
+            out.append(key: "data")
+            out += cancellation.encoded()
+        }
     }
 
     /// Notifies the coordinator that a claim has not reached its agent, so that it does not count as an attempt.

@@ -13,10 +13,13 @@ extension Tasks {
         let id: Name
         let status: String
         var leaseMs: UInt64?
+        var cancellation: Cancellation?
 
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .anyName), .computed("status", \.status, .text),
             .computed("lease_expires_at", \.leaseMs, .optional(.time), "After a heartbeat or a checkpoint.")
+                .omittingNull,
+            .computed("cancellation", \.cancellation, .optional(.record), "Set if the agent has to clean up.")
                 .omittingNull,
         ]
     }
@@ -131,9 +134,12 @@ extension Tasks {
     private mutating func receipt<Body>(
         for report: TaskReport<Body>, stamp: HybridTimestamp? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Receipt>? {
-        let claim = try Self.claim(of: tx.agent(or: report.agent), report.body.token, in: state(of: report.task, tx))
+        let state = try state(of: report.task, tx)
+        let claim = try Self.claim(of: tx.agent(or: report.agent), report.body.token, in: state)
         guard !claim.isProposal else { return nil }
-        return .ok(Receipt(id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs), stamp: stamp)
+        let receipt = Receipt(
+            id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs, cancellation: state.cancellation)
+        return .ok(receipt, stamp: stamp)
     }
 
     /// The current claim. Throws 409 unless this agent holds it.
@@ -199,9 +205,9 @@ extension Tasks {
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
         case .suspend(let calls): return try decide(.suspend(agent, try token, until: calls), state, &tx)
-        case .heartbeat:
+        case .heartbeat(let isWaiting):
             try noteHeartbeat(of: agent, try token, in: state, &tx)
-            return try decide(.heartbeat(agent, try token), state, &tx)
+            return try decide(.heartbeat(agent, try token, isWaiting: isWaiting), state, &tx)
         case .checkpoint(let value):
             let claim = try Self.claim(of: agent, report.body.token, in: state)
             var decider = Self.decider(of: state, decides: true, &tx)

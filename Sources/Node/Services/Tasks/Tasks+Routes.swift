@@ -59,10 +59,10 @@ extension Tasks {
             .delete, "/api/tasks/{id}", "Cancel a task",
             about: "Only its poster, or a step's definer, may cancel it. It stays readable until it is deleted.",
             tag: tag, needs: asPoster, traits: .end, statuses: statuses,
-            coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
-                try tasks.coordinator(of: target.task, needing: [.start, .read], tx)
+            coordinated: Coordination { (tasks: inout Self, cancel: Cancel, tx) in
+                try tasks.coordinator(of: cancel.target.task, needing: [.start, .read], tx)
             }
-        ) { try $0.cancel($1.task, &$2) },
+        ) { try $0.cancel($1.target.task, isForced: $1.isForced, &$2) },
         Route(
             .post, "/api/tasks/{id}/claim", "Claim a task",
             about:
@@ -121,6 +121,14 @@ extension Tasks {
         var task: Name = ""
 
         static let fields: [JSONField<Self>] = [.required("id", \.task, .anyName, "The task's id.")]
+    }
+
+    struct Cancel: JSONRecord {
+        var target = Target(), isForced = false
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.target), .field("force", \.isForced, .bool, "Skip the cleanup that its journal has asked for."),
+        ]
     }
 
     struct Query: JSONRecord {

@@ -15,6 +15,7 @@ package struct Tasks: Service {
         containerKinds: [Attachments.kind],
         reportedFields: [
             .task: .except([
+                TaskField.cancellation.name,
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
                 TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/", TaskField.incarnation.name, TaskField.incarnationPrefix,
@@ -245,7 +246,8 @@ package struct Tasks: Service {
         return claimed.isProposal ? nil : .ok(view(of: state, tx))
     }
 
-    mutating func cancel(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
+    mutating func cancel(_ task: Name, isForced: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView>
+    {
         let state = try state(of: task, tx)
         if state.offer == nil || tx.caller.isOperator {
             try Self.checkIsPoster(tx.caller.participant, of: state.terms, to: "cancel")
@@ -255,7 +257,8 @@ package struct Tasks: Service {
                 "only the definer of workflow \(state.subject.shown) may cancel a single step; cancel its execution, "
                     + "or ask an operator for the grant `manage task \(state.subject.shown)`")
         }
-        return try respond(deciding: .cancel(by: tx.caller.agent ?? Name(tx.settings.name)), state, &tx)
+        let by = tx.caller.agent ?? Name(tx.settings.name)
+        return try respond(deciding: .cancel(by: by, isForced: isForced), state, &tx)
     }
 
     mutating func rate(_ rating: Rate, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {

@@ -117,6 +117,8 @@ package struct Offer: Equatable, Sendable {
     /// The position in a `for_each`, which orders tasks of the same priority and age.
     package var index = 0
     package var demand = Demand.wanted
+    /// Set if the task is wanted only for its cleanup.
+    package var cancellation: Cancellation?
     /// When its execution was cancelled or has ended, in milliseconds since the Unix epoch.
     package var endedMs: UInt64?
     /// Why the task must fail without another attempt; for example, its author has lost a grant.

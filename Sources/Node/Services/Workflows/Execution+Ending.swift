@@ -8,7 +8,7 @@ import Tasks
 /// The coordinators on both sides of a partition may each write an ending. An ending holds while its reason follows from
 /// the merged fields, and the earliest one that holds counts. Two rules keep this in line with the agents' work:
 ///
-/// - An undo that was handed out is a point of no return. No completion holds after it, even if a merge overrules the
+/// - An undo or a cleanup that was handed out is a point of no return. No completion holds after it, even if a merge overrules the
 ///   timeout or the cancellation that led to it.
 /// - A failure or cancellation that counts is suspended while finished work remains to be undone. It keeps its rank
 ///   meanwhile, so a later completion on another side does not replace it.

@@ -27,7 +27,7 @@ extension Execution {
             guard let (at, isUndo, _) = parse(name) else { continue }
             if isUndo { undoParts.append((name, at)) } else { parts[at].append(name) }
         }
-        var evidence = Evidence(hasBegunUndo: undoParts.contains { isBegunUndo($0.name) })
+        var evidence = Evidence(hasBegunUndo: hasBegunCleanup || undoParts.contains { isBegunUndo($0.name) })
         for at in workflow.order {
             let tag = undoTag(ofStep: at)
             let basis: Basis =
@@ -94,6 +94,8 @@ extension Execution {
     }
 
     private func progress(of part: Part) -> Progress {
+        if part.isDraining, cancellation(of: part) != nil { return .unfinished }
+        if tasks[part.name]?.records.values.contains(where: { $0.cancellation != nil }) == true { return .decisive }
         if part.isDraining || repeatedUndos.contains(part.name) { return .decisive }
         guard isOver(part.name) else { return openParts[part.name] != nil || isPending(part) ? .unfinished : .decisive }
         guard let index = part.index, windows[part.step]?.isUndo == part.isUndo else { return .decisive }
@@ -254,6 +256,7 @@ extension Execution {
         guard steps[at].hasBegun, !steps[at].isOver else { return steps[at].status }
         let names = parts(ofStep: at).map(\.name)
         if names.contains(where: { openParts[$0] != nil && isRunning($0) }) { return .running }
+        if names.contains(where: { openParts[$0]?.isDraining == true }) { return .waiting }
         guard end == nil, reversal == nil else { return .cancelled }
         return names.contains { !isOver($0) && (decision($0) != nil || task($0)?.decision != nil) }
             ? .waiting : .pending

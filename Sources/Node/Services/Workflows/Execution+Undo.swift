@@ -19,7 +19,7 @@ extension Execution {
 
     /// Replaces the open parts with the attempts to wait for, or else with the next undos.
     mutating func openUndos() {
-        (openParts, windows) = (Dictionary(uniqueKeysWithValues: draining().map { ($0.name, $0) }), [:])
+        (openParts, windows) = (Dictionary(draining().map { ($0.name, $0) }) { first, _ in first }, [:])
         if openParts.isEmpty, let (at, parts) = undoing() { open(parts, ofStep: at, Budget()) }
     }
 
@@ -121,14 +121,12 @@ extension Execution {
         return needsUndo(value, ofStep: at)
     }
 
-    /// The running attempts of steps with an undo, and the children that have not ended.
+    /// The running attempts of steps with an undo, the children that have not ended, and the parts that clean up.
     private func draining() -> [Part] {
         let budget = Budget()
-        return steps.indices.filter { workflow.steps[$0].undo != nil || workflow.steps[$0].work.isChild }.flatMap {
-            parts(ofStep: $0)
-        }.compactMap {
-            part in
-            guard isRunning(part.name) else { return nil }
+        let awaited = steps.indices.filter { workflow.steps[$0].undo != nil || workflow.steps[$0].work.isChild }
+        let running = awaited.flatMap { parts(ofStep: $0) }.filter { isRunning($0.name) }
+        return (running + partsToCleanUp).map { part in
             var part = named(part, budget)
             part.isDraining = true
             return part
@@ -190,9 +188,10 @@ extension Execution {
         end?.error.map { [$0, undoError].compactMap { $0 }.joined(separator: "; ") }
     }
 
-    /// The first undos that have failed; nil if there are none.
+    /// The first cleanups and undos that have failed; nil if there are none.
     var undoError: String? {
-        let failed = steps.indices.compactMap { at in
+        var failed = cleanupErrors
+        failed += steps.indices.compactMap { at in
             undo(ofStep: at)?.error.map { "the undo of \(workflow.steps[at].id) has failed: \($0)" }
         }
         return failed.isEmpty ? nil : failed.prefix(10).joined(separator: "; ")

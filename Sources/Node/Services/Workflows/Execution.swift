@@ -60,7 +60,7 @@ struct Execution: Sendable {
         var correlation: Name?
         /// The error in the template of its target or correlation id. The part then fails.
         var problem: String?
-        /// The execution will not complete, but waits for this attempt, because its result would have to be undone.
+        /// The execution will not complete, but waits for this part: for its cleanup, or for a result to undo.
         var isDraining = false
 
         static func < (a: Self, b: Self) -> Bool { (a.step, a.index ?? 0) < (b.step, b.index ?? 0) }
@@ -114,7 +114,8 @@ struct Execution: Sendable {
     var tasks: [String: PartTasks] = [:]
     var decisions: [String: [PartDecision]] = [:], voidDecisions: [String: [PartDecision]] = [:]
     var results: [String: [PartResult]] = [:], voidResults: [String: [PartResult]] = [:]
-    private var wishes: [ReplicaID: ExecutionWish] = [:]
+    /// By the names of their fields.
+    private var wishes: [String: ExecutionWish] = [:]
     private var orphan = (isSet: false, stamp: HybridTimestamp.none, atMs: UInt64(0))
     var calls = Calls()
     /// By the names of their fields.
@@ -230,7 +231,7 @@ struct Execution: Sendable {
         case .wish:
             var wish = try value(ExecutionWish.jsonType)
             (wish.stamp, wish.atMs) = (field.stamp, field.wallMs)
-            if wish.incarnation == incarnation { wishes[writer] = wish }
+            if wish.incarnation == incarnation { wishes[field.name] = wish }
         case .orphan: if field.stamp > orphan.stamp { orphan = (try value(.bool), field.stamp, field.wallMs) }
         case .end:
             var end = try value(ExecutionEnd.jsonType)
@@ -244,6 +245,9 @@ struct Execution: Sendable {
 
     /// The first request to cancel it. The state `failed` means that its deadline has passed instead.
     var cancellation: ExecutionWish? { wishes.values.filter(\.state.isFinal).min { $0.stamp < $1.stamp } }
+
+    /// Whether a cancellation was forced.
+    var skipsCleanup: Bool { wishes.values.contains(where: \.isForced) }
 
     var latestWish: ExecutionWish? { wishes.values.max { $0.stamp < $1.stamp } }
 
@@ -310,6 +314,7 @@ struct Execution: Sendable {
     func failure(_ part: String) -> Failure? {
         guard result(part) == nil else { return nil }
         if let claim = task(part)?.failure {
+            if claim.cleanup != nil, task(part)?.isCancelledByExecution == true { return nil }
             return Failure(
                 reason: claim.reason ?? "failed", atMs: claim.atMs, isProvisional: !claim.isFinal && claim.attempt > 0,
                 version: claim.attempt)

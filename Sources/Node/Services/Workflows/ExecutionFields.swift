@@ -31,7 +31,7 @@ extension HybridTimestamp {
 /// | `minority-outcome/…` | the same, without a majority | the same; it counts only if there is no `outcome` |
 /// | `claim/<node>/<part>` | a coordinator | `PartDecision`: a child or a wait has begun, or has failed |
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
-/// | `wish/<log>` | the node that took the request | `ExecutionWish` |
+/// | `wish/<log>[/force]` | the node that took the request | `ExecutionWish` |
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>/<key>` | a coordinator | `ExecutionEnd` |
 /// | `reported/<key>` | a coordinator | true: that `Execution.Overruled` was reported |
@@ -265,12 +265,15 @@ struct ExecutionWish: JSONRecord {
     var by: Name = ""
     /// Nil for a cancellation.
     var pause: Pause?
+    /// Whether a cancellation skips the cleanup.
+    var isForced = false
     var incarnation: WorkIncarnation?
     /// The stamp and the wall time of its field.
     var stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
         .required("state", \.state, .choice), .field("by", \.by, .anyName), .ifSet("pause", \.pause, .choice),
+        .flag("force", \.isForced),
         .ifSet("incarnation", \.incarnation, .record),
     ]
 }

@@ -97,7 +97,10 @@ struct StepSource: WorkSource {
             execution: execution.shownID, workflow: execution.terms.workflow, step: step.id)
         offer.index = part.index.map { part.isUndo ? (execution.steps[part.step].items?.count ?? 0) - 1 - $0 : $0 } ?? 0
         offer.demand = demand(for: part, execution, tx)
-        offer.endedMs = execution.reversal?.cancelledMs ?? execution.end?.atMs
+        if part.isDraining { offer.cancellation = execution.cancellation(of: part) }
+        // An agent that cleans up is not interrupted by the cancellation.
+        let interruptedMs = execution.task(part.name)?.cancellation == nil ? execution.reversal?.cancelledMs : nil
+        offer.endedMs = interruptedMs ?? execution.end?.atMs
         if case .request = execution.work(part) { offer.isDispatched = true }
         // A late result of a step with an undo reopens a failed execution, in order to undo it.
         offer.acceptsLateResult = !part.isUndo && step.undo != nil
@@ -123,7 +126,7 @@ struct StepSource: WorkSource {
 
     private func demand(for part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Offer.Demand {
         guard execution.openParts[part.name] != nil else { return execution.isPending(part) ? .paused : .withdrawn }
-        if part.isDraining {
+        if part.isDraining, execution.cancellation(of: part) == nil {
             return execution.reversal?.cancelledMs.map { .cancelled(untilMs: $0 + Self.cancelMs) } ?? .draining
         }
         if execution.awaitsKey(tx) { return .paused }

@@ -157,6 +157,7 @@ extension Workflows {
         do throws(NodeError) {
             // A write comes back as a change of the document, and the same parts are then checked again.
             if try markOrphan(key, execution, &tx) { return .unchanged }
+            if try inheritForce(execution, &tx) { return .unchanged }
             if try revise(agenda.next, decider, &tx) { return .unchanged }
             if execution.end == nil, try decide(agenda.next, &decider, &tx) { return .unchanged }
         } catch {
@@ -228,6 +229,7 @@ extension Workflows {
         // Its waits may have been collected while its details were still being read.
         if before?.status.isFinal == true, execution.end == nil { awaited.note(.document(.execution, key: key)) }
         reviewRivals(of: execution, tx)
+        if changes.isWide, execution.skipsCleanup { recheckRunningChildren(of: key) }
         // The end of one element of a `for_each` is not a wide change, but ends its calls.
         let endsCalls = changes.parts.contains { execution.openParts[$0] == nil && execution.calls.parts.contains($0) }
         if changes.isWide || endsCalls { reviewChildren(of: execution, tx) }

@@ -93,7 +93,7 @@ extension Workflows {
             .get, "/api/approvals", "List the pending approvals", about: "By execution, the newest first.", tag: tag,
             needs: [.read(.task)]
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, tx) },
-        wish("cancel", "Cancel an execution", .cancelled), wish("pause", "Pause an execution", .paused),
+        cancelRoute, wish("pause", "Pause an execution", .paused),
         wish("resume", "Resume a paused execution", .running),
         Route(
             .post, "/api/executions/{id}/fork", "Restart an execution from a step",

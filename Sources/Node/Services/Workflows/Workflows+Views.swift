@@ -64,6 +64,10 @@ package struct ExecutionView: JSONView {
             .optional(.time)
         ).omittingNull,
         .computed("concurrency_key", \.execution?.terms.concurrencyKey, .optional(.anyName)).omittingNull,
+        .computed(
+            "cleanup", { $0.isFull ? $0.execution?.cleanup : nil }, .optional(.record),
+            "The cleanup of its cancelled steps."
+        ).omittingNull,
         .computed("fork_of", \.execution?.terms.forkOf, .optional(.anyName)).omittingNull,
         .computed("parent_id", \.head.parent?.id, .optional(.anyName)).omittingNull,
         .computed("parent_step", \.head.parent?.part, .optional(.text), "The step of the parent that started it.")
@@ -206,6 +210,9 @@ extension Workflows {
         let decision = execution.decision(part.name)
         if part.isDraining, execution.work(part).isChild {
             return "the end of its child, which may have to undo its steps"
+        }
+        if execution.cancellation(of: part) != nil {
+            return "its cleanup: " + reason(toWaitForTask: part, execution, tx)
         }
         if part.isDraining { return "its running attempt, whose result would have to be undone" }
         if execution.work(part).isTask { return reason(toWaitForTask: part, execution, tx) }

@@ -1,0 +1,67 @@
+import JSON
+import Kit
+import Tasks
+
+/// The cleanup of the steps whose journals have asked for it, in an execution that will not complete.
+///
+/// Such a step stays open, as a draining part, until its task has ended. So the undos, the execution's end and the
+/// release of its concurrency key all come later. Like an undo, a cleanup that was handed out is a point of no return.
+extension Execution {
+    /// The cancellation for which an open part has to clean up: that of the execution, or of the part's own task.
+    func cancellation(of part: Part) -> Cancellation? {
+        guard let record = task(part.name), record.needsCleanup else { return nil }
+        guard part.isDraining else { return record.cancellation?.notice }
+        return skipsCleanup ? nil : record.cancellation?.notice ?? reversal?.notice
+    }
+
+    /// The parts that have to clean up before the undos begin, in no fixed order.
+    var partsToCleanUp: [Part] {
+        guard !skipsCleanup else { return [] }
+        return tasks.keys.filter { task($0)?.needsCleanup == true }.compactMap { part($0) }.filter { !$0.isUndo }
+    }
+
+    /// Whether a step was told to clean up for this execution, on any basis, and has not completed instead.
+    var hasBegunCleanup: Bool {
+        tasks.values.contains { $0.records.values.contains { $0.isCancelledByExecution && $0.result == nil } }
+    }
+
+    /// The cleanup that needs most attention: an unfinished one, or else one that has not succeeded.
+    var cleanup: Cleanup? {
+        let all = cleanups.map { $0.cleanup }
+        return Cleanup.Status.allCases.compactMap { status in all.first { $0.status == status } }.first
+    }
+
+    var cleanupErrors: [String] {
+        cleanups.compactMap { part, cleanup in
+            cleanup.error.map { "the cleanup of \(part) has failed: \($0.message.prefix(Name.maximumBytes))" }
+        }
+    }
+
+    private var cleanups: [(part: String, cleanup: Cleanup)] {
+        let isEnding = reversal != nil || end != nil
+        var found: [(part: String, cleanup: Cleanup)] = []
+        for name in tasks.keys {
+            let part = openParts[name]
+            let cleanup = task(name)?.cleanup(
+                under: part.flatMap { cancellation(of: $0) }, isWithdrawn: part?.isDraining ?? isEnding)
+            if let cleanup { found.append((name, cleanup)) }
+        }
+        return found.sorted { $0.part < $1.part }
+    }
+}
+
+extension Execution.Reversal {
+    fileprivate var notice: Cancellation {
+        switch self {
+        case .cancelled(let by, _): Cancellation(.cancelled, "cancelled by \(by)")
+        case .expired: Cancellation(.deadline, "the deadline of its execution has passed")
+        case .orphaned: Cancellation(.cancelled, "its parent no longer needs it")
+        case .stepFailed, .undoBegun: Cancellation(.cancelled, "its execution has failed")
+        }
+    }
+}
+
+extension TaskRecord {
+    /// For a step: whether its cleanup follows from its execution, so that its end is no failure of the step.
+    var isCancelledByExecution: Bool { cancellation.map { $0.by == nil } ?? false }
+}
