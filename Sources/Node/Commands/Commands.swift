@@ -22,7 +22,7 @@ package enum Commands {
     ]
     package static let agents: [any Command.Type] = [
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
-        TasksDeleteCommand.self,
+        TasksDeleteCommand.self, ApprovalsCommand.self,
         WorkflowCommand.self, ExecutionCommand.self, ExecutionDeleteCommand.self, LogsCommand.self, CostsCommand.self,
     ]
     package static let blobs: [any Command.Type] = [

@@ -17,7 +17,8 @@ struct A2ATask: Sendable {
         case "completed": .completed
         case "failed", "expired": .failed
         case "cancelled": .canceled
-        case "claimed": task["question"] ?? .null == .null ? .working : .inputRequired
+        case _ where task["question"] ?? .null != .null: .inputRequired
+        case "claimed": .working
         default: task["attempt"]?.wholeNumber ?? 0 > 0 ? .working : .submitted
         }
     }

@@ -22,6 +22,9 @@ struct TaskIndex: Sendable {
     /// The number of tasks that each agent has completed, and the sum of their `completedInMs`.
     private(set) var completed: [Name: (count: Int, ms: UInt64)] = [:]
 
+    /// The posted tasks and the steps that have a pending question.
+    var asking: [Name: AskingTask] = [:]
+
     var claimants: some Collection<Name> { claims.keys }
     func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 

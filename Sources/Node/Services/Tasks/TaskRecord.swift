@@ -21,7 +21,10 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var trace: TraceContext?
     private(set) var allowedAgents: AllowedAgents?
     private(set) var checkpoint = JSONValue.null
-    private(set) var question: TaskQuestion?
+    /// By `JournalLine.answerKey`.
+    private(set) var answers: [Name: StoredAnswer] = [:]
+    /// Empty for a step, whose messages belong to its execution.
+    private(set) var messages = MessageQueue()
     /// By the node of the agent and that of the claim: the token of a claim that did not reach its agent.
     private(set) var returned: [String: FencingToken] = [:]
     /// See `TaskField.stopping` and `TaskField.stopped`.
@@ -54,6 +57,13 @@ package struct TaskRecord: Equatable, Sendable {
             set(result)
         } else if let key = name.dropping(prefix: TaskField.journal.prefix), let id = JournalCommit.ID(text: key) {
             journal.add(try JournalCommit(stored: field.value, id: id))
+            messages.follow(journal.leadingLine, of: nil)
+        } else if MessageQueue.isField(name) {
+            try messages.read(field, named: name)
+            messages.follow(journal.leadingLine, of: nil)
+        } else if let key = name.dropping(prefix: TaskField.answers.prefix) {
+            answers[Name(key)] = StoredAnswer(
+                value: try value(.json), weight: Meter.steps(toParse: field.value.span.bytes))
         } else if let key = name.dropping(prefix: TaskField.attempts.prefix) {
             endedAttempts[key] = try value(TaskAttempt.jsonType)
         } else if let key = name.dropping(prefix: TaskField.usage.prefix) {
@@ -78,7 +88,6 @@ package struct TaskRecord: Equatable, Sendable {
             case TaskField.cancellation.name: cancellation = try value(StoredCancellation.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
-            case TaskField.question.name: question = try value(TaskQuestion.jsonType)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)
             case TaskField.posterRating.name: posterRating = try value(TaskRating.jsonType)
             default: break

@@ -38,7 +38,8 @@ enum TaskField {
     static let payments = Table(.task, "paid", TaskPayment.jsonType)
     /// The agent's progress, for the next attempt.
     static let note = Stored(.task, "note", .json)
-    static let question = Stored(.task, "question", TaskQuestion.jsonType)
+    /// By `JournalLine.answerKey`.
+    static let answers = Table(.task, "answer", .json)
     /// By node: the token of a claim that did not reach its agent there.
     static let returned = Table(.task, "back", FencingToken.jsonType)
     /// By the first token of an attempt under a `Permit`: the time of the last heartbeat after its end, and that of its
@@ -299,16 +300,5 @@ struct TaskPayment: Equatable, JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .required("agent_id", \.agent, .anyName), .required("amount", \.amount, .count),
-    ]
-}
-
-/// An agent's question.
-struct TaskQuestion: Equatable, JSONRecord {
-    var question = JSONValue.null
-    /// The first token of the attempt; nil once the question has been answered.
-    var token: FencingToken?
-
-    static let fields: [JSONField<Self>] = [
-        .required("question", \.question, .json), .ifSet("token", \.token, .record),
     ]
 }

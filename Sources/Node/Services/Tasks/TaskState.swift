@@ -81,12 +81,6 @@ package struct TaskState: Equatable, Sendable {
     /// Whether the source only waits for the end of the running attempt.
     var isDraining: Bool { if case .cancelled = demand { true } else { demand == .draining } }
 
-    /// The question that its agent waits on.
-    var question: JSONValue? {
-        guard let active, let asked = record.question, asked.token == active.firstToken else { return nil }
-        return asked.question
-    }
-
     /// The end of bidding, in milliseconds since the Unix epoch; nil unless the task takes bids now.
     var bidsUntilMs: UInt64? { highest == nil && result == nil ? terms.bidMs.map { createdMs + $0 } : nil }
 
@@ -104,8 +98,6 @@ package struct TaskState: Equatable, Sendable {
     var attempts: Int { highest?.attempt ?? 0 }
     /// The agent that held it last.
     var last: Name? { highest?.namedAgent }
-    /// It is over, or waits for an answer.
-    var needsAttention: Bool { status.isFinal || question != nil }
     /// The claim did not reach its agent.
     var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
     /// Whether deleted or void work has had its id.

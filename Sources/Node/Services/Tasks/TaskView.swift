@@ -12,6 +12,7 @@ package struct TaskView: JSONView {
     /// The decision that counts, unless the task is claimed or completed.
     private let ending: TaskClaim?
     private let decidedBy: String
+    private let question: JournalEntry?
     private var waitingFor: String?
     private let attempts: [Attempt]
     private var status: TaskState.Status
@@ -79,7 +80,8 @@ package struct TaskView: JSONView {
             "The worker's rating of the poster."),
         .computed("paid", \.state.record.paid, .optional(.record), "The agent that got the reward."),
         .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
-        .computed("question", { $0.state.question ?? .null }, .json, "The agent's pending question, or null."),
+        .computed("question", { $0.question?.input ?? .null }, .json, "The oldest pending question, or null."),
+        .computed("question_step", \.question?.name, .optional(.anyName), "The name of that question.").omittingNull,
         .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
         .computed(
@@ -106,6 +108,7 @@ package struct TaskView: JSONView {
     init(_ state: TaskState, input: TaskInput? = nil, _ tx: borrowing Transaction) {
         (self.state, terms, claimed, result) = (state, state.terms, state.active, state.result)
         status = state.status
+        question = state.pendingQuestions(at: tx.nowMs).first?.entry
         ending = claimed == nil && result == nil ? state.highest : nil
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
         waitingFor = Tasks.reason(toWaitForPermit: state, tx)
@@ -121,7 +124,7 @@ package struct TaskView: JSONView {
             return Attempt(attempt: attempt, cost: costs.isEmpty ? nil : costs.reduce(0, +))
         }
         let values = [
-            result?.output.value, state.question, terms.input.value, terms.input.metadata, state.record.checkpoint,
+            result?.output.value, question?.input, terms.input.value, terms.input.metadata, state.record.checkpoint,
         ]
         let parts = terms.input.parts + (result?.output.parts ?? [])
         let listed =

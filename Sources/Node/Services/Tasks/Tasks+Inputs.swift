@@ -79,7 +79,7 @@ extension Tasks {
             out.append(key: "data")
             out += event.encoded()
         }
-        if let state = try? find(task, tx) { try? note(question: nil, of: state, &tx) }
+        try? noteDelivered(input: event, of: task, &tx)
     }
 
     /// The inputs after the last claim, output or question before `time`, oldest first, and the stamp of that event if it was

@@ -46,7 +46,7 @@ extension Tasks {
         ).example(#"{"text":"half done"}"#),
         route(
             QuestionReport.self, "Ask a question about a task",
-            "An event of type `question` on the topic `hypha.tasks.ID.output`. The answer is an event on `hypha.tasks.ID.input`."
+            "Appends a `question` to the journal, for this attempt only. The answer is an event on `hypha.tasks.ID.input`."
         ),
     ]
 
@@ -214,7 +214,7 @@ extension Tasks {
             if claim.hasHeartbeats || state.terms.settings.heartbeatMs != nil, !state.status.isFinal {
                 try apply(.heartbeat(agent, claim.token), to: &decider, &tx)
             }
-            try note(question: nil, of: state, &tx)
+            try Self.closeReportedQuestion(of: state, &tx)
             return try put(TaskField.note.set(value), in: state, &tx)
         case .remark(let remark):
             try publish(remark, of: state, by: agent, report.body.token, &tx)
@@ -248,12 +248,8 @@ extension Tasks {
         case .output(let piece):
             let output = try buffer(tx)
             try add(piece, to: state.id, like: output, &tx)
-            try note(question: nil, of: state, &tx)
-        case .question(let question):
-            let output = try buffer(tx)
-            try note(question: question, of: state, &tx)
-            flush(state.id, &tx)
-            try publish("question", state.id, [("question", question)], like: output, &tx)
+            try Self.closeReportedQuestion(of: state, &tx)
+        case .question(let question): try ask(question, under: Self.claim(of: agent, token, in: state), in: state, &tx)
         case .log(let line):
             // A line may come from an earlier attempt, or after the result.
             let record = state.record

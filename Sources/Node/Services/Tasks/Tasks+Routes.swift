@@ -15,7 +15,7 @@ extension Tasks {
         503: "The task is `strict` and this node is on the minority side, or its coordinator did not respond.",
     ]
 
-    package static let routes = taskRoutes + reportRoutes + [usageRoute]
+    package static let routes = taskRoutes + reportRoutes + [messageRoute, usageRoute]
 
     private static let taskRoutes: [Route<Self>] = [
         Route(
@@ -86,7 +86,7 @@ extension Tasks {
         ) { try $0.poll($1, &$2) },
         Route(
             .post, "/api/tasks/{id}/input", "Send input to a task's agent",
-            about: "For example the answer to its question.",
+            about: "It is stored as the answer to the oldest pending question, or to the one that `step` names.",
             tag: tag, needs: asPoster, statuses: statuses
         ) { try $0.tell($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
@@ -226,13 +226,16 @@ extension Tasks {
 
     struct Input: JSONRecord {
         var action = Action(), text = JSONValue.null, data = JSONValue.null
-        var parts: [TaskPart] = [], metadata: JSONValue?
+        var parts: [TaskPart] = [], metadata: JSONValue?, step: Name?
 
         static let fields: [JSONField<Self>] = [
             .inline(\.action), .field("text", \.text, .json),
             .field("data", \.data, .json, "An alternative to `text`."),
             .field("parts", \.parts, TaskPart.list, "Text, data and files that belong to the input."),
             .ifSet("metadata", \.metadata, .object, "The client's own fields."),
+            .ifSet(
+                "step", \.step, JournalEntry.nameType, "The question to answer. With it, the request is safe to repeat."
+            ),
         ]
     }
 

@@ -21,60 +21,6 @@ extension Tasks {
         "\(topic).\(segment(of: task)).\(direction.rawValue)"
     }
 
-    // MARK: - Questions
-
-    /// Stores the question of a task's agent, or clears it with nil.
-    func note(question: JSONValue?, of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
-        guard question != nil || state.question != nil else { return }
-        let asked = TaskQuestion(question: question ?? .null, token: question == nil ? nil : state.highest?.firstToken)
-        try put(TaskField.question.set(asked), in: state, &tx)
-    }
-
-    mutating func tell(_ input: Input, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
-        let task = input.action.task
-        try check([.start, .read], task, tx)
-        let state = try state(of: task, tx)
-        try checkMaySendInput(to: state, tx)
-        let status = state.status
-        guard !status.isFinal else {
-            throw .conflict("task \(task.shown) is \(status.rawValue); no agent is working on it")
-        }
-        guard (input.text == .null) != (input.data == .null) else {
-            throw input.text == .null
-                ? .invalid(field: "text", "required, the input for the agent; or data, any JSON")
-                : .invalid(field: "data", "send either text or data")
-        }
-        let by = try input.action.sender(tx) ?? Name(tx.settings.name)
-        let data = JSONValue.members([
-            "task_id": .name(task), "incarnation": state.incarnation?.json,
-            input.data == .null ? "text" : "data": input.data == .null ? input.text : input.data,
-            "parts": input.parts.isEmpty ? nil : input.parts.json, "metadata": input.metadata,
-        ])
-        let event = try tx.publish(
-            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject,
-            as: .content, data)
-        Attachments.add(event, with: data, to: state.address.document, created: state.created, &tx)
-        try note(question: nil, of: state, &tx)
-        return .ok(try view(of: task, tx))
-    }
-
-    /// Input steers an agent, so only the task's owner or a manager may send it.
-    private func checkMaySendInput(to state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
-        let isStep = state.offer != nil
-        let isOwn =
-            isStep ? try source?.callersRole(in: state.id, tx) != nil : tx.may(.act, .agent, state.terms.createdBy)
-        guard isOwn || tx.may(.manage, .task, state.subject) else {
-            throw .forbidden(
-                "task \(state.id.shown) belongs to \(state.terms.createdBy.shown); to send it input, ask an operator for "
-                    + "the grant `manage task \(state.subject.shown)`")
-        }
-        // A starter needs no access to a step's agent to answer its question. Other input could change approved work.
-        if isOwn, !isStep || state.question != nil { return }
-        for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor {
-            try tx.check(.write, .agent, agent)
-        }
-    }
-
     // MARK: - Waiting
 
     /// Responds at once, or when the task is over or its agent asks a question.
@@ -82,7 +28,7 @@ extension Tasks {
         try check([.read], query.task, tx)
         let state = try state(of: query.task, tx)
         let view = view(of: state, tx)
-        guard query.waitMs > 0, !state.needsAttention else { return .ok(view) }
+        guard query.waitMs > 0, !state.needsAttention(at: tx.nowMs) else { return .ok(view) }
         return .wait(for: Self.attention(query.task), ms: query.waitMs, else: .ok(view))
     }
 

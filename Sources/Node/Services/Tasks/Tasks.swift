@@ -17,7 +17,8 @@ package struct Tasks: Service {
             .task: .except([
                 TaskField.cancellation.name,
                 TaskField.claims.prefix, TaskField.results.prefix, TaskField.returned.prefix, TaskField.note.name,
-                TaskField.question.name, TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
+                TaskField.answers.prefix, MessageQueue.prefix, MessageQueue.tombstonePrefix,
+                TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/", TaskField.incarnation.name, TaskField.incarnationPrefix,
                 TaskField.payments.prefix, TaskField.stopping.prefix, TaskField.stopped.prefix, MovedDetails.prefix,
                 TaskField.journal.prefix,
@@ -553,6 +554,7 @@ package struct Tasks: Service {
         queue(task, new, isHere: decides && mayStart(new, tx) && !decider.lacksMajority, tx)
         undelivered.remove(task)
         deliver(task, new, &tx)
+        if decides, !decider.lacksMajority { Self.settleReportedQuestion(of: new, &tx) }
         if new.endedMs != nil { mover.note(task, isMovable: try isSettled(decider, tx), tx) }
         let keptUntilMs = new.endedMs.map { expire(task, endedMs: $0, timerMs, &tx) }
         let next = [superviseMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
@@ -609,7 +611,8 @@ package struct Tasks: Service {
             unaffirmed.remove(task)
         }
         workers.note(task, heldBy: state?.active == nil ? nil : state?.worker)
-        if state?.needsAttention ?? true { tx.wake(Self.attention(task)) }
+        index.asking[task] = state.flatMap { AskingTask($0, at: tx.nowMs) }
+        if state?.needsAttention(at: tx.nowMs) ?? true { tx.wake(Self.attention(task)) }
     }
 
     /// Records where an available task waits for an agent: in this node's queue, or in that of another coordinator.

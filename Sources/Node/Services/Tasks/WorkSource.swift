@@ -33,6 +33,9 @@ package protocol WorkSource: Sendable {
     /// Computes a task's input. An error fails the task.
     func input(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput
 
+    /// Stores a message for a task, which need not be offered yet, or refuses its sender.
+    func accept(_ message: NewMessage, _ tx: inout Transaction) throws -> Response<NewMessage.Receipt>
+
     /// Accounts for values that an agent is about to add to the document, or refuses them with 413 or 507.
     func reserve(_ changes: [DocumentMap.Change], for task: Name, _ tx: borrowing Transaction) throws(NodeError)
 
@@ -129,6 +132,8 @@ package struct Offer: Equatable, Sendable {
     package var modelDenials: [Grant]?
     /// Whether the source itself sends the work to the agent, so that no worker is needed.
     package var isDispatched = false
+    /// Nil if its document has no messages.
+    package var inbox: MessageInbox?
     package var acceptsResult = true
     /// Whether a result is recorded even after the task has failed, because its effect has to be undone.
     package var acceptsLateResult = false

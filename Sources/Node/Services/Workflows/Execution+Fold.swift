@@ -58,6 +58,7 @@ extension Execution {
         for at in steps.indices where reversal != nil { findVoidWork(in: parts[at], ofStep: at, budget) }
         for (name, at) in undoParts { setAsideVoid(name, keeping: basis(ofPart: name, step: at)) }
         conclude(evidence)
+        followReceivers(tasks.keys)
     }
 
     /// Follows the changes of parts that leave their steps unfinished: a claim, a heartbeat, or the end of an element.

@@ -120,6 +120,7 @@ struct Execution: Sendable {
     var calls = Calls()
     /// By the names of their fields.
     private(set) var ends: [String: ExecutionEnd] = [:]
+    var messages = MessageQueue()
     /// The keys of the `Overruled` changes that a node has reported.
     private(set) var reported: Set<String> = []
     private(set) var hasUsage = false
@@ -178,6 +179,7 @@ struct Execution: Sendable {
         }
         changes.parts.formUnion(parts)
         if !isOnlyParts || !advanceWindows(after: parts, meter) { fold(meter) }
+        followReceivers(parts)
     }
 
     mutating func takeChanges() -> Changes { exchange(&changes, with: Changes(isWide: false)) }
@@ -210,6 +212,9 @@ struct Execution: Sendable {
             tasks[part]?.basis = nil
             hasUsage = hasUsage || tasks[part]?.records[basis]?.hasUsage == true
             return part
+        }
+        if field.name.hasPrefix(ExecutionField.inboxPrefix), let name = field.name.dropping(prefix: inboxPrefix) {
+            try messages.read(field, named: name)
         }
         if let key = field.name.dropping(prefix: Transaction.reportedPrefix) { reported.insert(key) }
         guard let (kind, writer, part) = ExecutionField.split(field.name) else { return nil }

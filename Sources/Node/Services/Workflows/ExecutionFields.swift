@@ -31,6 +31,7 @@ extension HybridTimestamp {
 /// | `minority-outcome/…` | the same, without a majority | the same; it counts only if there is no `outcome` |
 /// | `claim/<node>/<part>` | a coordinator | `PartDecision`: a child or a wait has begun, or has failed |
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
+/// | `inbox/<request>/…` | a coordinator | the `MessageQueue` that its tasks share |
 /// | `wish/<log>[/force]` | the node that took the request | `ExecutionWish` |
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>/<key>` | a coordinator | `ExecutionEnd` |
@@ -42,7 +43,7 @@ extension HybridTimestamp {
 enum ExecutionField: String {
     case claim, result, wish, orphan, end
 
-    static let termsPrefix = "terms/"
+    static let termsPrefix = "terms/", inboxPrefix = "inbox/"
     static let incarnation = WorkIncarnation.field(of: .execution)
 
     /// The prefix of the fields of a part's task.

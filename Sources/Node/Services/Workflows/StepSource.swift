@@ -111,6 +111,7 @@ struct StepSource: WorkSource {
         for (other, record) in execution.tasks[part.name]?.records ?? [:] where other != basis {
             offer.voidAttempts += record.attempts
         }
+        if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
         offer.isWithoutUsage = !execution.hasUsage
         guard execution.openParts[part.name] != nil else { return offer }
         guard let mandate = try? workflows.service.mandate(of: execution.terms, tx) else {
@@ -165,6 +166,13 @@ struct StepSource: WorkSource {
         input.value = try execution.input(part, tx.meter)
         input.trace = execution.trace(of: part)
         return input
+    }
+
+    func accept(_ message: NewMessage, _ tx: inout Transaction) throws -> Response<NewMessage.Receipt> {
+        guard let (id, part) = message.recipient.executionAndPart else {
+            throw Workflows.unknown(execution: message.recipient)
+        }
+        return try workflows.service.accept(message, forStep: part, of: id, &tx)
     }
 
     func reserve(_ changes: [DocumentMap.Change], for task: Name, _ tx: borrowing Transaction) throws(NodeError) {

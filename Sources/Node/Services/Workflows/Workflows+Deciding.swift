@@ -160,6 +160,7 @@ extension Workflows {
             if try inheritForce(execution, &tx) { return .unchanged }
             if try revise(agenda.next, decider, &tx) { return .unchanged }
             if execution.end == nil, try decide(agenda.next, &decider, &tx) { return .unchanged }
+            if try forwardMessages(of: execution, &tx) { return .unchanged }
         } catch {
             guard error != .blobIsSlow else { throw error }
             tx.log(.warning, "execution \(key.shown): \(error.message)")

@@ -90,9 +90,11 @@ extension Workflows {
             return .ok(try service.view(of: read.id, for: tx.caller, tx))
         },
         Route(
-            .get, "/api/approvals", "List the pending approvals", about: "By execution, the newest first.", tag: tag,
+            .get, "/api/approvals", "List the pending approvals and questions",
+            about: "By execution or posted task, the newest first.", tag: tag,
             needs: [.read(.task)]
-        ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, tx) },
+        ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, &tx) },
+        messageRoute,
         cancelRoute, wish("pause", "Pause an execution", .paused),
         wish("resume", "Resume a paused execution", .running),
         Route(
@@ -102,7 +104,7 @@ extension Workflows {
             statuses: [201: "The new execution.", 200: "An execution with this id was already started.", 404: unknown]
         ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) }.idempotent(.byID),
         Route(
-            .post, "/api/executions/{id}/steps/{step}/answer", "Answer a question", tag: tag, needs: [.work()],
+            .post, "/api/executions/{id}/steps/{step}/answer", "Approve or reject a step", tag: tag, needs: [.work()],
             traits: .end,
             statuses: [
                 403: "The caller is not an approver of this step.", 404: unknown,

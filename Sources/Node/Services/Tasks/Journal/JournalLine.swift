@@ -22,6 +22,8 @@ package struct JournalLine: Equatable, Sendable {
     package private(set) var openWaitNames: Set<Name> = []
     /// The ids of the events and messages that have ended waits.
     package private(set) var consumed: Set<Name> = []
+    /// The `answerKey` of each open question.
+    private(set) var answerKeys: [Name: Name] = [:]
     /// The latest entry of the kind `attempt`.
     package private(set) var attempt: JournalEntry?
     package private(set) var entryCount = 0, byteCount = 0
@@ -62,12 +64,16 @@ package struct JournalLine: Equatable, Sendable {
         let known = operations.removeValue(forKey: entry.name)
         consumed.subtract(known?.entry.consumed ?? [])
         openWaitNames.remove(entry.name)
+        answerKeys[entry.name] = nil
         guard entry.status != .reset else { return }
         var operation = known ?? Operation(entry: entry, position: entryCount, begunMs: atMs, recordedMs: atMs)
         if entry.status != operation.entry.status { operation.recordedMs = atMs }
         operation.entry.update(with: entry)
         consumed.formUnion(operation.entry.consumed)
         if entry.kind.isWait, entry.status == .open { openWaitNames.insert(entry.name) }
+        if entry.kind == .question, entry.status == .open {
+            answerKeys[entry.name] = Self.answerKey(for: operation.entry, restarts: restarts)
+        }
         operations[entry.name] = operation
     }
 }

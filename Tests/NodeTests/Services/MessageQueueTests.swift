@@ -1,0 +1,66 @@
+import CRDT
+import Testing
+
+@testable import JSON
+@testable import Kit
+@testable import Tasks
+
+@Suite("Messages for tasks")
+struct MessageQueueTests {
+    private var queue = MessageQueue()
+
+    private func message(_ number: UInt64, topic: Name? = nil, step: Name? = nil) -> WorkMessage {
+        var message = WorkMessage()
+        (message.id, message.topic, message.step, message.sentMs) = (Name("m\(number)"), topic, step, number)
+        message.stamp = HybridTimestamp(time: number, replica: ReplicaID(1))
+        return message
+    }
+
+    private func appending(_ entry: JournalEntry, to line: JournalLine = JournalLine()) -> JournalLine {
+        JournalLine(
+            line.commits + [JournalCommit.appending([entry], to: line, token: .lowest, isStrict: false, atMs: 0).commit]
+        )
+    }
+
+    private func receiving(_ number: UInt64, after line: JournalLine = JournalLine()) -> JournalLine {
+        var entry = JournalEntry(Name("receive#\(number)"), .receive, .completed)
+        entry.consumed = [message(number).key]
+        return appending(entry, to: line)
+    }
+
+    private func next(topic: Name? = nil, step: Name? = nil, timeoutMs: UInt64? = nil) -> String? {
+        var entry = JournalEntry("receive", .receive, .open)
+        (entry.topic, entry.timeoutMs) = (topic, timeoutMs)
+        return queue.next(for: appending(entry).openWaits[0], of: step) { _ in false }?.id.text
+    }
+
+    @Test("A receive takes the oldest message of its topic and step that was sent in time")
+    mutating func choice() {
+        for added in [message(4), message(3), message(2, topic: "stop"), message(1, step: "a")] { queue.add(added) }
+        #expect(
+            [next(step: "a"), next(step: "b"), next(topic: "stop"), next(topic: "other")] == ["m1", "m3", "m2", nil])
+        #expect([next(timeoutMs: 3), next(timeoutMs: 2)] == ["m3", nil])
+    }
+
+    @Test("An abandoned receive and an abandoned line release their messages")
+    mutating func release() {
+        for number: UInt64 in 1...2 { queue.add(message(number)) }
+        let both = receiving(2, after: receiving(1))
+        queue.follow(both, of: nil)
+        #expect(next() == nil)
+        queue.follow(appending(JournalEntry("receive#1", .receive, .abandoned), to: both), of: nil)
+        #expect(queue.unread == [message(1)])
+        queue.follow(receiving(1), of: nil)
+        #expect(queue.unread == [message(2)])
+    }
+
+    @Test("A message that two steps have received during a partition is unread only if both release it")
+    mutating func twoReceivers() {
+        queue.add(message(1))
+        for step: Name in ["a", "b"] { queue.follow(receiving(1), of: step) }
+        queue.follow(JournalLine(), of: "a")
+        #expect(next() == nil)
+        queue.follow(JournalLine(), of: "b")
+        #expect(next() == "m1")
+    }
+}
