@@ -40,10 +40,11 @@ extension TaskClaim {
 }
 
 extension TaskState {
-    /// Why it has ended without a result, or waits for another attempt.
+    /// Why it has ended without a result, is paused, or waits for another attempt.
     var failure: WorkFailure? {
         switch status {
-        case .open, .claimed, .completed: nil
+        case .claimed, .completed: nil
+        case .open: cancellation == nil ? record.pause?.failure : nil
         case .waiting, .failed, .expired: highest?.failure
         case .cancelled: record.failure?.failure ?? WorkFailure(.cancelled, "its execution no longer needs it")
         }

@@ -106,6 +106,9 @@ struct TaskDecider: Sendable {
                 "task \(id.shown) has failed \(highest.attempt) of \(state.terms.maxAttempts) times, and reopens at "
                     + "\(highest.lease.text); claim it then")
         }
+        guard !state.excludedVersions.contains(worker?.version) else {
+            throw NodeError(.paused, "task \(id.shown) has paused on a bug; deploy another version, or resume its execution")
+        }
         try checkBids(agent)
         guard state.isAvailable else {
             throw .conflict(
@@ -121,6 +124,7 @@ struct TaskDecider: Sendable {
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
         claim.lease = lease(for: claim, ms: leaseMs)
         (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
+        claim.version = worker?.version
         claim.namesBasis = state.offer?.isDispatched == true && state.sharesID
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
@@ -145,7 +149,7 @@ struct TaskDecider: Sendable {
     ) throws(NodeError) {
         try checkMajority()
         var renewed = decision(.claimed)
-        if let worker { (renewed.seat, renewed.instance) = (worker.connection, worker.instance) }
+        if let worker { (renewed.seat, renewed.instance, renewed.version) = (worker.connection, worker.instance, worker.version) }
         renewed.hasHeartbeats = claimed.hasHeartbeats || isHeartbeat
         if let isWaiting { renewed.waiting.note(isWaiting: isWaiting, atMs: cluster.nowMs) }
         // Another process starts the work again.
@@ -308,6 +312,10 @@ struct TaskDecider: Sendable {
             let error = failure.error ?? WorkFailure(.failed, reason ?? "\(agent.shown) failed")
             return endCleanup(with: error, into: &effects)
         }
+        // Only an execution can be resumed, and one that is ending does not wait for that.
+        if failure.pause, state.offer != nil, !state.isDraining {
+            return pause(claim, reason ?? "\(agent.shown) has a bug", failure, into: &effects)
+        }
         end(claim, reason ?? "\(agent.shown) failed", report: failure, into: &effects)
     }
 
@@ -331,8 +339,10 @@ struct TaskDecider: Sendable {
         }
         // A repeated request.
         if state.status == .open, state.highest?.covers(agent, token) == true { return }
-        _ = try checkHolds(agent, token)
+        let instance = try checkHolds(agent, token).instance
+        endPause(into: &effects)
         reopen("it is suspended", isRecorded: false, into: &effects) {
+            $0.instance = instance
             ($0.attempt, $0.losses, $0.awaitedCalls) = ($0.attempt - 1, 0, calls)
         }
     }
@@ -519,6 +529,7 @@ struct TaskDecider: Sendable {
         into effects: inout [Effect]
     ) {
         guard state.cancellation == nil else { return endCleanup(with: WorkFailure(code, reason), into: &effects) }
+        endPause(into: &effects)
         // A merge may overrule the failure of the execution, and the task is then wanted again.
         guard !state.isDraining else {
             return reopen(reason, into: &effects) { $0.attempt -= 1 }

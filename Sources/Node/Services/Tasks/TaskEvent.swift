@@ -6,6 +6,7 @@ package struct TaskEvent: Equatable, JSONView {
     package enum Kind: String, Sendable {
         case claimed = "TaskClaimed", completed = "TaskCompleted", failed = "TaskFailed", reopened = "TaskReopened"
         case expired = "TaskExpired", cancelled = "TaskCancelled", rated = "TaskRated", revoked = "TaskRevoked"
+        case paused = "TaskPaused"
     }
 
     package let kind: Kind

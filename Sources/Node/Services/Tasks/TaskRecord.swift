@@ -15,6 +15,7 @@ package struct TaskRecord: Equatable, Sendable {
     private var usage: [String: [Usage]] = [:]
     package internal(set) var cancellation: StoredCancellation?
     var rating: TaskRating?, posterRating: TaskRating?
+    var latestPause: BugPause?, resumption: BugPause.Resumption?
     /// By price, then by age.
     private(set) var bids: [Bid] = []
     private(set) var paid: TaskPayment?
@@ -89,6 +90,8 @@ package struct TaskRecord: Equatable, Sendable {
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)
+            case TaskField.pause.name: latestPause = try value(JSONType<BugPause?>.optional(.record))
+            case TaskField.resumption.name: resumption = try value(BugPause.Resumption.jsonType)
             case TaskField.posterRating.name: posterRating = try value(TaskRating.jsonType)
             default: break
             }

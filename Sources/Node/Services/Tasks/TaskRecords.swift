@@ -32,6 +32,9 @@ enum TaskField {
     /// The rating of the work, and the worker's rating of the poster.
     static let rating = Stored(.task, "rating", TaskRating.jsonType)
     static let posterRating = Stored(.task, "poster_rating", TaskRating.jsonType)
+    /// Null once it has ended.
+    static let pause = Stored<BugPause?>(.task, "pause", .optional(.record))
+    static let resumption = Stored(.task, "resumption", BugPause.Resumption.jsonType)
     /// By agent.
     static let bids = Table(.task, "bid", Bid.jsonType)
     /// By the node that has paid.
@@ -116,8 +119,10 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var code = WorkFailure.Code.failed
     package var seen = SeenTokens()
     var connection = GrantConnection()
-    /// The process at the other end of `connection`, if it has named itself.
+    /// The process at the other end of `connection`, if it has named itself; or the one that has suspended the task.
     var instance: WorkerInstance?
+    /// See `WorkerVersion`.
+    var version: String?
     /// Nil unless this claim of a strict task waits for its confirmation.
     var proposal: Proposal?
     package var revision = 0
@@ -160,7 +165,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         set { connection = GrantConnection(newValue) }
     }
 
-    var worker: Workers.Worker? { seat.map { Workers.Worker(connection: $0, agent: agent, instance: instance) } }
+    var worker: Workers.Worker? { seat.map { Workers.Worker(connection: $0, agent: agent, instance: instance, version: version) } }
 
     package static let fields: [JSONField<Self>] = [
         .field("agent", \.agent, .anyName), .required("token", \.token, .record),
@@ -175,7 +180,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .flag("reported", \.isReported), .field("awaits", \.awaitedCalls, .list(of: .text)).omitting(json: "[]"),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
-        .ifSet("report", \.report, .record), .field("code", \.code, .choice).omitting(json: #""failed""#),
+        .ifSet("version", \.version, .text), .ifSet("report", \.report, .record), .field("code", \.code, .choice).omitting(json: #""failed""#),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
         .ifSet("instance", \.instance, WorkerInstance.type), .ifSet("journal", \.journal, .record),

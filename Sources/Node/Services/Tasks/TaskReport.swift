@@ -22,7 +22,7 @@ enum Statement: Sendable {
 
 /// A report that is published as an event.
 enum Remark: Sendable {
-    case output(JSONValue)
+    case output(JSONValue, from: OutputOrigin)
     case question(JSONValue)
     case log(LogLine)
 }
@@ -204,12 +204,13 @@ struct OutputReport: ReportBody {
     var token: FencingToken?
     var text: String?
     var data: JSONValue?
+    var origin = OutputOrigin()
 
     static let fields: [JSONField<Self>] = [
-        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "An alternative to `text`."), .token(\.token),
+        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "An alternative to `text`."), .token(\.token), .inline(\.origin),
     ]
 
-    var statement: Statement { .remark(.output(text.map { .string($0) } ?? data ?? .null)) }
+    var statement: Statement { .remark(.output(text.map { .string($0) } ?? data ?? .null, from: origin)) }
 
     mutating func validate() throws(NodeError) {
         guard text != nil || data != nil else {

@@ -13,13 +13,14 @@ extension TaskState {
         }
         var need = Workers.Need(step: terms.reservedFor.first, skills: terms.skills, tx)
         need.restrictions = offer.restrictions
+        need.excludedVersions = excludedVersions
         return need
     }
 
     var ticket: Workers.Ticket {
         Workers.Ticket(
             priority: terms.settings.priority, createdMs: createdMs, index: offer?.index ?? 0, task: id,
-            subject: subject, isStrict: terms.strict)
+            subject: subject, isStrict: terms.strict, suspendedBy: status == .open ? highest?.instance : nil)
     }
 
     /// The connection over which its agent received it; nil if the agent has claimed it by its id.
@@ -90,6 +91,9 @@ extension Tasks {
         try Self.occupySlot(for: state, &tx)
         if let reason = state.offer?.refusal, !state.isDraining {
             try apply(.reject(reason), to: &decider, &tx)
+        } else if let resumption = state.record.pendingResumption, state.claimed == nil, !decider.lacksMajority {
+            // The write causes another check.
+            try carryOut(resumption, of: state, &tx)
         } else if awaitsStop(state, tx) {
             return tx.nowMs + Self.stoppingCheckMs
         } else if mayStart(state, tx), !decider.lacksMajority {
@@ -174,12 +178,16 @@ extension Tasks {
         }
     }
 
-    /// Chooses one of the agents that fit a task and have capacity. The agent that held it last is the last choice.
+    /// Chooses one of the agents that fit a task and have capacity. The agent that held it last is the last choice,
+    /// unless it has suspended the task.
     private func choose(
         for state: TaskState, _ tx: borrowing Transaction
     ) -> (connection: Workers.Worker?, agent: Name)? {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
         let all = workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx)
+        if let instance = state.ticket.suspendedBy, let same = all.first(where: { $0.worker.agent == last && $0.worker.instance == instance }) {
+            return (same.worker, same.worker.agent)
+        }
         let others = all.filter { $0.worker.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {

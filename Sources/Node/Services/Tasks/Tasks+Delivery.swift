@@ -97,19 +97,21 @@ extension Tasks {
     struct WorkRequest: JSONRecord {
         var agent: Name?
         var most = 1, waitMs = 0
+        var code = WorkerVersion.Announcement()
 
         static let fields: [JSONField<Self>] = [
             .agent(\.agent), .field("max", \.most, .integer(1...1_000), "The maximum number of tasks."),
-            .waitMs(\.waitMs),
+            .waitMs(\.waitMs), .inline(\.code),
         ]
     }
 
     private struct Capacity: JSONRecord {
         var most = 1
         var instance: WorkerInstance?
+        var code = WorkerVersion.Announcement()
 
         static let fields: [JSONField<Self>] = [
-            .field("max", \.most, .integer(0...Presence.maximumLimit)),
+            .field("max", \.most, .integer(0...Presence.maximumLimit)), .inline(\.code),
             .ifSet(
                 "instance", \.instance, WorkerInstance.type,
                 "A random id of the worker's process, the same on each of its connections. After a disconnection, "
@@ -154,6 +156,15 @@ extension Tasks {
                     field: "instance", "differs from the first work command of this connection; open a new connection")
             }
             instance = earlier.instance
+            if let version = capacity.code.name, version != tx.clients.presence.mine[session]?.version?.name {
+                throw NodeError.invalid(
+                    field: "version", "differs from the first work command of this connection; open a new connection")
+            }
+        } else if tx.clients.presence.mine[session]?.groups.count ?? 0 > Presence.maximumGroups - 2 {
+            // A worker joins up to two presence groups, and peers refuse a session with too many.
+            throw NodeError.invalid("this connection consumes too many groups to take work too; use another connection")
+        } else if let version = capacity.code.version(at: tx.nowMs) {
+            tx.clients.presence.join(session, version.group, limit: 0)
         }
         if let scope { tx.clients.presence.restrictWork(of: session, to: scope) }
         // With 0, the session stays in the group, so that it keeps the tasks that it has.
@@ -177,6 +188,7 @@ extension Tasks {
             request: request, agent: agent, due: tx.now.advanced(milliseconds: UInt64(max(claim.waitMs, 20))))
         tx.clients.presence.open(session, agent: agent, isStream: true, nowMs: nowMs)
         if let scope { tx.clients.presence.restrictWork(of: session, to: scope) }
+        if let version = claim.code.version(at: nowMs) { tx.clients.presence.join(session, version.group, limit: 0) }
         tx.clients.presence.join(session, Workers.group, limit: claim.most)
         workers.notePresenceChanged()
         return respond(toPoll: session, &tx)

@@ -20,6 +20,7 @@ struct OutputBuffer: Sendable {
     /// The first token of the attempt.
     let token: FencingToken
     var due: Instant
+    var origin = OutputOrigin()
     var pieces: [JSONValue] = []
     var bytes = 0
 
@@ -28,13 +29,15 @@ struct OutputBuffer: Sendable {
         OutputBuffer(
             agent: agent, subject: subject, document: document, created: created, incarnation: incarnation,
             token: token,
-            due: now.advanced(milliseconds: Self.pauseMs))
+            due: now.advanced(milliseconds: Self.pauseMs), origin: origin)
     }
 
     /// The fields of the event. Pieces that are all text are joined.
     var fields: [(key: String, value: JSONValue)] {
         let texts = pieces.compactMap(\.string)
-        return texts.count == pieces.count ? [("text", .string(texts.joined()))] : [("data", .array(pieces))]
+        let content: (key: String, value: JSONValue) = texts.count == pieces.count ? ("text", .string(texts.joined())) : ("data", .array(pieces))
+        guard let step = origin.step else { return [content] }
+        return [("step", .name(step)), ("try", .number(origin.tryNumber)), content]
     }
 }
 
@@ -56,7 +59,7 @@ extension Tasks {
     mutating func add(
         _ piece: JSONValue, to task: Name, like empty: OutputBuffer, _ tx: inout Transaction
     ) throws(NodeError) {
-        if outputs[task]?.token != empty.token { flush(task, &tx) }
+        if outputs[task]?.token != empty.token || outputs[task]?.origin != empty.origin { flush(task, &tx) }
         var output = outputs[task] ?? empty
         output.pieces.append(piece)
         output.bytes += piece.encoded().count

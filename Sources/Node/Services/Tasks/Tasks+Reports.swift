@@ -42,7 +42,7 @@ extension Tasks {
         route(LogReport.self, "Log a line about a task", "Secrets are removed, as with `POST /api/logs`."),
         route(
             OutputReport.self, "Publish output of a task",
-            "Events of type `chunk` on the topic `hypha.tasks.ID.output`, at most five a second for each task."
+            "Events of type `chunk` on the topic `hypha.tasks.ID.output`, at most five a second for each task, and one whenever `step` or `try` changes."
         ).example(#"{"text":"half done"}"#),
         route(
             QuestionReport.self, "Ask a question about a task",
@@ -189,7 +189,7 @@ extension Tasks {
         case .complete(let completion):
             flush(task, &tx)
             let attempt = state.record.attempt(of: agent, try token)
-            let value = try completion.result ?? attempt.flatMap { try joinedOutput(of: task, $0, tx) } ?? .null
+            let value = try completion.result ?? attempt.flatMap { try joinedOutput(of: state, $0, tx) } ?? .null
             let output = TaskOutput(value: value, parts: completion.parts, metadata: completion.metadata)
             do throws(NodeError) {
                 return try end(state, attempt, .complete(agent, try token, output), usage: completion.usage, &tx)
@@ -245,8 +245,9 @@ extension Tasks {
                 token: try Self.claim(of: agent, token, in: state).firstToken, due: tx.now)
         }
         switch remark {
-        case .output(let piece):
-            let output = try buffer(tx)
+        case .output(let piece, let origin):
+            var output = try buffer(tx)
+            output.origin = origin
             try add(piece, to: state.id, like: output, &tx)
             try Self.closeReportedQuestion(of: state, &tx)
         case .question(let question): try ask(question, under: Self.claim(of: agent, token, in: state), in: state, &tx)

@@ -164,21 +164,25 @@ extension Tasks {
         return newestFirst(task, archived: page.events, tx)
     }
 
-    /// The output of one attempt as one text; nil if there is none, or if it is not all text.
+    /// The `OutputSelection` of an attempt as one text; nil if there is none, or if it is not all text.
     ///
     /// - Throws: 422 if there is too much of it, and 409 if another node has published a part of it.
-    func joinedOutput(of task: Name, _ attempt: TaskAttempt, _ tx: borrowing Transaction) throws(NodeError)
+    func joinedOutput(of state: TaskState, _ attempt: TaskAttempt, _ tx: borrowing Transaction) throws(NodeError)
         -> JSONValue?
     {
         var texts: [String] = []
-        for found in try events(of: task, sinceMs: attempt.startedMs, tx) {
+        let (task, line) = (state.id, state.record.line)
+        var selection = OutputSelection(line, state.record.attempts, completing: attempt.token)
+        for found in try events(of: task, sinceMs: min(attempt.startedMs, line.commits.first?.atMs ?? .max), tx) {
             try tx.meter.require(for: "joining the task's output to a result (send `result` instead)")
             guard let event = read(found, about: task, for: Self.reader(tx.caller), tx, tx.meter.parse),
                 event["topic"]?.string == Self.topic(of: task, .output), event["type"]?.string == "chunk",
-                event["data"]?["token"] == attempt.token.json,
-                event["source"]?.string.map({ Name($0) }) == attempt.agent
+                let data = event["data"], let token = try? FencingToken(json: data["token"] ?? .null),
+                token != attempt.token || event["source"]?.string.map({ Name($0) }) == attempt.agent
             else { continue }
-            guard let text = event["data"]?["text"]?.string else { return nil }
+            let origin = OutputOrigin(step: data["step"]?.string.map { Name($0) }, tryNumber: data["try"]?.wholeNumber ?? 1)
+            guard selection.includes(chunkFrom: origin, under: token) else { continue }
+            guard let text = data["text"]?.string else { return nil }
             // Another node may have died with later pieces in its buffer.
             guard found.stamp.replica == tx.cluster.myLog else {
                 throw .conflict(

@@ -17,6 +17,7 @@ package struct Workers: Sendable {
         let connection: ConsumerID
         let agent: Name
         let instance: WorkerInstance?
+        var version: String?
     }
 
     /// The agents that can do a task.
@@ -35,6 +36,7 @@ package struct Workers: Sendable {
         /// Those of `Workers.knownScopes` that include the task. With these instead of the task's name, all tasks that
         /// the same workers may do share one queue.
         var scopes: Set<WorkScope> = []
+        var excludedVersions = BugPause.Versions()
 
         static let gateway = Need(skills: [AgentDirectory.gatewaySkill])
 
@@ -64,6 +66,8 @@ package struct Workers: Sendable {
         /// See `TaskState.subject`.
         let subject: Name
         var isStrict = false
+        /// The process that may still have the task's function in its memory.
+        var suspendedBy: WorkerInstance?
 
         static func < (a: Self, b: Self) -> Bool {
             (b.priority, a.createdMs, a.index, a.task) < (a.priority, b.createdMs, b.index, b.task)
@@ -72,6 +76,8 @@ package struct Workers: Sendable {
 
     /// The number of tasks that each connection of each agent takes at a time.
     private var limits: [Name: [Worker: Int]] = [:]
+    /// By agent and version: the latest `WorkerVersion.startedMs` of its connections.
+    private var versionStartsMs: [Name: [String: UInt64]] = [:]
     /// For the connections that may not do every task.
     private var scopes: [Worker: WorkScope] = [:]
     /// The scopes for which the queues are divided. Some are kept without a connection, because long polls come and go.
@@ -106,7 +112,8 @@ package struct Workers: Sendable {
     var assignmentDue: Instant? { promising.isEmpty ? yieldingUntil : Instant(microseconds: 0) }
     var waitingCount: Int { waiting.count }
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
-    var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask }.map(\.value.sinceMs).min() }
+    /// Nor do paused steps.
+    var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask && $0.value.need.excludedVersions.names.isEmpty }.map(\.value.sinceMs).min() }
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
 
@@ -146,10 +153,14 @@ package struct Workers: Sendable {
         let pause = count >= 64 ? count * 10 : sessions.count >= 64 ? 1 : 0
         nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
         let before = exchange(&limits, with: [:])
-        (count, scopes) = (0, [:])
+        (count, scopes, versionStartsMs) = (0, [:], [:])
         for (connection, session, isGone) in sessions where !isGone {
             guard let (limit, instance) = session.work, let agent = session.agent else { continue }
-            let worker = Worker(connection: connection, agent: agent, instance: instance)
+            let version = session.version
+            let worker = Worker(connection: connection, agent: agent, instance: instance, version: version?.name)
+            if let version, version.startedMs > versionStartMs(of: worker) {
+                versionStartsMs[agent, default: [:]][version.name] = version.startedMs
+            }
             limits[agent, default: [:]][worker] = limit
             if let scope = session.workScope { scopes[worker] = scope }
             if limit > 0 { count += 1 }
@@ -223,20 +234,29 @@ package struct Workers: Sendable {
         return agents.filter { limits[$0] != nil && need.fits($0, tx) }
     }
 
-    /// The agents that fit and have capacity, each with its least loaded connection, preferably one to this node.
+    /// The agents that fit and have capacity, each with its connection of the best `Rank`.
     func free(_ need: Need, for ticket: Ticket, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
             if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
-            let ranked = connections(of: agent, for: need).map { worker, limit in
-                let connection = worker.connection
-                return (
-                    worker: worker, rank: (load[worker, default: 0] - limit, connection.node == me ? 0 : 1, connection)
-                )
+            let ranked = connections(of: agent, for: need).compactMap { worker, limit -> (worker: Worker, rank: Rank)? in
+                let capacity = limit - load[worker, default: 0]
+                guard capacity > 0, !need.excludedVersions.contains(worker.version) else { return nil }
+                let hasSuspended = worker.instance != nil && worker.instance == ticket.suspendedBy
+                let distance = worker.connection.node == me ? 0 : 1
+                return (worker, (.max - versionStartMs(of: worker), hasSuspended ? 0 : 1, -capacity, distance, worker.connection))
             }
-            guard let best = ranked.min(by: { $0.rank < $1.rank }), best.rank.0 < 0 else { return nil }
+            guard let best = ranked.min(by: { $0.rank < $1.rank }) else { return nil }
             return (best.worker, tasksByAgent[agent]?.count ?? 0)
         }
+    }
+
+    /// The lowest is preferred: the newest version, the process that has suspended the task, the least load, this node.
+    private typealias Rank = (age: UInt64, replays: Int, load: Int, distance: Int, connection: ConsumerID)
+
+    /// 0 for a worker without a version.
+    private func versionStartMs(of worker: Worker) -> UInt64 {
+        worker.version.flatMap { versionStartsMs[worker.agent]?[$0] } ?? 0
     }
 
     /// A human-readable reason why an open task has no agent.

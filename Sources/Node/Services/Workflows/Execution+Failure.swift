@@ -4,8 +4,18 @@ import Tasks
 
 /// The failures of an execution in the form that programs read.
 extension Execution {
-    /// Why it has ended without completing.
-    var failure: WorkFailure? { end?.failure }
+    /// Why it has ended without completing, or the bug on which it has paused.
+    var failure: WorkFailure? { end?.failure ?? bugPauses.first.map { locate($0.pause.failure, in: $0.part) } }
+
+    /// In the order of the definition.
+    var bugPauses: [(part: Part, pause: BugPause)] {
+        everPaused.compactMap { openParts[$0] }.sorted().compactMap { part in bugPause(of: part.name).map { (part, $0) } }
+    }
+
+    func bugPause(of part: String) -> BugPause? {
+        guard openParts[part]?.isDraining == false, let record = task(part), record.cancellation == nil else { return nil }
+        return record.pause
+    }
 
     /// Nil unless the step has failed. For a `for_each`, the failure of its first failed element.
     func failure(ofStep at: Int) -> WorkFailure? {

@@ -124,6 +124,8 @@ struct Execution: Sendable {
     /// The keys of the `Overruled` changes that a node has reported.
     private(set) var reported: Set<String> = []
     private(set) var hasUsage = false
+    /// The parts that may have a `BugPause`.
+    private(set) var everPaused: Set<String> = []
     /// The time of the last write, or the latest deadline of any wait if that is later.
     private(set) var activeUntilMs: UInt64 = 0
     /// The size of each field by the hash of its name, and their sums. The weight is in steps of the `Meter`.
@@ -211,6 +213,7 @@ struct Execution: Sendable {
             try tasks[part, default: PartTasks()].records[basis, default: TaskRecord()].read(field, named: name)
             tasks[part]?.basis = nil
             hasUsage = hasUsage || tasks[part]?.records[basis]?.hasUsage == true
+            if tasks[part]?.records[basis]?.hasPaused == true { everPaused.insert(part) }
             return part
         }
         if field.name.hasPrefix(ExecutionField.inboxPrefix), let name = field.name.dropping(prefix: inboxPrefix) {
@@ -258,8 +261,11 @@ struct Execution: Sendable {
 
     var status: Status {
         if let end { return end.status }
-        return !isCancelled && latestWish?.state == .paused ? .paused : .running
+        return isPausedOnRequest || everPaused.contains { bugPause(of: $0) != nil } ? .paused : .running
     }
+
+    /// Whether a client has paused all its steps. A bug pauses only one.
+    var isPausedOnRequest: Bool { end == nil && !isCancelled && latestWish?.state == .paused }
 
     /// Its parent has stopped waiting for it, or started it on a basis that no longer holds. It is cancelled for as long
     /// as that is so, unless it has completed.

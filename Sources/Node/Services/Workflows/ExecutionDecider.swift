@@ -83,7 +83,7 @@ struct ExecutionDecider: Sendable {
             if part.isDraining { return drain(part, outcome) }
             if let outcome { return [settlement(of: part, outcome)] }
             if let decision = execution.decision(part.name) { return follow(part, decision) }
-            return execution.status == .paused ? [] : begin(part)
+            return execution.isPausedOnRequest ? [] : begin(part)
         }
     }
 

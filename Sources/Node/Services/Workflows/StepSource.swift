@@ -132,7 +132,7 @@ struct StepSource: WorkSource {
         }
         if execution.awaitsKey(tx) { return .paused }
         if awaitsAncestors(execution, tx) { return .blocked }
-        return execution.status == .paused || workflows.service.isSuspended(part.name, of: execution, tx)
+        return execution.isPausedOnRequest || workflows.service.isSuspended(part.name, of: execution, tx)
             ? .paused : .wanted
     }
 
@@ -191,6 +191,7 @@ struct StepSource: WorkSource {
             try request(part, type, event.attempt ?? 1, execution, as: author, &tx)
         case .completed, .failed:
             Workflows.announce(part.name, by: event.agent ?? "", error: event.reason, execution, &tx)
+        case .paused: workflows.service.announcePause(of: part, by: event, execution, &tx)
         case .reopened, .expired, .cancelled, .rated, .revoked: break
         }
     }

@@ -6,7 +6,7 @@ import Kit
 extension Workflows {
     package static let routes =
         definitionRoutes + executionRoutes + callRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
-        + activityRoutes + deletionRoutes
+        + activityRoutes + deletionRoutes + resumeRoutes
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)
@@ -96,7 +96,6 @@ extension Workflows {
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, &tx) },
         messageRoute,
         cancelRoute, wish("pause", "Pause an execution", .paused),
-        wish("resume", "Resume a paused execution", .running),
         Route(
             .post, "/api/executions/{id}/fork", "Restart an execution from a step",
             about: "The new execution reuses the results that do not depend on that step.", tag: tag,

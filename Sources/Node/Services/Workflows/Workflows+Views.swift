@@ -216,7 +216,7 @@ extension Workflows {
         }
         if part.isDraining { return "its running attempt, whose result would have to be undone" }
         if execution.work(part).isTask { return reason(toWaitForTask: part, execution, tx) }
-        if decision == nil, execution.status == .paused { return "the execution is paused" }
+        if decision == nil, execution.isPausedOnRequest { return "the execution is paused" }
         switch (execution.work(part), decision) {
         case (.approval(let question, let by, _, _), _):
             let who = (by.isEmpty ? [execution.terms.definer.name] : by).map(\.text).joined(separator: " or ")
@@ -230,7 +230,9 @@ extension Workflows {
         case (.workflow(let name), nil) where awaitsCapacity(part, execution, tx):
             return
                 "workflow \(name), which starts when there is room under the limits on running executions and finished ones"
-        case (.workflow(let name), _): return "workflow \(name)"
+        case (.workflow(let name), _):
+            let child = Self.child(for: part, execution)
+            return "workflow \(name)" + (index.all[child]?.status == .paused ? ", whose execution \(child) is paused" : "")
         default: return "the coordinating node is about to start it"
         }
     }
@@ -244,10 +246,13 @@ extension Workflows {
             let isGone = tx.reading(Tasks.self) { $0.workers.hasDisconnected(claim) }
             return isGone ? "\(claim.agent) has disconnected, and may reconnect" : "\(claim.agent) is working on it"
         }
+        if let pause = execution.bugPause(of: part.name) {
+            return "paused until another version is deployed, or it is resumed: \(pause.failure.message.prefix(500))"
+        }
         if let claim = record?.decision, claim.state == .waiting {
             return "will be retried at \(claim.lease.text): \(claim.reason ?? "")"
         }
-        if execution.status == .paused { return "the execution is paused" }
+        if execution.isPausedOnRequest { return "the execution is paused" }
         if isSuspended(part.name, of: execution, tx), let names = record?.decision?.awaitedCalls {
             let calls = names.prefix(3).map { name in
                 let key = execution.callKey(name, of: part.name)

@@ -88,7 +88,7 @@ package struct Workflows: Service {
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
     var archivedWaits = ArchivedWaits()
-    var counters = (started: 0, ended: 0, failed: 0, refused: 0)
+    var counters = (started: 0, ended: 0, failed: 0, refused: 0, paused: 0)
 
     package init() {}
 
@@ -644,6 +644,7 @@ package struct Workflows: Service {
         out.counter("executions_started_total", "Executions accepted by this node.", counters.started)
         out.counter("executions_ended_total", "Executions whose end this node decided.", counters.ended)
         out.counter("executions_failed_total", "Executions whose failure this node decided.", counters.failed)
+        out.counter("executions_paused_total", "Pauses on a bug that this node decided.", counters.paused)
         out.gauge(
             "executions_idle_since_seconds",
             "The Unix time since which the most idle running execution has not changed; 0 if none runs.",
