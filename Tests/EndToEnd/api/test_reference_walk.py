@@ -156,6 +156,7 @@ def workflows(walk):
     run = walk("POST", "/api/workflows/{name}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     walk("POST", "/api/executions/{id}/pause", run)
     walk("POST", "/api/executions/{id}/resume", run)
+    walk("POST", "/api/workflows/{name}/resume", name)
     walk("POST", "/api/executions/{id}/steps/{step}/answer", run, "ask", body={"approved": True})
     assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["status"] == "completed"
     other = walk("POST", "/api/workflows/{name}/execute", name, query={"wait_ms": 0})["id"]

@@ -34,7 +34,9 @@ struct OutputSelection {
             for entry in commit.entries {
                 if entry.kind == .attempt { run = first }
                 let hasOutcome = entry.status != .open && entry.status != .reset
-                if entry.kind == .step { runsByStep[entry.name] = hasOutcome ? runsByStep[entry.name] ?? run ?? first : nil }
+                if entry.kind == .step {
+                    runsByStep[entry.name] = hasOutcome ? runsByStep[entry.name] ?? run ?? first : nil
+                }
             }
             runsByToken[first] = run
         }

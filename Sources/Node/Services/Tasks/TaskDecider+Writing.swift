@@ -38,7 +38,9 @@ extension TaskDecider {
             (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
             claim.namesBasis = highest.namesBasis
             if new == .claimed { claim.waiting = highest.waiting }
-            if new == .claimed { (claim.seat, claim.instance, claim.version) = (highest.seat, highest.instance, highest.version) }
+            if new == .claimed {
+                (claim.seat, claim.instance, claim.version) = (highest.seat, highest.instance, highest.version)
+            }
         }
         if new == .claimed || new == .cancelled {
             claim.revision += 1

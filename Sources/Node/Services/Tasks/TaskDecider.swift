@@ -107,7 +107,8 @@ struct TaskDecider: Sendable {
                     + "\(highest.lease.text); claim it then")
         }
         guard !state.excludedVersions.contains(worker?.version) else {
-            throw NodeError(.paused, "task \(id.shown) has paused on a bug; deploy another version, or resume its execution")
+            throw NodeError(
+                .paused, "task \(id.shown) has paused on a bug; deploy another version, or resume its execution")
         }
         try checkBids(agent)
         guard state.isAvailable else {
@@ -149,7 +150,9 @@ struct TaskDecider: Sendable {
     ) throws(NodeError) {
         try checkMajority()
         var renewed = decision(.claimed)
-        if let worker { (renewed.seat, renewed.instance, renewed.version) = (worker.connection, worker.instance, worker.version) }
+        if let worker {
+            (renewed.seat, renewed.instance, renewed.version) = (worker.connection, worker.instance, worker.version)
+        }
         renewed.hasHeartbeats = claimed.hasHeartbeats || isHeartbeat
         if let isWaiting { renewed.waiting.note(isWaiting: isWaiting, atMs: cluster.nowMs) }
         // Another process starts the work again.

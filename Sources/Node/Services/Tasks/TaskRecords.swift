@@ -165,7 +165,9 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         set { connection = GrantConnection(newValue) }
     }
 
-    var worker: Workers.Worker? { seat.map { Workers.Worker(connection: $0, agent: agent, instance: instance, version: version) } }
+    var worker: Workers.Worker? {
+        seat.map { Workers.Worker(connection: $0, agent: agent, instance: instance, version: version) }
+    }
 
     package static let fields: [JSONField<Self>] = [
         .field("agent", \.agent, .anyName), .required("token", \.token, .record),
@@ -180,7 +182,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .flag("reported", \.isReported), .field("awaits", \.awaitedCalls, .list(of: .text)).omitting(json: "[]"),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
-        .ifSet("version", \.version, .text), .ifSet("report", \.report, .record), .field("code", \.code, .choice).omitting(json: #""failed""#),
+        .ifSet("version", \.version, .text), .ifSet("report", \.report, .record),
+        .field("code", \.code, .choice).omitting(json: #""failed""#),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
         .ifSet("instance", \.instance, WorkerInstance.type), .ifSet("journal", \.journal, .record),

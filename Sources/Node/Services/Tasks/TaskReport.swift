@@ -207,7 +207,8 @@ struct OutputReport: ReportBody {
     var origin = OutputOrigin()
 
     static let fields: [JSONField<Self>] = [
-        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "An alternative to `text`."), .token(\.token), .inline(\.origin),
+        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "An alternative to `text`."), .token(\.token),
+        .inline(\.origin),
     ]
 
     var statement: Statement { .remark(.output(text.map { .string($0) } ?? data ?? .null, from: origin)) }

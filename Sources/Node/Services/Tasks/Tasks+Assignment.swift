@@ -185,7 +185,9 @@ extension Tasks {
     ) -> (connection: Workers.Worker?, agent: Name)? {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
         let all = workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx)
-        if let instance = state.ticket.suspendedBy, let same = all.first(where: { $0.worker.agent == last && $0.worker.instance == instance }) {
+        if let instance = state.ticket.suspendedBy,
+            let same = all.first(where: { $0.worker.agent == last && $0.worker.instance == instance })
+        {
             return (same.worker, same.worker.agent)
         }
         let others = all.filter { $0.worker.agent != last }

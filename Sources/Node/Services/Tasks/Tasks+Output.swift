@@ -35,7 +35,8 @@ struct OutputBuffer: Sendable {
     /// The fields of the event. Pieces that are all text are joined.
     var fields: [(key: String, value: JSONValue)] {
         let texts = pieces.compactMap(\.string)
-        let content: (key: String, value: JSONValue) = texts.count == pieces.count ? ("text", .string(texts.joined())) : ("data", .array(pieces))
+        let content: (key: String, value: JSONValue) =
+            texts.count == pieces.count ? ("text", .string(texts.joined())) : ("data", .array(pieces))
         guard let step = origin.step else { return [content] }
         return [("step", .name(step)), ("try", .number(origin.tryNumber)), content]
     }

@@ -180,7 +180,8 @@ extension Tasks {
                 let data = event["data"], let token = try? FencingToken(json: data["token"] ?? .null),
                 token != attempt.token || event["source"]?.string.map({ Name($0) }) == attempt.agent
             else { continue }
-            let origin = OutputOrigin(step: data["step"]?.string.map { Name($0) }, tryNumber: data["try"]?.wholeNumber ?? 1)
+            let origin = OutputOrigin(
+                step: data["step"]?.string.map { Name($0) }, tryNumber: data["try"]?.wholeNumber ?? 1)
             guard selection.includes(chunkFrom: origin, under: token) else { continue }
             guard let text = data["text"]?.string else { return nil }
             // Another node may have died with later pieces in its buffer.

@@ -14,7 +14,9 @@ struct WorkerVersion: Equatable, Sendable {
 
         static let fields: [JSONField<Self>] = [
             .ifSet("version", \.name, .text(bytes: 1...64), "The version of the worker's code."),
-            .field("uptime_ms", \.uptimeMs, .count, "The time since the worker started. The version that started last is preferred."),
+            .field(
+                "uptime_ms", \.uptimeMs, .count,
+                "The time since the worker started. The version that started last is preferred."),
         ]
 
         func version(at nowMs: UInt64) -> WorkerVersion? {
@@ -34,7 +36,9 @@ struct WorkerVersion: Equatable, Sendable {
 
 extension WorkerVersion {
     init?(group: String) {
-        guard let words = group.dropping(prefix: Self.groupPrefix)?.utf8.split(separator: UInt8(ascii: "/"), maxSplits: 1),
+        guard
+            let words = group.dropping(prefix: Self.groupPrefix)?.utf8.split(
+                separator: UInt8(ascii: "/"), maxSplits: 1),
             words.count == 2, let startedMs = UInt64(String(decoding: words[0], as: UTF8.self))
         else { return nil }
         self.init(name: String(decoding: words[1], as: UTF8.self), startedMs: startedMs)

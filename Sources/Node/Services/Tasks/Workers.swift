@@ -113,7 +113,11 @@ package struct Workers: Sendable {
     var waitingCount: Int { waiting.count }
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     /// Nor do paused steps.
-    var stepWaitingSinceMs: UInt64? { waiting.lazy.filter { $0.key.isOfferedTask && $0.value.need.excludedVersions.names.isEmpty }.map(\.value.sinceMs).min() }
+    var stepWaitingSinceMs: UInt64? {
+        waiting.lazy.filter { $0.key.isOfferedTask && $0.value.need.excludedVersions.names.isEmpty }.map(
+            \.value.sinceMs
+        ).min()
+    }
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
 
@@ -239,12 +243,16 @@ package struct Workers: Sendable {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
             if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
-            let ranked = connections(of: agent, for: need).compactMap { worker, limit -> (worker: Worker, rank: Rank)? in
+            let ranked = connections(of: agent, for: need).compactMap {
+                worker, limit -> (worker: Worker, rank: Rank)? in
                 let capacity = limit - load[worker, default: 0]
                 guard capacity > 0, !need.excludedVersions.contains(worker.version) else { return nil }
                 let hasSuspended = worker.instance != nil && worker.instance == ticket.suspendedBy
                 let distance = worker.connection.node == me ? 0 : 1
-                return (worker, (.max - versionStartMs(of: worker), hasSuspended ? 0 : 1, -capacity, distance, worker.connection))
+                return (
+                    worker,
+                    (.max - versionStartMs(of: worker), hasSuspended ? 0 : 1, -capacity, distance, worker.connection)
+                )
             }
             guard let best = ranked.min(by: { $0.rank < $1.rank }) else { return nil }
             return (best.worker, tasksByAgent[agent]?.count ?? 0)

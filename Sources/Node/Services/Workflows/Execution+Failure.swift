@@ -9,11 +9,14 @@ extension Execution {
 
     /// In the order of the definition.
     var bugPauses: [(part: Part, pause: BugPause)] {
-        everPaused.compactMap { openParts[$0] }.sorted().compactMap { part in bugPause(of: part.name).map { (part, $0) } }
+        everPaused.compactMap { openParts[$0] }.sorted().compactMap { part in bugPause(of: part.name).map { (part, $0) }
+        }
     }
 
     func bugPause(of part: String) -> BugPause? {
-        guard openParts[part]?.isDraining == false, let record = task(part), record.cancellation == nil else { return nil }
+        guard openParts[part]?.isDraining == false, let record = task(part), record.cancellation == nil else {
+            return nil
+        }
         return record.pause
     }
 

@@ -17,12 +17,14 @@ extension Workflows {
     static let resumeRoutes: [Route<Self>] = [
         Route(
             .post, "/api/executions/{id}/resume", "Resume a paused execution",
-            about: "Descendants that have paused on a bug are resumed too, but `accept` does not apply to them.", tag: tag,
+            about: "Descendants that have paused on a bug are resumed too, but `accept` does not apply to them.",
+            tag: tag,
             needs: [.start()], traits: resumes, statuses: [404: unknown, 409: "The execution has ended."]
         ) { (service: inout Self, request: Resume, tx) in try service.resume(request, &tx) },
         Route(
             .post, "/api/workflows/{name}/resume", "Resume the executions of a workflow that have paused on a bug",
-            about: "It skips those that the caller may not resume. Repeat it with `cursor` until that is null.", tag: tag,
+            about: "It skips those that the caller may not resume. Repeat it with `cursor` until that is null.",
+            tag: tag,
             needs: [.start("{name}")], traits: resumes, statuses: [404: unknown]
         ) { (service: inout Self, request: ResumeAll, tx) in try service.resume(all: request, &tx) },
     ]
@@ -53,25 +55,32 @@ extension Workflows {
         var stamp: HybridTimestamp?
 
         static let fields: [JSONField<Self>] = [
-            .computed("resumed", \.count, .count), .computed("cursor", \.cursor, .optional(.record), "Null unless more may follow."),
+            .computed("resumed", \.count, .count),
+            .computed("cursor", \.cursor, .optional(.record), "Null unless more may follow."),
         ]
     }
 
-    private mutating func resume(_ request: Resume, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
+    private mutating func resume(_ request: Resume, _ tx: inout Transaction) throws(NodeError) -> Response<
+        ExecutionView
+    > {
         let known = try execution(request.id, for: tx.caller, tx)
         try Self.checkMayResume(known, accepts: request.accepts, tx)
-        let family = index.all.newest(Self.maximumResumed, among: index.family(of: known.id), before: nil) { id, entry in
+        let family = index.all.newest(Self.maximumResumed, among: index.family(of: known.id), before: nil) {
+            id, entry in
             id != known.id && entry.status == .paused
         }
         // A cancelled execution takes no such request, but its undo or cleanup may have paused on a bug.
-        let response = known.cancellation == nil || known.bugPauses.isEmpty && family.isEmpty ? try wish(known.id, .running, &tx) : nil
+        let response =
+            known.cancellation == nil || known.bugPauses.isEmpty && family.isEmpty
+            ? try wish(known.id, .running, &tx) : nil
         let own = try Self.endBugPauses(of: known, accepts: request.accepts, &tx)
         let stamp = try resume(family, accepts: false, &tx) { _, _ in true }.stamp ?? own
         if let response, stamp == nil { return response }
         return .ok(try view(of: known.id, for: tx.caller, tx), stamp: stamp)
     }
 
-    private mutating func resume(all request: ResumeAll, _ tx: inout Transaction) throws(NodeError) -> Response<Resumed> {
+    private mutating func resume(all request: ResumeAll, _ tx: inout Transaction) throws(NodeError) -> Response<Resumed>
+    {
         try tx.check(.read, .task, request.workflow)
         let found = index.all.newest(Self.maximumResumed, before: request.cursor) { _, entry in
             entry.status == .paused && entry.workflow == request.workflow
@@ -88,7 +97,8 @@ extension Workflows {
 
     /// Resumes as many executions as one request has time for.
     private mutating func resume(
-        _ ids: [Name], accepts: Bool, _ tx: inout Transaction, where isAllowed: (Execution, borrowing Transaction) -> Bool
+        _ ids: [Name], accepts: Bool, _ tx: inout Transaction,
+        where isAllowed: (Execution, borrowing Transaction) -> Bool
     ) throws(NodeError) -> Resumed {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         var resumed = Resumed()
@@ -105,7 +115,9 @@ extension Workflows {
     }
 
     /// Returns the stamp of the write, if there is one.
-    private static func endBugPauses(of execution: Execution, accepts: Bool, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp? {
+    private static func endBugPauses(of execution: Execution, accepts: Bool, _ tx: inout Transaction) throws(NodeError)
+        -> HybridTimestamp?
+    {
         let changes = execution.bugPauses.prefix(maximumResumed).map { part, pause in
             let prefix = ExecutionField.taskPrefix(part.name, execution.basis(part))
             return pause.resumption(at: TaskAddress(.execution, execution.id, prefix: prefix), accepts: accepts)
@@ -115,7 +127,9 @@ extension Workflows {
     }
 
     /// A starter may not accept, because that could apply a recorded approval to other arguments.
-    private static func checkMayResume(_ execution: Execution, accepts: Bool, _ tx: borrowing Transaction) throws(NodeError) {
+    private static func checkMayResume(_ execution: Execution, accepts: Bool, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         try checkMayControl(execution, tx)
         let terms = execution.terms
         guard accepts, !terms.definer.isSame(as: tx.caller), !tx.may(.manage, .task, terms.workflow) else { return }
@@ -124,11 +138,16 @@ extension Workflows {
                 + "`manage task \(terms.workflow.shown)`")
     }
 
-    mutating func announcePause(of part: Execution.Part, by event: TaskEvent, _ execution: Execution, _ tx: inout Transaction) {
+    mutating func announcePause(
+        of part: Execution.Part, by event: TaskEvent, _ execution: Execution, _ tx: inout Transaction
+    ) {
         counters.paused += 1
         Self.publish(
             "paused", execution.id, execution.incarnation, execution.terms,
-            [("step", .string(part.name)), ("agent_id", .name(event.agent ?? "")), ("reason", .optional(event.reason))], &tx)
+            [
+                ("step", .string(part.name)), ("agent_id", .name(event.agent ?? "")),
+                ("reason", .optional(event.reason)),
+            ], &tx)
     }
 }
 

@@ -232,7 +232,8 @@ extension Workflows {
                 "workflow \(name), which starts when there is room under the limits on running executions and finished ones"
         case (.workflow(let name), _):
             let child = Self.child(for: part, execution)
-            return "workflow \(name)" + (index.all[child]?.status == .paused ? ", whose execution \(child) is paused" : "")
+            return "workflow \(name)"
+                + (index.all[child]?.status == .paused ? ", whose execution \(child) is paused" : "")
         default: return "the coordinating node is about to start it"
         }
     }
