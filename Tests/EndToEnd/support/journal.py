@@ -30,7 +30,7 @@ class Holder:
     def of_task(cls, node, **terms) -> "Holder":
         """Posts a task for a new agent, and claims it."""
         agent = f"a{uuid.uuid4().hex}"
-        call(node, "POST", "/api/agents", {"agent_id": agent})
+        call(node, "PUT", f"/api/agents/{agent}", {})
         call(node, "POST", "/api/tasks", {"description": "work", "created_by": agent, "assigned_to": [agent], **terms})
         return cls(node, agent).take()
 

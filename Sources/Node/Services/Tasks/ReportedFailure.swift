@@ -30,11 +30,10 @@ package struct ReportedFailure: Equatable, JSONRecord {
 extension TaskClaim {
     /// Why this decision has ended an attempt or the task.
     package var failure: WorkFailure {
-        if let error = report?.error { return error }
         switch state {
-        case .expired: return WorkFailure(.deadline, reason ?? state.rawValue)
-        case .cancelled: return WorkFailure(.cancelled, reason ?? state.rawValue)
-        case .claimed, .waiting, .open, .failed, .superseded: return WorkFailure(code, reason ?? "failed")
+        case .expired: WorkFailure(.deadline, reason ?? state.rawValue)
+        case .cancelled: WorkFailure(.cancelled, reason ?? state.rawValue)
+        case .claimed, .waiting, .open, .failed, .superseded: report?.error ?? WorkFailure(code, reason ?? "failed")
         }
     }
 }

@@ -191,7 +191,7 @@ extension Workflows {
     {
         try tx.cluster.checkWritable()
         guard !execution.isCancelled else { throw .conflict("execution \(execution.id.shown) was cancelled") }
-        guard execution.status != .paused else {
+        guard !execution.isPausedOnRequest else {
             throw .conflict(
                 "execution \(execution.id.shown) is paused; suspend the step, and it is offered again afterwards")
         }
