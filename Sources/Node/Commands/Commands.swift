@@ -22,8 +22,10 @@ package enum Commands {
     ]
     package static let agents: [any Command.Type] = [
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
-        TasksDeleteCommand.self, ApprovalsCommand.self,
-        WorkflowCommand.self, ExecutionCommand.self, ExecutionDeleteCommand.self, LogsCommand.self, CostsCommand.self,
+        TasksRetryCommand.self, TasksDeleteCommand.self, ApprovalsCommand.self,
+        WorkflowCommand.self, ExecutionCommand.self, ExecutionCancelCommand.self, ExecutionPauseCommand.self,
+        ExecutionResumeCommand.self, ExecutionRetryCommand.self, ExecutionForkCommand.self,
+        ExecutionDeleteCommand.self, LogsCommand.self, CostsCommand.self,
     ]
     package static let blobs: [any Command.Type] = [
         BlobPutCommand.self, BlobGetCommand.self, BlobListCommand.self, BlobDeleteCommand.self,

@@ -267,7 +267,7 @@ struct InvocationTests {
             ("context plans goal --set 3 --delete", "--set and --delete cannot be used together"),
             ("messages bob --send hi", "--from is missing"), ("chats --say hi", "CHAT and --agent are missing"),
             ("messages bob --from ada --send hi --all", "--all and --send and --from cannot be used together"),
-            ("execution --do cancel", "EXECUTION is missing"), ("execution e --reject", "--approve is missing"),
+            ("execution --approve a", "EXECUTION is missing"), ("execution e --reject", "--approve is missing"),
             ("tasks t --post x", "TASK and --post cannot be used together"),
             ("workflow w --run {} --delete", "--run and --delete cannot be used together"),
             ("agents ada --status idle", "AGENT and --status cannot be used together"),

@@ -84,16 +84,15 @@ struct ExecutionCommand: AsyncCommand {
     var workflow: String?
     var worker: String?
     var status: String?
-    var action = ""
     var step = ""
     var rejects = false
     var agent: String?
     var limit = 100
 
     static let page = HelpPage(
-        name: "execution", summary: "List workflow executions, newest first, or show, control or approve one.",
+        name: "execution", summary: "List workflow executions, newest first, or show or approve one.",
         modes: [
-            "[--workflow] [--by] [--status] [--limit]", "EXECUTION [--do]", "EXECUTION --approve [--reject] [--agent]",
+            "[--workflow] [--by] [--status] [--limit]", "EXECUTION", "EXECUTION --approve [--reject] [--agent]",
         ],
         examples: [
             ("execution --status running", "list running executions"),
@@ -106,9 +105,6 @@ struct ExecutionCommand: AsyncCommand {
             .value("workflow", "NAME", \.workflow, "Only executions of this workflow", variable: false, Read.text),
             .value("by", "AGENT", \.worker, "Only executions with a step of this agent", variable: false, Read.text),
             .value("status", "STATUS", \.status, "Only executions with this status", variable: false, Read.text),
-            .value(
-                "do", "cancel|pause|resume", \.action, "Cancel, pause or resume the execution", variable: false,
-                Read.choice(["cancel", "pause", "resume"].map { ($0, $0) })),
             .value("approve", "STEP", \.step, "Approve this step", variable: false, Read.text),
             .toggle("reject", \.rejects, "With --approve: reject the step instead", variable: false),
             .value("agent", "NAME", \.agent, "The agent that approves or rejects", Read.text),
@@ -129,13 +125,35 @@ struct ExecutionCommand: AsyncCommand {
                 ])
         }
         let (client, path) = (options.client, "/api/executions/\(id)" as Client.Path)
-        if !action.isEmpty { try await client.request(.post, "\(path)/\(action)") }
         if !step.isEmpty {
             let body: JSONValue = ["approved": .bool(!rejects), "agent_id": .optional(agent)]
             try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
         }
         let run = try await client.request(.get, path)
         await Self.show(run, options)
+        guard !options.json else { return }
+        for step in run["steps"]?.elements ?? [] where step["started_at"]?.string != nil && step["elements"] == nil {
+            if let task = step["task_id"]?.string { printOutput(try await Self.operations(of: task, client)) }
+        }
+    }
+
+    /// A table of the operations in a task's journal; empty if there are none.
+    private static func operations(of task: String, _ client: Client) async throws -> String {
+        let all = try await client.items("/api/tasks/\(task)/steps").items.filter { $0["superseded"] != .bool(true) }
+        guard !all.isEmpty else { return "" }
+        let columns: Columns = [
+            "OPERATION": "name", "KIND": "kind", "STATUS": "status", "ARGUMENTS": "preview", "ERROR": "error.message",
+        ]
+        return "\n\(printable(task))\n" + tableText(all, columns)
+    }
+
+    /// The exception that has failed or paused an execution, with its traceback.
+    private static func failure(of run: JSONValue) -> [String] {
+        guard let failure = run["failure"], failure != .null else { return [] }
+        let traceback = failure["traceback"]?.string?.split(separator: "\n").map { String($0) } ?? []
+        // The last line of a failed execution already has the message.
+        guard failure["type"] != nil || run["completed_at"]?.string == nil else { return traceback }
+        return [["step", "type", "message"].compactMap { failure[$0]?.string }.joined(separator: ": ")] + traceback
     }
 
     static func show(_ run: JSONValue, _ options: ClientOptions) async {
@@ -167,7 +185,7 @@ struct ExecutionCommand: AsyncCommand {
             table.add([cell(step["id"]), cell(step["status"]), cell(step["agent_id"]), taken, bar])
         }
         let why = run["waiting"]?.elements ?? []
-        let lines = why.map { "\($0["step"]?.plain ?? ""): \($0["why"]?.plain ?? "")" }
+        let lines = why.map { "\($0["step"]?.plain ?? ""): \($0["why"]?.plain ?? "")" } + failure(of: run)
         let end = run["error"]?["message"]?.string ?? (run["output"] ?? .null).plain
         return printable(
             "\(run["workflow"]?.plain ?? "") \(run["id"]?.plain ?? "") is \(run["status"]?.plain ?? "")")

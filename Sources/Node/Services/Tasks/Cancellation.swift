@@ -28,8 +28,15 @@ package struct StoredCancellation: Equatable, JSONRecord {
     package internal(set) var notice = Cancellation()
     /// The client that has cancelled the task itself; nil for a deadline, or if it comes from the task's source.
     package internal(set) var by: Name?
+    /// The `TaskRecord.round` to which it applies.
+    var round = 0
+    /// When it was first stored, in milliseconds since the Unix epoch.
+    var atMs: UInt64?
 
-    package static let fields: [JSONField<Self>] = [.inline(\.notice), .ifSet("by", \.by, .anyName)]
+    package static let fields: [JSONField<Self>] = [
+        .inline(\.notice), .ifSet("by", \.by, .anyName), .ifSet("at", \.atMs, .count),
+        .field("round", \.round, .count).omitting(json: "0"),
+    ]
 
     package init() {}
 

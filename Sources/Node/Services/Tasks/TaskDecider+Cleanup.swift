@@ -55,7 +55,9 @@ extension TaskDecider {
     }
 
     private mutating func write(_ cancellation: StoredCancellation, into effects: inout [Effect]) {
-        state.record.cancellation = cancellation
+        var cancellation = cancellation
+        (cancellation.round, cancellation.atMs) = (state.record.round, cancellation.atMs ?? cluster.nowMs)
+        state.record.latestCancellation = cancellation
         effects.append(.set(field: TaskField.cancellation.name, cancellation.encoded()))
     }
 }

@@ -82,6 +82,7 @@ extension TaskDecider {
         var claim = claim
         let (replaced, winning) = (state.claims.first { $0.node == claim.node }, state.highest)
         claim.confirmed = claim.confirmed ?? replaced?.confirmed
+        if claim.state != .superseded { claim.retry = claim.retry ?? currentRetry }
         claim.writer = cluster.decisionField("", of: claim.node)
         // A revocation concerns only the losing claim, and leaves the winning one running.
         let endsWinning = isRecorded && claim.state != .superseded

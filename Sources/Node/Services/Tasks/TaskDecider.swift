@@ -34,6 +34,8 @@ struct TaskDecider: Sendable {
         case suspend(Name, FencingToken, until: [String])
         /// The task cannot be done, and fails without another attempt.
         case reject(String, WorkFailure.Code = .failed)
+        /// Begins a new round (`TaskRetry`).
+        case retry
         /// A forced cancellation skips the cleanup.
         case cancel(by: Name, isForced: Bool = false)
         /// 1 for good, -1 for bad. The worker rates the poster; any other caller rates the work.
@@ -75,6 +77,7 @@ struct TaskDecider: Sendable {
             if let claimed = state.claimed { lose(claimed, "\(claimed.agent.shown) has disconnected", into: &effects) }
         case .heartbeat(let agent, let token, let isWaiting): try heartbeat(agent, token, isWaiting, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
+        case .retry: try retry(into: &effects)
         case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
         case .suspend(let agent, let token, let calls): try suspend(agent, token, until: calls, into: &effects)
@@ -103,7 +106,7 @@ struct TaskDecider: Sendable {
         }
         if state.status == .waiting, let highest = state.highest {
             throw .conflict(
-                "task \(id.shown) has failed \(highest.attempt) of \(state.terms.maxAttempts) times, and reopens at "
+                "task \(id.shown) has failed \(state.attemptInRound(highest)) of \(state.terms.maxAttempts) times, and reopens at "
                     + "\(highest.lease.text); claim it then")
         }
         guard !state.excludedVersions.contains(worker?.version) else {
@@ -538,12 +541,14 @@ struct TaskDecider: Sendable {
             return reopen(reason, into: &effects) { $0.attempt -= 1 }
         }
         let isLast =
-            report?.cleanedUp == true || report?.mayRetry == false || claimed.attempt >= state.terms.maxAttempts
+            report?.cleanedUp == true || report?.mayRetry == false
+            || state.attemptInRound(claimed) >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
         (claim.reason, claim.isReported) = (reason, report != nil)
         (claim.code, claim.report) = (code, report.flatMap { ReportedFailure($0, about: state) })
         claim.lease = Lease(
-            untilMs: cluster.nowMs + (isLast ? 0 : report?.retryMs ?? state.terms.pauseMs(after: claimed.attempt)))
+            untilMs: cluster.nowMs
+                + (isLast ? 0 : report?.retryMs ?? state.terms.pauseMs(after: state.attemptInRound(claimed))))
         write(claim, into: &effects)
         if report != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
         publish(

@@ -13,7 +13,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// By the keys of their fields.
     private var endedAttempts: [String: TaskAttempt] = [:]
     private var usage: [String: [Usage]] = [:]
-    package internal(set) var cancellation: StoredCancellation?
+    var latestCancellation: StoredCancellation?
     var rating: TaskRating?, posterRating: TaskRating?
     var latestPause: BugPause?, resumption: BugPause.Resumption?
     /// By price, then by age.
@@ -86,7 +86,7 @@ package struct TaskRecord: Equatable, Sendable {
         } else {
             switch name {
             case TaskField.allowedAgents.name: allowedAgents = try value(AllowedAgents.jsonType)
-            case TaskField.cancellation.name: cancellation = try value(StoredCancellation.jsonType)
+            case TaskField.cancellation.name: latestCancellation = try value(StoredCancellation.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)
@@ -196,6 +196,8 @@ package struct TaskRecord: Equatable, Sendable {
     mutating func set(_ claim: TaskClaim) {
         claims.removeAll { $0.node == claim.node }
         claims.insert(claim, at: claims.partitionPoint { $0.node > claim.node })
+        guard claims.count > 1, case let round = round, round > 0 else { return }
+        for at in claims.indices where claims[at].round < round { claims[at].outdate() }
     }
 
     mutating func set(_ result: TaskResult) {

@@ -96,6 +96,10 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package var attempt = 0
     /// How many agents have disappeared while they held the task. Those attempts do not count.
     var losses = 0
+    /// The latest retry that its node knew.
+    var retry: TaskRetry?
+    /// Whether another node has decided in a later round. It is not stored.
+    var isOutdated = false
     package internal(set) var reason: String?
     /// For a suspended step: the names of the calls that it waits for.
     package internal(set) var awaitedCalls: [String] = []
@@ -150,7 +154,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package var mayBeUndelivered: Bool { seat.map { $0.node != node } == true && !hasHeartbeats && startedMs == atMs }
     var namedAgent: Name? { agent.isEmpty ? nil : agent }
     package var isProposal: Bool { proposal != nil }
-    package var isFinal: Bool { state == .cancelled || state == .failed && isReported }
+    package var isFinal: Bool { !isOutdated && (state == .cancelled || state == .failed && isReported) }
 
     /// Whether a token was issued to an agent for this attempt.
     func covers(_ agent: Name, _ token: FencingToken) -> Bool {
@@ -175,7 +179,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
             "until", \.lease, JSONType<UInt64>.moment.converting(read: { Lease(untilMs: $0) }, write: { $0.untilMs })),
         .required("state", \.state, .choice), .field("attempt", \.attempt, .integer(0...1 << 31)),
         .ifSet("reason", \.reason, .text), .field("at", \.atMs, .moment),
-        .field("seen", \.seen, .record).omitting(json: "{}"),
+        .field("seen", \.seen, .record).omitting(json: "{}"), .ifSet("retry", \.retry, .record),
         .field("waiting", \.waiting, .record).omitting(json: "{}"), .ifSet("cleanup", \.cleanup, .record),
         .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
         .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),

@@ -63,7 +63,7 @@ package struct TaskState: Equatable, Sendable {
     /// The claim that the coordinator has to follow.
     var claimed: TaskClaim? { demand == .withdrawn ? nil : record.claimed }
     /// The claim whose agent should be working.
-    var active: TaskClaim? { isCancelledBySource ? nil : record.claimed }
+    var active: TaskClaim? { isCancelledBySource || awaitsRetry ? nil : record.claimed }
 
     /// Whether the claim's lease or the task's deadline has passed, so that another node may have ended the claim.
     func hasLapsed(_ claim: TaskClaim, at nowMs: UInt64) -> Bool {
@@ -110,10 +110,11 @@ package struct TaskState: Equatable, Sendable {
     /// The agent that does it, or did it last; nil while it is open.
     var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
     /// Whether the next agent may claim it now.
-    var isAvailable: Bool { status == .open && demand == .wanted && bidsUntilMs == nil }
+    var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil }
 
     var status: Status {
         guard result == nil else { return .completed }
+        if awaitsRetry, record.failure != nil { return .open }
         switch highest?.state {
         case .failed: return .failed
         case .expired: return .expired

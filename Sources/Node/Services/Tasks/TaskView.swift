@@ -55,6 +55,7 @@ package struct TaskView: JSONView {
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
         .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
         .computed("attempts", \.attempts, .list(of: .record)),
+        .computed("retries", \.state.record.round, .count, "How often it was retried on request.").omitting(json: "0"),
         .computed(
             "attempt", { $0.result?.attempt ?? $0.state.attempts }, .integer, "The last attempt; 0 before the first."),
         .computed(

@@ -13,6 +13,22 @@ extension Tasks {
     private static let paysLaterMs: UInt64 = 1_000
     private static let othersPayMs: UInt64 = 10_000
 
+    /// Takes a task's reward from its poster. Returns the changes to the task's document; nil if this node lacks the credits.
+    static func reserveReward(for terms: TaskTerms, _ tx: inout Transaction) throws(NodeError) -> [DocumentMap.Change]?
+    {
+        guard terms.reward > 0 else { return [] }
+        guard try Accounts.take(terms.reward, from: terms.createdBy, .init(.reserved, task: terms.id), &tx) else {
+            return nil
+        }
+        let name = DocumentKind.task.name(terms.id)
+        var reward =
+            try (tx.documents.exists(name) ? BoundedCounter(TaskField.reward, of: name, tx) : nil) ?? BoundedCounter()
+        reward.add(UInt64(terms.reward), by: tx.cluster.me)
+        return try reward.changes(TaskField.reward, in: name, tx) + [
+            TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy)
+        ]
+    }
+
     /// Whether some node still holds a part of a task's reward.
     static func holdsReward(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(task), tx)?.value ?? 0 > 0
@@ -34,10 +50,11 @@ extension Tasks {
         func owner(at node: ReplicaID) -> Name { posters["\(node)"] ?? state.terms.createdBy }
         // Both sides of a partition may have posted it. Then one share pays, and the other is refunded.
         let reserved = reward.slots.filter { $0.value.added > 0 }
-        let payer = reserved.filter {
+        let firstPayer = reserved.filter {
             owner(at: $0.key) == state.terms.createdBy && $0.value.added == state.terms.reward
         }
         .keys.min()
+        let payer = state.record.retry?.node ?? firstPayer
         let origins = (reward[me].spent < reward[me].added ? [me] : []) + reward[me].inherited.keys.sorted()
         let pays = payer.map(origins.contains) ?? false
         let worker = pays && state.record.paid == nil ? state.result?.agent : nil

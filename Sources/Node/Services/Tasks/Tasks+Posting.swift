@@ -59,15 +59,10 @@ extension Tasks {
         var changes = [TaskField.terms.set(terms)]
         if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
-        if terms.reward > 0 {
-            guard try Accounts.take(terms.reward, from: terms.createdBy, .init(.reserved, task: terms.id), &tx) else {
-                return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
-            }
-            var reward = BoundedCounter()
-            reward.add(UInt64(terms.reward), by: tx.cluster.me)
-            changes += try reward.changes(TaskField.reward, in: name, tx)
-            changes.append(TaskField.posters["\(tx.cluster.me)"].set(terms.createdBy))
+        guard let reward = try Self.reserveReward(for: terms, &tx) else {
+            return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
         }
+        changes += reward
         let (stamp, incarnation) = try tx.createWork(.task, terms.id, changes)
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)

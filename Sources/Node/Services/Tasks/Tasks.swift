@@ -273,7 +273,7 @@ package struct Tasks: Service {
     }
 
     /// `agent` is nil for an operator.
-    private static func checkIsPoster(_ agent: Name?, of terms: TaskTerms, to verb: String) throws(NodeError) {
+    static func checkIsPoster(_ agent: Name?, of terms: TaskTerms, to verb: String) throws(NodeError) {
         guard let agent, agent != terms.createdBy else { return }
         throw .forbidden(
             "\(agent.shown) may not \(verb) task \(terms.id.shown); only its poster, \(terms.createdBy.shown), may")
@@ -535,6 +535,7 @@ package struct Tasks: Service {
         var decider = Self.decider(of: state, decides: decides, &tx)
         var superviseMs: UInt64?
         do throws(NodeError) {
+            if decides { try followRetry(&decider, &tx) }
             try settleClaims(&decider, dueMs: timerMs, &tx)
             if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
         } catch {

@@ -119,6 +119,8 @@ package struct Offer: Equatable, Sendable {
     package let workflow: Name, step: String
     /// The position in a `for_each`, which orders tasks of the same priority and age.
     package var index = 0
+    /// The latest retry of its execution that has continued this step; 0 for none.
+    package var round = 0
     package var demand = Demand.wanted
     /// Set if the task is wanted only for its cleanup.
     package var cancellation: Cancellation?

@@ -20,9 +20,13 @@ extension Execution {
         return tasks.keys.filter { task($0)?.needsCleanup == true }.compactMap { part($0) }.filter { !$0.isUndo }
     }
 
-    /// Whether a step was told to clean up for this execution, on any basis, and has not completed instead.
+    /// Whether a step was told to clean up for this execution, on any basis, and has neither completed nor been retried.
     var hasBegunCleanup: Bool {
-        tasks.values.contains { $0.records.values.contains { $0.isCancelledByExecution && $0.result == nil } }
+        tasks.contains { part, all in
+            all.records.values.contains {
+                $0.isCancelledByExecution && $0.result == nil && ($0.round >= round(ofPart: part) || $0.hasCleanedUp)
+            }
+        }
     }
 
     /// The cleanup that needs most attention: an unfinished one, or else one that has not succeeded.

@@ -78,11 +78,13 @@ extension Execution {
                 note(repeated, lost: describe(other.agent, other.token))
             }
             guard failure == nil else { continue }
+            let round = round(ofPart: part)
             for other in decisions[part] ?? []
-            where other.isProvisional && other.state == .failed && other.atMs >= sinceMs {
+            where other.round >= round && other.isProvisional && other.state == .failed && other.atMs >= sinceMs {
                 note(.overruledTimeout, lost: other.reason ?? "timeout")
             }
-            for other in task?.claims ?? [] where other.state == .failed && !other.isReported && other.atMs >= sinceMs {
+            for other in task?.claims ?? []
+            where other.round >= round && other.state == .failed && !other.isReported && other.atMs >= sinceMs {
                 note(.overruledTimeout, lost: other.reason ?? "timeout")
             }
         }

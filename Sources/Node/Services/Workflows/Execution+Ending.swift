@@ -62,7 +62,7 @@ extension Execution {
             case .stepFailed, .undoBegun: openParts.first?.value.isDraining == true
             case .cancelled, .expired, .orphaned: false
             }
-        return applies ? terms.timeoutMs.map { createdMs + $0 } : nil
+        return applies ? expiresMs : nil
     }
 
     /// The written endings whose status the execution does not have and is not heading for.

@@ -136,7 +136,7 @@ extension Execution {
     /// The request and the step's definition count, so different work of a lost `ExecutionStart` is void.
     /// Outputs do not count, or a step would run again whenever both sides of a partition had done its predecessor. The
     /// list of a `for_each` counts, because a different list is different work.
-    private func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
+    func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
         let step = workflow.steps[at]
         var own = requestDigest.adding(step.digest)
         if case .approval(_, let approvers, _, _) = step.work, approvers.isEmpty { own = own.adding(terms.approver) }

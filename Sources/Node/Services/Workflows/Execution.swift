@@ -106,6 +106,7 @@ struct Execution: Sendable {
     /// `ExecutionTerms.requestDigest`, combined with the incarnation.
     let requestDigest: Basis
     let incarnation: WorkIncarnation?
+    let rounds: Rounds
     /// The key of the `ExecutionStart` that counts, and the other starts.
     let startKey: Name
     var lostStarts: [ExecutionStart] = []
@@ -164,6 +165,7 @@ struct Execution: Sendable {
         (createdMs, parent) = (fields.wallMs(of: created), ExecutionIndex.ParentLink(terms))
         let request = terms.requestDigest
         incarnation = try ExecutionField.incarnation.value(in: fields)
+        rounds = try Rounds(in: fields, of: incarnation)
         requestDigest = request.adding(incarnation: incarnation)
         startKey = terms.startKey(withRequest: request)
         for field in fields { _ = try read(field, meter) }
@@ -232,6 +234,7 @@ struct Execution: Sendable {
         case .result:
             var result = try value(PartResult.jsonType)
             if let start = result.start, start != startKey { return nil }
+            if isOutdated(result, of: part) { return part }
             (result.writer, result.stamp, result.atMs) = (writer, field.stamp, field.wallMs)
             let others = (results[part] ?? []) + (voidResults.removeValue(forKey: part) ?? [])
             results[part] = others.filter { $0.writer != writer } + [result]
@@ -239,11 +242,13 @@ struct Execution: Sendable {
         case .wish:
             var wish = try value(ExecutionWish.jsonType)
             (wish.stamp, wish.atMs) = (field.stamp, field.wallMs)
-            if wish.incarnation == incarnation { wishes[field.name] = wish }
+            let isOutdated = wish.state == .failed && wish.round < rounds.current
+            if wish.incarnation == incarnation { wishes[field.name] = isOutdated ? nil : wish }
         case .orphan: if field.stamp > orphan.stamp { orphan = (try value(.bool), field.stamp, field.wallMs) }
         case .end:
             var end = try value(ExecutionEnd.jsonType)
             end.stamp = field.stamp
+            if end.status != .completed, end.round < rounds.current { return nil }
             if end.incarnation == incarnation { ends[field.name] = end }
         }
         return nil
@@ -271,7 +276,7 @@ struct Execution: Sendable {
     /// as that is so, unless it has completed.
     var isOrphan: Bool { orphan.isSet }
     var orphanedMs: UInt64? { orphan.isSet ? orphan.atMs : nil }
-    var hasEverEnded: Bool { !ends.isEmpty }
+    var hasEverEnded: Bool { !ends.isEmpty || rounds.current > 0 }
 
     /// Null unless it has completed, or is about to.
     var output: JSONValue { (end ?? outcome)?.status == .completed ? finalOutput : .null }
@@ -308,7 +313,8 @@ struct Execution: Sendable {
     /// The decision about a part that counts. A provisional one is ignored if there is a higher revision. Of the
     /// others, a failure is final, and otherwise the highest token counts.
     func decision(_ part: String) -> PartDecision? {
-        guard let all = decisions[part], all.count > 1 else { return decisions[part]?.first }
+        let all = currentDecisions(part) ?? []
+        guard all.count > 1 else { return all.first }
         let revision = revision(part)
         let standing = all.filter { !$0.isProvisional || $0.revision >= revision }
         return standing.filter { $0.state == .failed }.highest ?? standing.highest
@@ -324,7 +330,7 @@ struct Execution: Sendable {
     /// Nil unless the part has ended without a result.
     func failure(_ part: String) -> Failure? {
         guard result(part) == nil else { return nil }
-        if let claim = task(part)?.failure {
+        if let claim = task(part)?.failure, task(part)?.round ?? 0 >= round(ofPart: part) {
             if claim.cleanup != nil, task(part)?.isCancelledByExecution == true { return nil }
             return Failure(
                 reason: claim.reason ?? "failed", atMs: claim.atMs, isProvisional: !claim.isFinal && claim.attempt > 0,

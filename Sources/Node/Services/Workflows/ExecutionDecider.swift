@@ -119,7 +119,8 @@ struct ExecutionDecider: Sendable {
         let highest = ((execution.decisions[part] ?? []) + (execution.voidDecisions[part] ?? [])).highest
         return PartDecision(
             node: me, token: .next(after: highest.map { ($0.token, $0.node) }, by: me), state: state, atMs: nowMs,
-            basis: execution.part(part).map(execution.basis) ?? .start, revision: execution.revision(part))
+            basis: execution.part(part).map(execution.basis) ?? .start, revision: execution.revision(part),
+            round: execution.rounds.current)
     }
 
     private mutating func begin(_ part: Execution.Part) -> [Effect] {
@@ -183,7 +184,7 @@ struct ExecutionDecider: Sendable {
     private func settlement(of part: Execution.Part, _ outcome: PartOutcome, revision: Int? = nil) -> Effect {
         let token = (execution.decision(part.name) ?? new(part.name, .running)).token
         let revision = revision ?? execution.revision(part.name)
-        var result = PartResult(token: token, basis: execution.basis(part))
+        var result = PartResult(token: token, basis: execution.basis(part), round: execution.rounds.current)
         switch outcome {
         case .value(let value): result.value = value
         case .timeout(let value): (result.value, result.isTimeout) = (value, true)

@@ -35,6 +35,7 @@ extension HybridTimestamp {
 /// | `wish/<log>[/force]` | the node that took the request | `ExecutionWish` |
 /// | `orphan/<log>` | a coordinator | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>/<key>` | a coordinator | `ExecutionEnd` |
+/// | `retry/<round>/<log>` | the node that took the request | `ExecutionRetry` |
 /// | `reported/<key>` | a coordinator | true: that `Execution.Overruled` was reported |
 /// | `moved/…` | a coordinator | `MovedDetails`: an `ExecutionSummary`, and a blob with all earlier fields |
 ///
@@ -191,6 +192,8 @@ struct PartDecision: JSONRecord, Equatable {
     var childEnding: Basis?
     /// The undos that have failed in the child.
     var undoError: String?
+    /// The `Rounds.current` of its writer.
+    var round = 0
 
     static let fields: [JSONField<Self>] = [
         .ifSet("undo_error", \.undoError, .text), .required("token", \.token, .record),
@@ -199,6 +202,7 @@ struct PartDecision: JSONRecord, Equatable {
         .field("basis", \.basis, .record).omitting(json: #""0""#),
         .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"), .flag("provisional", \.isProvisional),
         .ifSet("child", \.childEnding, .record), .ifSet("reason", \.reason, .text),
+        .field("round", \.round, .count).omitting(json: "0"),
         .ifSet("failure", \.failure, .record),
     ]
 }
@@ -224,6 +228,8 @@ struct PartResult: Equatable, JSONRecord {
     /// For a child's output: its `Execution.ending`, and the `PartDecision.revision`. A higher revision makes it void.
     var childEnding: Basis?
     var revision = 0
+    /// The `Rounds.current` of its writer.
+    var round = 0
     /// The log that has written its field, and the stamp and wall time of that write.
     var writer = ReplicaID(0), stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
@@ -232,7 +238,7 @@ struct PartResult: Equatable, JSONRecord {
         .field("parts", \.parts, TaskPart.list).omitting(json: "[]"), .ifSet("metadata", \.metadata, .object),
         .field("digest", \.digest, .record), .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout),
         .ifSet("child", \.childEnding, .record), .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"),
-        .ifSet("start", \.start, .anyName),
+        .ifSet("start", \.start, .anyName), .field("round", \.round, .count).omitting(json: "0"),
     ]
 
     /// Its JSON, with the digest of its value.
@@ -269,11 +275,14 @@ struct ExecutionWish: JSONRecord {
     /// Whether a cancellation skips the cleanup.
     var isForced = false
     var incarnation: WorkIncarnation?
+    /// For a deadline: the `Rounds.current` of its writer.
+    var round = 0
     /// The stamp and the wall time of its field.
     var stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
         .required("state", \.state, .choice), .field("by", \.by, .anyName), .ifSet("pause", \.pause, .choice),
+        .field("round", \.round, .count).omitting(json: "0"),
         .flag("force", \.isForced),
         .ifSet("incarnation", \.incarnation, .record),
     ]
@@ -294,6 +303,8 @@ struct ExecutionEnd: JSONRecord {
     var isProvisional = false
     var atMs: UInt64 = 0
     var stamp = HybridTimestamp.none
+    /// The `Rounds.current` of its writer.
+    var round = 0
     /// The key of the `ExecutionStart` that counted at its writer.
     var start: Name?
     var incarnation: WorkIncarnation?
@@ -304,11 +315,12 @@ struct ExecutionEnd: JSONRecord {
     var failure: WorkFailure? { cause ?? error.map { WorkFailure(status == .cancelled ? .cancelled : .failed, $0) } }
 
     /// The last part of its field's name. Endings that a client can tell apart do not overwrite each other.
-    var key: String { status.rawValue + (output.map { ".\($0.text)" } ?? "") }
+    var key: String { status.rawValue + (output.map { ".\($0.text)" } ?? "") + (round > 0 ? "-\(round)" : "") }
 
     static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
-        .field("at", \.atMs, .count), .ifSet("output", \.output, .record), .ifSet("cause", \.cause, .record),
+        .field("at", \.atMs, .count), .ifSet("output", \.output, .record),
+        .field("round", \.round, .count).omitting(json: "0"), .ifSet("cause", \.cause, .record),
         .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
         .ifSet("start", \.start, .anyName), .ifSet("incarnation", \.incarnation, .record),
     ]

@@ -83,9 +83,10 @@ extension Execution {
         lostStarts = Array(starts.dropFirst())
     }
 
-    /// Whether a new field may change which start counts, so that the execution has to be read again.
+    /// Whether a new field may change which start or round counts, so that the execution has to be read again.
     func mayChangeStart(_ field: DocumentMap.Field) -> Bool {
         field.name.utf8.starts(with: ExecutionField.termsPrefix.utf8) || field.name == ExecutionField.incarnation.name
+            || field.name.utf8.starts(with: ExecutionRetry.stored.prefix.utf8)
             || !lostStarts.isEmpty && field.name.utf8.starts(with: ExecutionStart.ends.prefix.utf8)
     }
 

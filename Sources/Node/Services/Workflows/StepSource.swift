@@ -112,6 +112,7 @@ struct StepSource: WorkSource {
             offer.voidAttempts += record.attempts
         }
         if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
+        offer.round = execution.round(ofPart: part.name)
         offer.isWithoutUsage = !execution.hasUsage
         guard execution.openParts[part.name] != nil else { return offer }
         guard let mandate = try? workflows.service.mandate(of: execution.terms, tx) else {

@@ -229,6 +229,8 @@ extension Workflows {
             key, ExecutionSummary(execution), activity, created: execution.created, bytes: execution.byteCount)
         // Its waits may have been collected while its details were still being read.
         if before?.status.isFinal == true, execution.end == nil { awaited.note(.document(.execution, key: key)) }
+        // The parent that has retried it may not have been read again yet.
+        if execution.rounds.current > 0, changes.isWide { index.isUnneeded[key] = nil }
         reviewRivals(of: execution, tx)
         if changes.isWide, execution.skipsCleanup { recheckRunningChildren(of: key) }
         // The end of one element of a `for_each` is not a wide change, but ends its calls.

@@ -59,6 +59,8 @@ extension Workflows {
             do throws(NodeError) {
                 try carryOut(effect, of: decider, &decided, &tx)
             } catch {
+                // The children that were begun or retried so far need their decisions.
+                if error.status == 503, case .begin = effect, !decided.changes.isEmpty { break }
                 guard error.status != 503, let part = effect.part else { throw error }
                 skipped = part
                 decided.set(
@@ -98,10 +100,11 @@ extension Workflows {
             tx.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
         case .expire:
-            let wish = ExecutionWish(state: .failed, incarnation: execution.incarnation)
+            let wish = ExecutionWish(
+                state: .failed, incarnation: execution.incarnation, round: execution.rounds.current)
             decided.set(ExecutionField.wish.own(nil, tx), wish.encoded())
         case .end(var end):
-            end.atMs = decider.nowMs
+            (end.atMs, end.round) = (decider.nowMs, execution.rounds.current)
             (end.start, end.incarnation) = (execution.startKey, execution.incarnation)
             // An overruled ending stays in the document, from which any node can report it.
             decided.set(ExecutionField.end.own(end.key, tx), end.encoded())
@@ -122,7 +125,9 @@ extension Workflows {
     /// Whether a limit keeps the child of a part from starting.
     func awaitsCapacity(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         if hasCapacity(forChildOf: execution.terms, tx) { return false }
-        return !tx.documents.exists(DocumentKind.execution.name(Self.child(for: part, execution)))
+        let child = Self.child(for: part, execution)
+        return !tx.documents.exists(DocumentKind.execution.name(child))
+            || execution.round(ofPart: part.name) > 0 && hasEnded(child)
     }
 
     /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.
@@ -130,7 +135,10 @@ extension Workflows {
         child name: Name, for part: Execution.Part, _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) {
         let (id, parent) = (Self.child(for: part, execution), execution.terms)
-        guard !tx.documents.exists(DocumentKind.execution.name(id)) else { return documents.recheck(id) }
+        guard !tx.documents.exists(DocumentKind.execution.name(id)) else {
+            if execution.round(ofPart: part.name) > 0 { try retry(child: id, &tx) }
+            return documents.recheck(id)
+        }
         try parent.checkDepth()
         let siblings = execution.steps[part.step].items?.count ?? 1
         let share = parent.descendants / max(1, execution.workflow.childSteps) / max(1, siblings)

@@ -5,7 +5,7 @@ import JSON
 import Kit
 import Tasks
 
-/// A fork is a new execution that reuses the results of another, to resume after an error or to try an alternative.
+/// A fork is a new execution that reuses the results of another, to continue after an undo or to try an alternative.
 extension Workflows {
     struct Fork: JSONRecord {
         var id: Name = ""
@@ -16,7 +16,8 @@ extension Workflows {
         var outputs: [(key: Name, value: JSONValue)] = []
 
         static let fields: [JSONField<Self>] = [
-            .execution(\.id), .required("from", \.from, .shortText, "The first step that runs again."),
+            .execution(\.id),
+            .required("from", \.from, .text(bytes: 1...2_048), "The first step or operation that runs again."),
             .ifSet("input", \.input, .json, "The input; by default that of the original execution."),
             .field("outputs", \.outputs, .entries(of: .json), "Outputs that replace the results of these steps."),
             .newExecutionID(\.newID), .traceparent(\.trace),
@@ -43,20 +44,17 @@ extension Workflows {
         }
         let old = try execution(id, for: tx.caller, tx)
         try tx.check(.start, .task, old.terms.workflow)
+        let hasSameData = request.outputs.isEmpty && request.input?.means(old.terms.input) != false
         // Replaced data could bypass a check, or the condition of an approval.
-        if try runsAsStored(old.workflow, named: old.terms.workflow, tx),
-            !request.outputs.isEmpty || request.input?.means(old.terms.input) == false
-        {
+        if try runsAsStored(old.workflow, named: old.terms.workflow, tx), !hasSameData {
             throw .forbidden(
                 "only a caller who may change workflow \(old.terms.workflow.shown) can replace the input or outputs in "
                     + "a fork; leave them out, or start a new execution")
         }
         let steps = old.workflow.steps
-        guard let first = steps.firstIndex(where: { $0.id == from }) else {
-            throw .invalid(field: "from", "execution \(id.shown) has no step \(from.shown)")
-        }
+        let point = try ForkPoint(from, in: old, hasSameData: hasSameData)
         // That step and all its dependents run again.
-        var isNew = steps.indices.map { $0 == first }
+        var isNew = steps.indices.map { $0 == point.step }
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         // A partitioned node may have deleted the old execution and then its version, so the fork has its own copy.
         let definition = old.terms.definition ?? old.workflow.definition.json
@@ -71,7 +69,9 @@ extension Workflows {
         var visited: [Name: Bool] = [:]
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
         var results = old.begunParts.sorted().compactMap { part -> (part: String, result: PartResult)? in
-            guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step] else { return nil }
+            guard let known = old.part(part), !known.isUndo, !asks[known.step] else { return nil }
+            let isOtherElement = known.step == point.step && point.part != nil && point.part != part
+            guard !isNew[known.step] || isOtherElement else { return nil }
             // A step that is undone has to be done again.
             let isUndone = old.reversal != nil && steps[known.step].undo != nil && old.failure("undo.\(part)") == nil
             guard !isUndone else { return nil }
@@ -89,6 +89,12 @@ extension Workflows {
             let token = old.result(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
+        var journals = point.journals.filter { !$0.entries.isEmpty }
+        for at in journals.indices {
+            var kept: [JournalEntry] = []
+            for entry in journals[at].entries where try !isApproval(entry, &visited, tx) { kept.append(entry) }
+            journals[at].entries = kept
+        }
         let new = request.newID ?? Name(tx.newID().text)
         if let wait = try Response<ExecutionView>.waitToCreate(
             .execution, id: request.newID, concurrencyKey: terms.concurrencyKey, &tx)
@@ -103,8 +109,42 @@ extension Workflows {
             return DocumentMap.Change.set(field: ExecutionField.result.own(part, tx), value: free.stored)
         }
         let stamp = try begin(new, terms, fields: fields, &tx)
+        if !journals.isEmpty { try copy(journals, of: old, to: new, &tx) }
         try Self.requestKey(for: new, terms, old.workflow, &tx)
         return .created(try view(of: new, for: tx.caller, tx), stamp: stamp)
+    }
+
+    /// Writes the first commits of a new fork's journals.
+    private mutating func copy(
+        _ journals: [(part: String, entries: [JournalEntry])], of old: Execution, to id: Name, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let fork = try execution(id, for: .node, tx)
+        let bases = fork.expectedBases(following: old)
+        for (part, entries) in journals {
+            guard let (at, _, _) = fork.parse(part) else { continue }
+            let isStrict = fork.workflow.steps[at].settings.isStrict
+            for (commit, value) in JournalLine().commits(
+                adding: entries, token: .lowest, isStrict: isStrict, atMs: tx.nowMs)
+            {
+                let field = ExecutionField.taskPrefix(part, bases[at]) + commit.field
+                try tx.put(
+                    DocumentKind.execution.name(id), [.set(field: field, value: value)], for: fork.terms.author.owner)
+                index.reserve(value.count, for: id, of: fork.terms.author.owner)
+            }
+        }
+    }
+
+    /// Whether an operation is an approval, or a call of a workflow that contains one. This reads no child, because a
+    /// journal may have thousands whose details are on the disk.
+    private mutating func isApproval(_ entry: JournalEntry, _ known: inout [Name: Bool], _ tx: borrowing Transaction)
+        throws(NodeError) -> Bool
+    {
+        guard let call = entry.child else { return false }
+        if let workflow = index.children[call]?.keys.min().flatMap({ index.all[$0]?.workflow }) {
+            return try asks(.workflow(workflow), &known, tx)
+        }
+        let isByAgent = index.all[call]?.outcomes.isEmpty == false
+        return !isByAgent && entry.value?["approved"] != nil && entry.value?["by"] != nil
     }
 
     /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so

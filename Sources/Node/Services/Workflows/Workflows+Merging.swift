@@ -40,6 +40,12 @@ extension Workflows {
     ) throws(NodeError) -> Bool {
         let isUnneeded = try isUnneeded(key, execution, tx)
         guard isUnneeded != execution.isOrphan else { return false }
+        // The parent's retry continues it, with a new deadline and under the parent's concurrency key.
+        if !isUnneeded, execution.status != .completed, let link = execution.parent,
+            try findUnlessMoved(link.id, tx)?.awaitsRetry(of: link) == true
+        {
+            return false
+        }
         try ExecutionField.orphan.put(JSONValue.bool(isUnneeded).encoded(), of: execution.id, &tx)
         return true
     }

@@ -96,9 +96,10 @@ extension Workflows {
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, &tx) },
         messageRoute,
         cancelRoute, wish("pause", "Pause an execution", .paused),
+        retryRoute,
         Route(
             .post, "/api/executions/{id}/fork", "Restart an execution from a step",
-            about: "The new execution reuses the results that do not depend on that step.", tag: tag,
+            about: "The new execution reuses the results that do not depend on that step or operation.", tag: tag,
             needs: [.start()],
             statuses: [201: "The new execution.", 200: "An execution with this id was already started.", 404: unknown]
         ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) }.idempotent(.byID),

@@ -60,7 +60,7 @@ package struct ExecutionView: JSONView {
         .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
         .computed("labels", \.head.labels, .labels).omitting(json: "{}"),
         .computed(
-            "deadline_at", { view in view.execution?.terms.timeoutMs.map { view.head.createdMs + $0 } },
+            "deadline_at", \.execution?.expiresMs,
             .optional(.time)
         ).omittingNull,
         .computed("concurrency_key", \.execution?.terms.concurrencyKey, .optional(.anyName)).omittingNull,
@@ -68,6 +68,8 @@ package struct ExecutionView: JSONView {
             "cleanup", { $0.isFull ? $0.execution?.cleanup : nil }, .optional(.record),
             "The cleanup of its cancelled steps."
         ).omittingNull,
+        .computed("retries", { $0.execution?.rounds.current ?? 0 }, .count, "How often it was retried.").omitting(
+            json: "0"),
         .computed("fork_of", \.execution?.terms.forkOf, .optional(.anyName)).omittingNull,
         .computed("parent_id", \.head.parent?.id, .optional(.anyName)).omittingNull,
         .computed("parent_step", \.head.parent?.part, .optional(.text), "The step of the parent that started it.")

@@ -381,7 +381,7 @@ package struct Workflows: Service {
     ) {
         // A call is a part of its caller's execution, and subscribers must not take its end for the end of that.
         let caller = terms.call.flatMap { _ in ExecutionIndex.ParentLink(terms)?.id }
-        if caller != nil, type == "started" || type == "ended" { return }
+        if caller != nil, type == "started" || type == "ended" || type == "retried" { return }
         var fields: [(key: String, value: JSONValue)] =
             [("execution_id", .name(id)), ("workflow", .name(terms.workflow))]
             + (caller.map { [("parent_id", .name($0))] } ?? []) + fields
@@ -509,7 +509,9 @@ package struct Workflows: Service {
             try cluster.checkDeadline(known.deadlineMs, of: "execution \(id.shown)")
             try cluster.checkDeadline(known.waitDeadlineMs(step), of: "step \(step.shown)")
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
-            let result = PartResult(token: token, agent: agent, value: value, basis: known.basis(part)).stored
+            let result = PartResult(
+                token: token, agent: agent, value: value, basis: known.basis(part), round: known.rounds.current
+            ).stored
             try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
             try ExecutionField.result.put(result, part: step, of: id, &tx)
             Self.announce(step, by: agent, error: nil, known, &tx)

@@ -1,0 +1,100 @@
+import CLISupport
+import HyphaClient
+import JSON
+
+struct ExecutionCancelCommand: AsyncCommand {
+    var options = ClientOptions()
+    var id = ""
+    var isForced = false
+
+    static let page = HelpPage(
+        name: "execution cancel", summary: "Cancel an execution, and undo its finished steps.",
+        examples: [("execution cancel order-7 --force", "do not wait for its finally blocks")])
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Cancel this execution")] }
+    static var flags: [Flag<Self>] {
+        [.toggle("force", \.isForced, "Skip the cleanup of its functions", variable: false)]
+            + ClientOptions.flags(\.options)
+    }
+
+    func execute() async throws {
+        await ExecutionCommand.show(try await options.client.cancel(execution: id, force: isForced), options)
+    }
+}
+
+struct ExecutionPauseCommand: AsyncCommand {
+    var options = ClientOptions()
+    var id = ""
+
+    static let page = HelpPage(
+        name: "execution pause", summary: "Keep an execution from beginning further steps.",
+        examples: [("execution pause order-7", "its running steps still finish")])
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Pause this execution")] }
+    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
+
+    func execute() async throws { await ExecutionCommand.show(try await options.client.pause(execution: id), options) }
+}
+
+struct ExecutionResumeCommand: AsyncCommand {
+    var options = ClientOptions()
+    var id = ""
+    var workflow: String?
+    var accepts = false
+
+    static let page = HelpPage(
+        name: "execution resume", summary: "Continue a paused execution, or those of a workflow.",
+        detail: "With --accept, an operation that the code has renamed runs again under its new name.",
+        modes: ["EXECUTION [--accept]", "--workflow [--accept]"],
+        examples: [("execution resume --workflow order", "continue all that a bug has paused")])
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Resume this execution", isOptional: true)] }
+    static var flags: [Flag<Self>] {
+        [
+            .value(
+                "workflow", "NAME", \.workflow, "All its executions that a bug has paused", variable: false, Read.text),
+            .toggle("accept", \.accepts, "Keep recorded outcomes that no longer match the code", variable: false),
+        ] + ClientOptions.flags(\.options)
+    }
+
+    func execute() async throws {
+        guard let workflow else {
+            return await ExecutionCommand.show(try await options.client.resume(execution: id, accept: accepts), options)
+        }
+        let count = try await options.client.resume(workflow: workflow, accept: accepts)
+        let text = "resumed \(count) execution\(count == 1 ? "" : "s")\n"
+        printOutput(options.json ? line(["resumed": JSONValue(count)]) : text)
+    }
+}
+
+struct ExecutionRetryCommand: AsyncCommand {
+    var options = ClientOptions()
+    var id = ""
+
+    static let page = HelpPage(
+        name: "execution retry", summary: "Continue a failed execution at its failed step.",
+        detail: "It keeps its ids and its finished work. After an undo or cleanup, fork it instead.",
+        examples: [("execution retry order-7", "ship the order, without charging it again")])
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Retry this execution")] }
+    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
+
+    func execute() async throws { await ExecutionCommand.show(try await options.client.retry(execution: id), options) }
+}
+
+struct ExecutionForkCommand: AsyncCommand {
+    var options = ClientOptions()
+    var id = ""
+    var from = ""
+
+    static let page = HelpPage(
+        name: "execution fork", summary: "Start a new execution from a step of another.",
+        detail: "It reuses the earlier outcomes. The rest runs under new ids and idempotency keys.",
+        modes: ["EXECUTION --from"],
+        examples: [("execution fork order-7 --from charge", "charge the order again, and continue from there")])
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Fork this execution")] }
+    static var flags: [Flag<Self>] {
+        [.value("from", "STEP", \.from, "The first step or operation that runs again", variable: false, Read.text)]
+            + ClientOptions.flags(\.options)
+    }
+
+    func execute() async throws {
+        await ExecutionCommand.show(try await options.client.fork(execution: id, from: from), options)
+    }
+}

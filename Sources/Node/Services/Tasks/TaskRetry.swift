@@ -1,0 +1,95 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// A client's request to continue a failed task.
+///
+/// Each retry begins a new *round*. Every decision carries the latest retry that its node knew, and ranks below all
+/// decisions of later rounds. Nodes that accept a retry concurrently begin the same round, so the usual rules for
+/// claims apply between them.
+struct TaskRetry: Comparable, JSONRecord {
+    var round = 0
+    /// The attempts of earlier rounds. The numbers continue, because responses to request events are matched by them.
+    var spentAttempts = 0
+    /// The node that has accepted it, and holds the new reward.
+    var node = ReplicaID(0)
+
+    static let fields: [JSONField<Self>] = [
+        .required("round", \.round, .count), .field("spent", \.spentAttempts, .count),
+        .required("node", \.node, .replica),
+    ]
+
+    static func < (a: Self, b: Self) -> Bool { (a.round, a.spentAttempts, a.node) < (b.round, b.spentAttempts, b.node) }
+}
+
+extension TaskClaim {
+    package var round: Int { retry?.round ?? 0 }
+
+    /// Gives a decision of an earlier round the lowest rank. It is kept for its token and its attempt.
+    mutating func outdate() { (isOutdated, ending) = (true, Ending(after: TaskClaim?.none, lacksMajority: true)) }
+}
+
+extension TaskRecord {
+    var retry: TaskRetry? { claims.lazy.compactMap(\.retry).max() }
+    /// 0 before the first retry.
+    package var round: Int { retry?.round ?? 0 }
+    /// Nil again after a retry.
+    package var cancellation: StoredCancellation? { latestCancellation.flatMap { $0.round >= round ? $0 : nil } }
+
+    /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier
+    /// operations, whose recorded outcomes would then be false.
+    package var hasCleanedUp: Bool {
+        if decision?.report?.cleanedUp == true { return true }
+        guard let interruptedMs = cancellation?.atMs else { return false }
+        // A step of an interrupted cleanup may have run without being recorded.
+        guard failure?.cleanup?.status == .completed else { return true }
+        return line.operations.values.contains { $0.entry.isCleanup && $0.begunMs >= interruptedMs }
+    }
+
+    /// The operations that run again after a retry, in the order in which they began.
+    package var operationsToRetry: [JournalLine.Operation] {
+        let (reported, sinceMs) = (Set(failure?.report?.operations ?? []), cancellation?.atMs ?? .max)
+        func runsAgain(_ operation: JournalLine.Operation) -> Bool {
+            let entry = operation.entry
+            guard !reported.contains(entry.name) else { return true }
+            switch entry.status {
+            // A step gets new tries, a call its child, and a wait its whole time. A sleep keeps its end.
+            case .open: return entry.kind != .sleep
+            case .cancelled: return true
+            case .abandoned: return operation.recordedMs >= sinceMs
+            case .failed:
+                return operation.recordedMs >= sinceMs
+                    && (entry.error?.code == .cancelled || entry.error?.code == .deadline)
+            case .completed, .reset: return false
+            }
+        }
+        return line.operations.values.filter(runsAgain).sorted { $0.position < $1.position }
+    }
+}
+
+extension TaskState {
+    /// Whether its execution was retried, and the coordinator has yet to begin the task's new round.
+    var awaitsRetry: Bool {
+        guard let offer, offer.round > 0, offer.round > record.round else { return false }
+        return highest != nil && result == nil && !isCancelledBySource && !isDraining
+    }
+
+    /// The number of an attempt within its round, which counts toward `max_attempts`.
+    func attemptInRound(_ claim: TaskClaim) -> Int { claim.attempt - (claim.retry?.spentAttempts ?? 0) }
+}
+
+extension TaskDecider {
+    mutating func retry(into effects: inout [Effect]) throws(NodeError) {
+        try checkMajority()
+        let retry = TaskRetry(
+            round: state.offer?.round ?? state.record.round + 1, spentAttempts: state.attempts, node: cluster.me)
+        reopen("it was retried", into: &effects) { ($0.retry, $0.losses) = (retry, 0) }
+    }
+
+    /// The retry that a new decision carries. A step that is first handed out after a retry begins in that round.
+    var currentRetry: TaskRetry? {
+        guard state.claims.isEmpty, let round = state.offer?.round, round > 0 else { return state.record.retry }
+        return TaskRetry(round: round, node: cluster.me)
+    }
+}
