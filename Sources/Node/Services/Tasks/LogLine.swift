@@ -40,9 +40,9 @@ package struct LogLine: JSONRecord {
         return { event in event.withUnsafeBytes { $0.firstRange(of: lastMember) != nil } }
     }
 
-    /// Publishes the line without its secrets.
+    /// Publishes the line without its secrets. With `postedTask`, the grants for that task protect it.
     package func publish(
-        execution: (id: Name, workflow: Name)?, attempt: (task: Name, number: Int)? = nil,
+        execution: (id: Name, workflow: Name)?, postedTask: Name?, attempt: (task: Name, number: Int)? = nil,
         incarnation: WorkIncarnation?, id: UUID? = nil, by agent: Name?, _ tx: inout Transaction
     ) throws(NodeError) {
         var fields: [(key: String, value: JSONValue)] =
@@ -53,7 +53,7 @@ package struct LogLine: JSONRecord {
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
             source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,
-            subject: execution == nil ? attempt?.task : nil, as: .content,
+            subject: postedTask, as: .content,
             JSONValue.object(fields))
     }
 }

@@ -19,7 +19,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// By price, then by age.
     private(set) var bids: [Bid] = []
     private(set) var paid: TaskPayment?
-    private(set) var trace: TraceContext?
+    package private(set) var trace: TraceContext?
     private(set) var allowedAgents: AllowedAgents?
     private(set) var checkpoint = JSONValue.null
     /// By `JournalLine.answerKey`.

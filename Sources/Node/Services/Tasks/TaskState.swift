@@ -15,13 +15,13 @@ package struct TaskState: Equatable, Sendable {
 
     let terms: TaskTerms
     /// When its document was created, and in whose log.
-    let created: HybridTimestamp
+    package let created: HybridTimestamp
     /// When it was posted or offered, in milliseconds since the Unix epoch.
     let createdMs: UInt64
-    var record: TaskRecord
+    package internal(set) var record: TaskRecord
     /// Nil for a posted task.
-    let offer: Offer?
-    let incarnation: WorkIncarnation?
+    package let offer: Offer?
+    package let incarnation: WorkIncarnation?
 
     package init(
         _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
@@ -46,7 +46,8 @@ package struct TaskState: Equatable, Sendable {
         }
     }
 
-    var id: Name { terms.id }
+    package var id: Name { terms.id }
+    package var poster: Name { terms.createdBy }
     var address: TaskAddress {
         offer?.address
             ?? TaskAddress(.task, id, prefix: incarnation.map { "\(TaskField.incarnationPrefix)\($0.text)/" } ?? "")
@@ -112,7 +113,7 @@ package struct TaskState: Equatable, Sendable {
     /// Whether the next agent may claim it now.
     var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil }
 
-    var status: Status {
+    package var status: Status {
         guard result == nil else { return .completed }
         if awaitsRetry, record.failure != nil { return .open }
         switch highest?.state {

@@ -17,7 +17,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
     var leaseMs: UInt64?
     private(set) var heartbeatMs: UInt64?
     package private(set) var isStrict = false
-    private(set) var priority = 0
+    package var priority = 0
 
     package static let fields: [JSONField<Self>] = [
         .ifSet(

@@ -70,6 +70,8 @@ extension Tasks {
         guard timerMs != nil else { return dueMs }
         if let untilMs = documents.keptUntilMs(task, dueMs: dueMs, keptMs: keptMs, tx) { return untilMs }
         guard Self.decidingNode(of: name, tx) == tx.cluster.me else { return dueMs }
+        // Its children are deleted with it, and a detached one may have ended much later.
+        guard source?.hasChildren(task) != true else { return tx.nowMs + Self.searchAgainMs }
         do throws(NodeError) {
             if try Self.reasonToKeep(task, tx) == nil { try tx.cluster.forgetFinished(name) }
         } catch {
@@ -82,9 +84,10 @@ extension Tasks {
 
     mutating func delete(_ deletion: Deletion, _ tx: inout Transaction) throws(NodeError) -> Response<DeletedWork> {
         if let task = deletion.task { try checkIsDeletable(task, tx) }
-        let caller = tx.caller
+        let (caller, source) = (tx.caller, source)
         func isWanted(_ task: Name, _ summary: TaskSummary, _ tx: borrowing Transaction) -> Bool {
             deletion.matches(summary) && Self.mayDelete(task, summary, caller)
+                && source?.descendantInUse(of: task, tx) == nil
                 && (try? (Self.reasonToKeep(task, tx) == nil)) ?? false
         }
         let found =
@@ -131,6 +134,10 @@ extension Tasks {
         guard summary.status.isFinal else {
             throw .conflict(
                 "task \(task.shown) is \(summary.status.rawValue); first cancel it with DELETE /api/tasks/{id}")
+        }
+        if let child = source?.descendantInUse(of: task, tx) {
+            throw .conflict(
+                "task \(task.shown) has started execution \(child), which has not ended; cancel that, or retry later")
         }
         if let reason = try Self.reasonToKeep(task, tx) {
             throw .conflict("task \(task.shown) cannot be deleted yet: \(reason)")

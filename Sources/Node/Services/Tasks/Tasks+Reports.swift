@@ -231,7 +231,8 @@ extension Tasks {
         let usage = try calls.map { (call) throws(NodeError) in try call.priced(tx) }
         try put(Self.usageField(attempt.token, tx).set(usage), in: state, &tx)
         try Spending.count(
-            usage, by: attempt.agent, in: state.offer?.workflow, isFirst: state.offer?.isWithoutUsage ?? false, &tx)
+            usage, by: attempt.agent, in: state.offer?.listedWorkflow, isFirst: state.offer?.isWithoutUsage ?? false,
+            &tx)
         return try decide(input, self.state(of: state.id, tx), &tx)
     }
 
@@ -263,7 +264,8 @@ extension Tasks {
                         + "at another node, send the Hypha-Clock of that response")
             }
             try line.publish(
-                execution: state.offer.map { ($0.execution, $0.workflow) },
+                execution: state.offer.map { ($0.execution, $0.listedWorkflow ?? LogLine.unnamed) },
+                postedTask: state.offer?.listedWorkflow == nil ? state.subject : nil,
                 attempt: (state.id, attempt.number), incarnation: state.incarnation,
                 by: agent, &tx)
         }

@@ -59,7 +59,7 @@ extension Tasks {
         return TaskWorker(
             task: task, incarnation: state.incarnation, agent: payer, token: found.token,
             execution: state.offer?.owner,
-            modelDenials: denials, address: state.address, workflow: state.offer?.workflow)
+            modelDenials: denials, address: state.address, workflow: state.offer?.listedWorkflow)
     }
 
     /// Counts a model call that this node has relayed, and publishes it.
@@ -82,7 +82,7 @@ extension Tasks {
         } else if let task = call.task, let state = try find(task, tx),
             worker == nil || worker?.incarnation == state.incarnation
         {
-            (isFirst, workflow) = (state.offer?.isWithoutUsage ?? false, state.offer?.workflow)
+            (isFirst, workflow) = (state.offer?.isWithoutUsage ?? false, state.offer?.listedWorkflow)
             let token = worker?.token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest
             try Self.record(call.usage, at: state.address, token, &tx)
         }

@@ -120,7 +120,7 @@ package struct Tasks: Service {
     }
 
     /// Nil for an unknown task. Throws like `MovedDetails.fields`.
-    mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+    package mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         guard !task.isOfferedTask else { return try source?.state(of: task, tx) }
         let name = DocumentKind.task.name(task)
         if let version = tx.documents.version(of: name), let known = decoded[name, version] { return known }

@@ -46,7 +46,24 @@ package protocol WorkSource: Sendable {
     /// The agent's response to a task that the source has dispatched; nil if there is none yet.
     func response(to task: Name, attempt: TaskAttempt, _ tx: borrowing Transaction) -> DispatchResponse?
 
-    /// The first execution of the tree to which an execution belongs.
+    /// Starts the child of a call, or finds it, and returns its id. Append the entry in the same atomic write.
+    func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
+        throws(NodeError) -> Name
+
+    /// Takes constant time. The calling task appears in `takeChanges` when its child ends.
+    func isRunning(child: Name, _ tx: borrowing Transaction) -> Bool
+
+    /// The entry that ends an open call; nil if there is none yet.
+    func outcome(ofCall call: JournalEntry, of state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
+        -> JournalEntry?
+
+    /// Whether any child of a posted task is still kept.
+    func hasChildren(_ task: Name) -> Bool
+
+    /// An execution below a posted task that cannot be deleted yet.
+    func descendantInUse(of task: Name, _ tx: borrowing Transaction) -> Name?
+
+    /// The execution under whose concurrency key an execution runs.
     func root(of execution: Name) -> Name
 
     /// How long an execution still needs its concurrency key.
@@ -54,6 +71,14 @@ package protocol WorkSource: Sendable {
 
     /// The tasks whose state may have changed since the last call.
     func takeChanges() -> SourceChanges
+}
+
+extension WorkSource {
+    /// Whether an open call may have an outcome.
+    func hasEnded(call: JournalEntry, _ tx: borrowing Transaction) -> Bool {
+        guard let child = call.child else { return true }
+        return !isRunning(child: child, tx)
+    }
 }
 
 /// A caller who is both counts as the definer.
@@ -145,6 +170,11 @@ package struct Offer: Equatable, Sendable {
     package var voidAttempts: [TaskAttempt] = []
     /// Whether no model call has been counted for the document yet.
     package var isWithoutUsage = false
+    /// Whether a posted task has called it. `workflow` is then the id of that task.
+    package var isForPostedTask = false
+
+    /// The workflow under which its costs and log lines are kept.
+    var listedWorkflow: Name? { isForPostedTask ? nil : workflow }
 
     /// The key of the document that offers the task. Unlike `execution`, it is a call's own id.
     var owner: Name { address.key }

@@ -3,6 +3,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Tasks
 
 /// Finds the events that the parts of one execution wait for, in memory and in the archive, among those that its
 /// authors may read.
@@ -23,15 +24,15 @@ struct EventFinder {
 
     /// The events that have ended a wait of the execution.
     private var consumed: Set<UUID> = []
+    private var received: ReceivedEvents?
     /// Whether `consumed` has events whose outcome is not written yet.
     private var hasTaken = false
     /// Whether the last call has found nothing because the archive has yet to respond. The execution is checked again then.
     private(set) var isPending = false
 
-    /// The waits in the calls of `caller` count as waits of that execution.
-    init(for execution: Execution, calledBy caller: Execution?) {
-        (id, since) = (execution.id, (caller ?? execution).created)
-        consumed = caller?.calls.consumedEvents ?? []
+    /// The wait of a call counts events from the start of its caller.
+    init(for execution: Execution, skipping received: ReceivedEvents?) {
+        (id, since, self.received) = (execution.id, received?.caller.created ?? execution.created, received)
         if execution.waitCount > 1 { consumed.formUnion(execution.consumedEvents) }
     }
 
@@ -43,36 +44,46 @@ struct EventFinder {
 
     /// The event that ends a wait. No other wait of the execution gets it.
     mutating func take(
-        for part: Execution.Part, untilMs: UInt64 = .max, _ mandate: Mandate, _ archive: inout ArchivedWaits,
-        _ tx: borrowing Transaction
-    ) -> JSONValue? {
-        let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, mandate, &archive, tx)
-        if let digest = event?.eventDigest {
+        for part: Execution.Part, of execution: Execution, untilMs: UInt64, _ mandate: Mandate,
+        _ archive: inout ArchivedWaits, _ held: inout HeldEvents, _ tx: borrowing Transaction
+    ) -> ExecutionDecider.PartOutcome? {
+        let (topic, mandate) = (part.target ?? "", mandate.narrowed(to: part, execution))
+        guard
+            let (event, stamp) = first(
+                on: topic, correlation: part.correlation, untilMs: untilMs, mandate, &archive, held, tx)
+        else { return nil }
+        let mark = EventMark(id: event.eventDigest.map { Name($0.text) }, topic: topic, stamp: stamp)
+        if let digest = event.eventDigest {
             consumed.insert(digest)
             hasTaken = true
         }
-        return event
+        held.add(mark, to: execution)
+        return .event(event, mark)
     }
 
     /// The first unconsumed event on a topic or pattern with a correlation id, or without one the first since the
     /// execution began. Events after `untilMs` do not count. With `agent`, only those from that source do.
     mutating func first(
         on topic: Name, correlation: Name?, from agent: Name? = nil, untilMs: UInt64 = .max,
-        _ mandate: Mandate, _ archive: inout ArchivedWaits, _ tx: borrowing Transaction
-    ) -> JSONValue? {
+        _ mandate: Mandate, _ archive: inout ArchivedWaits, _ held: HeldEvents, _ tx: borrowing Transaction
+    ) -> (event: JSONValue, stamp: HybridTimestamp)? {
         isPending = false
         guard let pattern = AddressPattern(topic.canonical) else { return nil }
         let isAnyAge = correlation != nil && !isForResponses
         let startMs = isAnyAge ? 0 : since.milliseconds - min(since.milliseconds, Self.earlyMs)
+        let start = max(HybridTimestamp(time: startMs << 16, replica: ReplicaID(0)), floor(on: topic))
         let wanted = correlation?.canonical
         let (archived, isSearching) = archive.first(
             ArchivedWaits.Key(topic: topic, correlation: correlation), of: id,
             searching: wanted.map { .correlation($0) } ?? Self.searchKey(pattern),
-            after: HybridTimestamp(time: startMs << 16, replica: ReplicaID(0)), keepsPage: hasTaken, tx
+            after: start, keepsPage: hasTaken, tx
         ) { event in
             let json = event.json
             guard event.view.kind == .bus, pattern.matches(json.span.bytes.extracting(event.view.address)),
-                !consumed.contains(event.key.digest), correlation != nil || isRecent(event.stamp)
+                !consumed.contains(event.key.digest), correlation != nil || isRecent(event.stamp),
+                received?.contains(
+                    event.key.digest, address: json.span.bytes.extracting(event.view.address), stamp: event.stamp, held)
+                    != true
             else { return false }
             return isUsable(FoundEvent(event), from: agent, mandate, tx)
         }
@@ -87,13 +98,21 @@ struct EventFinder {
             else { continue }
             let event = FoundEvent(at: position, tx.events)
             if let oldest, oldest.stamp < event.stamp { break }
+            if let received, let digest = tx.events.index.key(at: position)?.digest,
+                tx.retention.withAddress(
+                    at: position, { received.contains(digest, address: $1, stamp: event.stamp, held) }) == true
+            {
+                continue
+            }
             guard tx.wallMs(of: event.stamp) <= untilMs, isUsable(event, from: agent, mandate, tx) else { continue }
             oldest = event
             break
         }
         guard let oldest, tx.wallMs(of: oldest.stamp) <= untilMs, mandate.mayRead(oldest, tx) else { return nil }
-        return tx.events.read(oldest, for: mandate.actor, tx.meter.parse)
+        return tx.events.read(oldest, for: mandate.actor, tx.meter.parse).map { ($0, oldest.stamp) }
     }
+
+    private func floor(on topic: Name) -> HybridTimestamp { received?.floor(on: topic) ?? HybridTimestamp.none }
 
     /// Whether the authors may read an event, and it has the right source.
     private func isUsable(_ event: FoundEvent, from agent: Name?, _ mandate: Mandate, _ tx: borrowing Transaction)
@@ -143,8 +162,10 @@ struct EventFinder {
             }
             .reversed()
         tx.meter.charge(steps: all.count / 2)
+        let floor = floor(on: topic)
         let recent = Self.oldestFirst(
-            all.filter { isRecent(tx.events.stamp(at: $0)) }.suffix(Self.maximumCandidates), tx)
+            all.filter { isRecent(tx.events.stamp(at: $0)) && tx.events.stamp(at: $0) > floor }.suffix(
+                Self.maximumCandidates), tx)
         onTopic[topic] = recent
         return recent
     }

@@ -81,8 +81,6 @@ struct Execution: Sendable {
         /// Whether any open part may have changed too.
         var isWide = true
         var parts: Set<String> = []
-        /// The keys of the calls that have a new outcome.
-        var calls: [String] = []
     }
 
     /// The tasks of one part. There are several only if a merge has changed the part's basis.
@@ -118,7 +116,6 @@ struct Execution: Sendable {
     /// By the names of their fields.
     private var wishes: [String: ExecutionWish] = [:]
     private var orphan = (isSet: false, stamp: HybridTimestamp.none, atMs: UInt64(0))
-    var calls = Calls()
     /// By the names of their fields.
     private(set) var ends: [String: ExecutionEnd] = [:]
     var messages = MessageQueue()
@@ -200,17 +197,6 @@ struct Execution: Sendable {
         weight += steps - Int(old?.weight ?? 0)
         meter.charge(steps: steps)
         activeUntilMs = max(activeUntilMs, field.wallMs)
-        if let key = field.name.dropping(prefix: Call.prefix) {
-            calls.record(try value(Call.jsonType), key: key)
-            return Calls.part(ofKey: key)
-        }
-        if let key = field.name.dropping(prefix: CallOutcome.prefix)
-            ?? field.name.dropping(prefix: CallOutcome.minorityPrefix)
-        {
-            calls.record(try value(CallOutcome.jsonType), key: key, from: field)
-            changes.calls.append(key)
-            return Calls.part(ofKey: key)
-        }
         if let (part, basis, name) = ExecutionField.splitTask(field.name) {
             try tasks[part, default: PartTasks()].records[basis, default: TaskRecord()].read(field, named: name)
             tasks[part]?.basis = nil
@@ -392,12 +378,9 @@ struct Execution: Sendable {
         return items.indices.map { part(ofStep: at, index: $0) }
     }
 
-    /// Whether the execution still needs a child. A call is needed while the part that has made it is open.
-    func needs(_ link: ExecutionIndex.ParentLink) -> Bool {
-        guard let key = link.callKey else { return needsChild(for: link.part, basis: link.basis) }
-        guard calls.started[key]?.generation == link.generation, let part = openParts[link.part] else { return false }
-        // After another step has failed, this one may finish so that it can be undone.
-        return basis(part) == link.basis && !(part.isDraining && isCancelled)
+    func needs(_ child: Name, _ link: ExecutionIndex.ParentLink) -> Bool {
+        guard let call = link.call else { return needsChild(for: link.part, basis: link.basis) }
+        return CallingTask(part: link.part, of: self).needs(child, call)
     }
 
     /// Whether the execution still leads to a child that it has started.

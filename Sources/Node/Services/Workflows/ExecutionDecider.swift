@@ -16,7 +16,7 @@ struct ExecutionDecider: Sendable {
     }
 
     enum PartOutcome: Sendable {
-        case value(JSONValue)
+        case event(JSONValue, EventMark)
         case failure(String, WorkFailure.Code = .failed)
         /// The part's value after a timeout.
         case timeout(JSONValue)
@@ -24,7 +24,7 @@ struct ExecutionDecider: Sendable {
 
         var isSuccess: Bool {
             switch self {
-            case .value, .timeout: true
+            case .event, .timeout: true
             case .failure: false
             case .child(let child): child.end.status == .completed
             }
@@ -103,6 +103,13 @@ struct ExecutionDecider: Sendable {
         // One put sets a field once, so a failure replaces the new decision.
         if case .decision = settled { return [settled] }
         return [.decision(part.name, reopened), settled]
+    }
+
+    /// Takes an event back from a wait, which keeps its deadline.
+    func waitAgain(_ part: String) -> Effect {
+        var waiting = new(part, .waiting)
+        (waiting.revision, waiting.untilMs) = (waiting.revision + 1, execution.decision(part)?.untilMs ?? 0)
+        return .decision(part, waiting)
     }
 
     func fail(_ part: String, _ failure: WorkFailure, reason: String? = nil) -> PartDecision {
@@ -186,7 +193,9 @@ struct ExecutionDecider: Sendable {
         let revision = revision ?? execution.revision(part.name)
         var result = PartResult(token: token, basis: execution.basis(part), round: execution.rounds.current)
         switch outcome {
-        case .value(let value): result.value = value
+        case .event(let value, let mark):
+            result.value = value
+            if execution.terms.call != nil { (result.event, result.revision) = (mark, revision) }
         case .timeout(let value): (result.value, result.isTimeout) = (value, true)
         case .child(let child) where child.end.status == .completed:
             (result.value, result.childEnding, result.revision) = (child.output, child.ending, revision)

@@ -26,9 +26,6 @@ extension HybridTimestamp {
 /// | `terms/<key>` | a node that accepted it | `ExecutionTerms`; see `ExecutionStart` |
 /// | `incarnation` | the same | `WorkIncarnation`; it is a part of each step's `Basis`, and of wishes and endings |
 /// | `task/<part>/<basis>/…` | `Tasks` | the `TaskRecord` of a part that an agent does |
-/// | `call/<part>/<basis>/<name>` | the node that started the child | `Call`: a child that the part's agent has started |
-/// | `outcome/<part>/<basis>/<name>` | the node that gave it to the agent | `CallOutcome`; the latest counts |
-/// | `minority-outcome/…` | the same, without a majority | the same; it counts only if there is no `outcome` |
 /// | `claim/<node>/<part>` | a coordinator | `PartDecision`: a child or a wait has begun, or has failed |
 /// | `result/<log>/<part>` | a coordinator, or the node that took an approval | `PartResult` |
 /// | `inbox/<request>/…` | a coordinator | the `MessageQueue` that its tasks share |
@@ -111,14 +108,20 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The part of another execution that waits for this one, `ID/PART`, and the nesting depth.
     var parent: String?
     var depth = 0
-    /// If the agent of that part has started it: the name of the call, and its `Call.generation`.
-    var call: String?
-    var generation = 0
+    /// Set if an agent has started it. If that agent works on a posted task, `parent` is `task/ID`.
+    var call: CallLink?
+    /// Whether `workflow` is the id of a posted task.
+    var isForPostedTask = false
+    /// From the step of its parent: the priority of the steps that set none.
+    var priority = 0
     /// The basis of that part.
     var basis = Basis.start
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
     /// children, so the size of a tree is limited without any node having to count it.
     var descendants = Workflows.maximumDescendants
+
+    /// The workflow in the topics of its events and log lines.
+    var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }
 
     /// The caller who defined its own workflow.
     var definer: Author { definers.last ?? author }
@@ -157,8 +160,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .ifSet("schedule_version", \.scheduleVersion, .record),
         .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
         .ifSet("fork_digest", \.forkDigest, .record),
-        .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .text),
-        .field("generation", \.generation, .count).omitting(json: "0"),
+        .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .record), .flag("posted", \.isForPostedTask),
+        .field("priority", \.priority, .integer(-100...100)).omitting(json: "0"),
         .field("labels", \.labels, .labels).omitting(json: "{}"), .concurrencyKey(\.concurrencyKey),
     ]
 }
@@ -230,6 +233,8 @@ struct PartResult: Equatable, JSONRecord {
     var revision = 0
     /// The `Rounds.current` of its writer.
     var round = 0
+    /// The event that has ended the wait of a call. A higher revision makes this result void too.
+    var event: EventMark?
     /// The log that has written its field, and the stamp and wall time of that write.
     var writer = ReplicaID(0), stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
@@ -239,6 +244,7 @@ struct PartResult: Equatable, JSONRecord {
         .field("digest", \.digest, .record), .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout),
         .ifSet("child", \.childEnding, .record), .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"),
         .ifSet("start", \.start, .anyName), .field("round", \.round, .count).omitting(json: "0"),
+        .ifSet("event", \.event, .record),
     ]
 
     /// Its JSON, with the digest of its value.
@@ -253,7 +259,7 @@ extension [PartResult] {
     /// The result that counts among those on one basis. An answer outranks a timeout, and otherwise the result that was
     /// written first counts. A child's output is ignored if the part has a higher `revision`.
     func counting(revision: Int) -> PartResult? {
-        filter { $0.childEnding == nil || $0.revision >= revision }
+        filter { $0.childEnding == nil && $0.event == nil || $0.revision >= revision }
             .min { ($0.isTimeout ? 1 : 0, $0.stamp) < ($1.isTimeout ? 1 : 0, $1.stamp) }
     }
 }

@@ -6,27 +6,38 @@ import Spending
 
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {
-    /// The part of another execution for which a child was started.
+    /// The part of another execution, or the posted task, for which a child was started.
     struct ParentLink: JSONRecord {
+        /// See `parentKey(ofCaller:)`.
         private(set) var id: Name = ""
         private(set) var part = ""
         private(set) var basis = Basis.start
         /// Nil unless the part's agent has started the child.
-        private(set) var call: String?, generation = 0
+        private(set) var call: CallLink?
+
+        var execution: Name? { call?.postedTask == nil ? id : nil }
+        var task: Name { call?.postedTask ?? "\(id):\(part)" }
+        /// Whether the child runs under the key of a parent execution, and ends before it.
+        var isNested: Bool { call.map { !$0.isDetached && !$0.hasKey && $0.postedTask == nil } ?? true }
 
         static let fields: [JSONField<Self>] = [
             .required("of", \.id, .anyName), .required("part", \.part, .text), .required("basis", \.basis, .record),
-            .ifSet("call", \.call, .text), .field("generation", \.generation, .count).omitting(json: "0"),
+            .ifSet("call", \.call, .record),
         ]
 
         init() {}
 
         init?(_ terms: ExecutionTerms) {
-            guard let names = terms.parent?.split(separator: "/"), names.count == 2 else { return nil }
-            (id, part, basis, call) = (Name(String(names[0])), String(names[1]), terms.basis, terms.call)
-            generation = terms.generation
+            guard let parent = terms.parent else { return nil }
+            (id, basis, call) = (Name(parent), terms.basis, terms.call)
+            guard call?.postedTask == nil else { return }
+            guard case let names = parent.split(separator: "/"), names.count == 2 else { return nil }
+            (id, part) = (Name(String(names[0])), String(names[1]))
         }
     }
+
+    /// The id of a step's execution, or for a posted task `task/ID`, which no execution can have.
+    static func parentKey(ofCaller task: Name) -> Name { task.executionAndPart?.execution ?? "task/\(task)" }
 
     /// A value that takes only a pointer's room in each entry.
     fileprivate final class Box<Value: Sendable>: Sendable {
@@ -87,6 +98,7 @@ struct ExecutionIndex: Sendable {
         var depth: Int { profile.value.depth }
         var parent: ParentLink? { child?.value.parent }
         var ending: Basis? { child?.value.ending }
+        var isOrphan: Bool { child?.value.isOrphan == true }
         var usage: Usage? { child?.value.usage }
 
         /// Whether it must be kept, and counts toward the limits for running executions.
@@ -114,6 +126,8 @@ struct ExecutionIndex: Sendable {
 
     /// By the parent's id: the children that steps have started, and the calls that agents have made.
     private(set) var children: [Name: [Name: ParentLink]] = [:], calls: [Name: [Name: ParentLink]] = [:]
+    /// By the parent's id and the calling task: the children that are `Entry.isInUse`.
+    private(set) var callsInUse: [Name: [Name: Set<Name>]] = [:]
     /// For each child whose parent was read: whether the parent no longer needs it.
     var isUnneeded: [Name: Bool] = [:]
 
@@ -150,17 +164,18 @@ struct ExecutionIndex: Sendable {
     }
 
     /// An execution, its children and calls, and theirs.
-    func family(of root: Name) -> [Name] {
+    func family(of root: Name, following isFollowed: (ParentLink) -> Bool = { _ in true }) -> [Name] {
         var (found, open) = (Set([root]), [root])
         while let id = open.popLast() {
-            open += [children[id], calls[id]].flatMap { ($0 ?? [:]).keys }.filter { found.insert($0).inserted }
+            let links = [children[id], calls[id]].flatMap { $0 ?? [:] }
+            open += links.filter { isFollowed($0.value) && found.insert($0.key).inserted }.map(\.key)
         }
         return Array(found)
     }
 
-    /// The first execution of the tree to which an execution belongs.
+    /// The first execution of the tree in which an execution is nested (`ParentLink.isNested`).
     func root(of id: Name) -> Name {
-        (0..<Workflows.maximumDepth).reduce(id) { id, _ in all[id]?.parent?.id ?? id }
+        (0..<Workflows.maximumDepth).reduce(id) { id, _ in all[id]?.parent.flatMap { $0.isNested ? $0.id : nil } ?? id }
     }
 
     /// Removes a part from `awaitingMemory`, or with nil all parts of the execution.
@@ -213,6 +228,12 @@ struct ExecutionIndex: Sendable {
                 if links[link.id]?.isEmpty == true { links[link.id] = nil }
             }
             if link.call == nil { update(&children) } else { update(&calls) }
+            if link.call != nil, entry?.isInUse != before?.isInUse {
+                var inUse = callsInUse[link.id]?.removeValue(forKey: link.task) ?? []
+                if entry?.isInUse == true { inUse.insert(key) } else { inUse.remove(key) }
+                if !inUse.isEmpty { callsInUse[link.id, default: [:]][link.task] = inUse }
+                if callsInUse[link.id]?.isEmpty == true { callsInUse[link.id] = nil }
+            }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before { charge(before, sign: -1) }

@@ -52,9 +52,9 @@ struct StepDefinition: JSONRecord {
             )
         }
         guard !action.isForAgent, undo?.isForAgent != true else { return }
-        // The timeout of a step that runs a workflow is the deadline of that execution.
+        // The timeout of a step that runs a workflow is the deadline of that execution, whose steps inherit its priority.
         var unused = settings
-        if action.workflow != nil { unused.timeoutMs = nil }
+        if action.workflow != nil { (unused.timeoutMs, unused.priority) = (nil, 0) }
         guard case .object(let fields) = unused.json else { return }
         if let field = retry != nil ? "retry" : fields.first(where: { AttemptSettings().json[$0.key] != $0.value })?.key
         {

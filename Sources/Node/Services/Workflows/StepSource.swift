@@ -79,6 +79,7 @@ struct StepSource: WorkSource {
         let (step, prompt) = (execution.workflow.steps[part.step], part.target.flatMap { Prompt(of: $0, tx) })
         var (settings, retry) = (step.settings, step.retry ?? Step.Retry())
         if step.retry == nil, let retries = prompt?.retries { retry.attempts = min(retries, 999) + 1 }
+        if settings.priority == 0 { settings.priority = execution.terms.priority }
         let agentTimeoutMs = prompt?.timeoutMs.map { UInt64(min(max($0, 1), AttemptSettings.longestMs)) }
         settings.timeoutMs = settings.timeoutMs ?? agentTimeoutMs ?? Step.defaultTimeoutMs
         var terms = TaskTerms(
@@ -114,6 +115,7 @@ struct StepSource: WorkSource {
         if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
         offer.round = execution.round(ofPart: part.name)
         offer.isWithoutUsage = !execution.hasUsage
+        offer.isForPostedTask = execution.terms.isForPostedTask
         guard execution.openParts[part.name] != nil else { return offer }
         guard let mandate = try? workflows.service.mandate(of: execution.terms, tx) else {
             // The coordinator is about to fail the execution.
@@ -133,8 +135,7 @@ struct StepSource: WorkSource {
         }
         if execution.awaitsKey(tx) { return .paused }
         if awaitsAncestors(execution, tx) { return .blocked }
-        return execution.isPausedOnRequest || workflows.service.isSuspended(part.name, of: execution, tx)
-            ? .paused : .wanted
+        return execution.isPausedOnRequest ? .paused : .wanted
     }
 
     /// Whether the coordinators have yet to pass a change down from an ancestor. No step starts below a cancellation, and
@@ -144,10 +145,14 @@ struct StepSource: WorkSource {
         var (current, isBelowOrphan) = (execution, false)
         for _ in 0..<Workflows.maximumDepth {
             guard let link = current.parent else { break }
+            // A posted task cannot be read here, and a detached call does not depend on its caller's ancestors.
+            if link.execution == nil || link.call?.isDetached == true {
+                return !isBelowOrphan && !current.isOrphan && workflows.service.index.isUnneeded[current.id] == true
+            }
             let parent: Execution?
             do throws(NodeError) { parent = try workflows.service.find(link.id, for: .node, tx) } catch { return true }
             guard let parent else { break }
-            switch (isOrphan: current.isOrphan, isNeeded: parent.needs(link)) {
+            switch (isOrphan: current.isOrphan, isNeeded: parent.needs(current.id, link)) {
             case (isOrphan: false, isNeeded: true): break
             case (isOrphan: false, isNeeded: false): if !isBelowOrphan { return true }
             case (isOrphan: true, isNeeded: true): return current.isCancelled && link.call == nil
@@ -205,10 +210,30 @@ struct StepSource: WorkSource {
         let asked = execution.correlation(part, attempt: attempt.number, namesBasis: attempt.namesBasis)
         let event = events.first(
             on: Workflows.answerTopic, correlation: asked, from: part.target, mandate.narrowed(to: part, execution),
-            &workflows.service.archivedWaits, tx)
+            &workflows.service.archivedWaits, HeldEvents(), tx)?.event
         guard let data = event?["data"] else { return nil }
         let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
         return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)
+    }
+
+    func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
+        throws(NodeError) -> Name
+    { try workflows.service.beginCall(entry, request, of: state, &tx) }
+
+    func isRunning(child: Name, _ tx: borrowing Transaction) -> Bool { workflows.service.isRunning(child: child, tx) }
+
+    func outcome(ofCall call: JournalEntry, of state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
+        -> JournalEntry?
+    {
+        try workflows.service.outcome(ofCall: call, of: state, tx)
+    }
+
+    func hasChildren(_ task: Name) -> Bool {
+        workflows.service.index.calls[ExecutionIndex.parentKey(ofCaller: task)] != nil
+    }
+
+    func descendantInUse(of task: Name, _ tx: borrowing Transaction) -> Name? {
+        hasChildren(task) ? workflows.service.memberInUse(ofTree: ExecutionIndex.parentKey(ofCaller: task), tx) : nil
     }
 
     func root(of execution: Name) -> Name { workflows.service.index.root(of: execution) }

@@ -5,7 +5,7 @@ import Tasks
 
 /// One event of a trace, or a part of an execution.
 struct TracedEvent: Sendable {
-    /// An `event`, a `workflow`, an `agent` or a model call (`llm`).
+    /// An `event`, a `workflow`, an `agent`, a model call (`llm`), or the kind of an operation.
     var kind = "event"
     let id: String, type: String
     /// The scope or topic.
@@ -112,7 +112,7 @@ package struct TraceTree: JSONView {
             .computed("name", \.name, .text, "The type of the event, or the step."),
             .computed(
                 "type", { $0.event?.kind ?? "trace" }, .text,
-                "`workflow`, `agent`, `llm` or `event`; `trace` if several events have no parent."),
+                "`workflow`, `agent`, `llm`, `event` or an operation's kind; `trace` if several events have no parent."),
             .computed("agent_id", { $0.event?.agent }, .optional(.text)).omittingNull,
             .computed("address", { $0.event?.address }, .optional(.text), "The event's scope or topic.").omittingNull,
             .computed("error", { $0.event?.error }, .optional(.text)).omittingNull,

@@ -50,7 +50,7 @@ extension Workflows {
         static let schemaName: String? = "PendingApprovals"
         static let fields: [JSONField<Self>] = [
             .computed("execution_id", \.execution?.id, .optional(.anyName), "Null for a posted task."),
-            .computed("parent_id", \.execution?.parent?.id, .optional(.anyName)).omittingNull,
+            .computed("parent_id", \.execution?.parent?.execution, .optional(.anyName)).omittingNull,
             .computed("workflow", \.execution?.terms.workflow, .optional(.anyName)),
             .computed("approvals", \.pending, .list(of: .record), "The first 100."),
         ]

@@ -85,6 +85,8 @@ extension Workflows {
         expiredWaits.note(key, [])
         archivedWaits.forget(key)
         awaited.forget(key)
+        heldEvents.release(key)
+        reviewCallers(in: key)
         listeners.remove(key)
         requesters.remove(key)
         mover.note(key, isMovable: false, tx)
@@ -219,12 +221,13 @@ extension Workflows {
     /// Updates everything that this node derives from an execution, and passes the changes of its tasks on to `Tasks`.
     private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: borrowing Transaction) {
         let key = execution.id
-        let isAwaited = execution.terms.call != nil && execution.end != nil && isAwaitedByParent(execution.parent, tx)
+        let isAwaited =
+            execution.terms.call != nil && execution.end != nil && isAwaitedByParent(key, execution.parent, tx)
         let (before, activity) = (index.all[key], ExecutionIndex.Activity(execution, isAwaited: isAwaited))
-        for child in changes.calls.compactMap(execution.child(forCall:)) where index.all[child]?.isAwaited == true {
-            documents.recheck(child)
+        heldEvents.release(key)
+        if execution.end == nil || isAwaited {
+            for (_, mark) in execution.eventMarks { heldEvents.add(mark, to: execution) }
         }
-        if changes.isWide && !execution.calls.started.isEmpty { tx.wake(Self.callEnded(of: key)) }
         let entry = index.note(
             key, ExecutionSummary(execution), activity, created: execution.created, bytes: execution.byteCount)
         // Its waits may have been collected while its details were still being read.
@@ -233,10 +236,9 @@ extension Workflows {
         if execution.rounds.current > 0, changes.isWide { index.isUnneeded[key] = nil }
         reviewRivals(of: execution, tx)
         if changes.isWide, execution.skipsCleanup { recheckRunningChildren(of: key) }
-        // The end of one element of a `for_each` is not a wide change, but ends its calls.
-        let endsCalls = changes.parts.contains { execution.openParts[$0] == nil && execution.calls.parts.contains($0) }
-        if changes.isWide || endsCalls { reviewChildren(of: execution, tx) }
         if changes.isWide {
+            reviewChildren(of: execution, tx)
+            reviewCallers(in: key)
             expiredWaits.note(key, execution.expiredWaits)
             listeners.remove(key)
             requesters.remove(key)
@@ -247,6 +249,7 @@ extension Workflows {
             let part = execution.openParts[name]
             if part.map({ execution.work($0).isTask }) ?? (execution.tasks[name] != nil) {
                 taskChanges.tasks.append("\(key):\(name)")
+                if index.calls[key] != nil { callers.recheck("\(key):\(name)") }
             }
             switch part.map(execution.work) {
             case .event: listeners.add(key, on: part?.target ?? "")
@@ -282,8 +285,7 @@ extension Workflows {
                     let deadlineMs = execution.waitDeadlineMs(part.name) ?? .max
                     let untilMs = deadlineMs <= tx.nowMs ? deadlineMs : UInt64.max
                     outcome = events?.take(
-                        for: part, untilMs: untilMs, mandate.narrowed(to: part, execution), &archivedWaits, tx
-                    ).map { .value($0) }
+                        for: part, of: execution, untilMs: untilMs, mandate, &archivedWaits, &heldEvents, tx)
                     // The wait must not time out while the archive may have its event.
                     if events?.isPending == true { continue }
                 }
@@ -300,10 +302,7 @@ extension Workflows {
             guard hasNewEnding, parent.call == nil else { return }
             underReview.insert(parent.id)
         }
-        guard parent.call == nil else {
-            taskChanges.tasks.append("\(parent.id):\(parent.part)")
-            return tx.wake(Self.callEnded(of: parent.id))
-        }
+        guard parent.call == nil else { return taskChanges.tasks.append(parent.task) }
         agendas[parent.id]?.noteChild(of: parent.part)
         documents.recheck(parent.id)
     }

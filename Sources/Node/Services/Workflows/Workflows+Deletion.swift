@@ -69,7 +69,7 @@ extension Workflows {
     }
 
     /// Deletes children before their parents, so that a repeated request finds the rest of a large tree.
-    private mutating func delete(trees roots: [Name], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
+    mutating func delete(trees roots: [Name], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         var count = 0
         for root in roots {
@@ -91,7 +91,7 @@ extension Workflows {
         }
     }
 
-    private func memberInUse(ofTree root: Name, _ tx: borrowing Transaction) -> Name? {
+    func memberInUse(ofTree root: Name, _ tx: borrowing Transaction) -> Name? {
         index.family(of: root).filter { index.all[$0]?.isInUse == true || Self.hasPermit($0, tx) }.min()
     }
 

@@ -149,16 +149,18 @@ extension Workflows {
         }
         let (version, _) = try workflow(name, tx)
         let definer = try Self.definer(ofChild: name, of: execution, tx)
+        let priority = execution.workflow.steps[part.step].settings.priority
         let terms = ExecutionTerms(
             workflow: name, version: version, input: try execution.input(part, tx.meter), by: parent.by,
             author: parent.author,
             definers: parent.definers(adding: definer),
             timeoutMs: part.isUndo ? nil : execution.workflow.steps[part.step].settings.timeoutMs,
             trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1,
+            priority: priority == 0 ? parent.priority : priority,
             basis: execution.basis(part),
             descendants: share - 1)
         try begin(id, terms, &tx)
-        if parent.call != nil { NameReservation.noteCall(of: name, by: parent.workflow, &tx) }
+        if parent.call != nil, !parent.isForPostedTask { NameReservation.noteCall(of: name, by: parent.workflow, &tx) }
     }
 
 }

@@ -83,7 +83,7 @@ extension Workflows {
         // An absent member may have an event that was in time for a wait that has timed out here.
         let mayLackEvents = !execution.expiredWaits.isEmpty && !tx.cluster.hasAllWrites(through: end.stamp)
         let isUnneeded = try isUnneeded(key, execution, tx)
-        guard !mayLackEvents, isUnneeded == execution.isOrphan, !isAwaitedByParent(execution.parent, tx),
+        guard !mayLackEvents, isUnneeded == execution.isOrphan, !isAwaitedByParent(key, execution.parent, tx),
             !Self.hasPermit(key, tx),
             !Self.hasPermit(index.root(of: key), tx) || end.status == .completed && !execution.hasUnreportedAttempt
         else {
@@ -106,9 +106,12 @@ extension Workflows {
     mutating func needsDetails(_ key: Name, _ summary: ExecutionSummary, _ tx: borrowing Transaction) -> Bool {
         if underReview.contains(key) { return true }
         guard let child = summary.child, child.parent.call == nil || child.isOrphan else { return false }
+        if let call = child.parent.call {
+            return (try? callingTaskUnlessMoved(child.parent.task, tx))?.needs(key, call) == true
+        }
         // A parent that cannot be read now reviews its children once it can.
         if index.isUnneeded[key] == nil, let parent = try? findUnlessMoved(child.parent.id, tx) {
-            index.isUnneeded[key] = !parent.needs(child.parent)
+            index.isUnneeded[key] = !parent.needs(key, child.parent)
         }
         return index.isUnneeded[key] == !child.isOrphan
     }
@@ -170,7 +173,9 @@ extension Workflows {
 
     /// Deletes an execution whose retention has ended, unless it is still needed.
     mutating func expire(_ key: Name, _ tx: inout Transaction) -> NextCheck {
-        if !isAwaitedByParent(index.all[key]?.parent, tx), !Self.hasPermit(key, tx) {
+        // New work with its id would find a detached child that has outlived it.
+        let hasDetached = index.calls[key]?.values.contains { $0.call?.isDetached == true } == true
+        if !hasDetached, !isAwaitedByParent(key, index.all[key]?.parent, tx), !Self.hasPermit(key, tx) {
             _ = try? tx.cluster.forgetFinished(DocumentKind.execution.name(key))
         }
         return NextCheck(atMs: tx.nowMs + Self.finishedRetryMs, isLive: true)

@@ -6,8 +6,8 @@ import Tasks
 
 /// The concurrency keys of executions (`Permits`).
 ///
-/// An execution begins no step until it has its key. Its children and calls run under that key and request none of their
-/// own, so they cannot wait for their parent.
+/// An execution begins no step until it has its key. Its children and calls run under that key, unless they are detached.
+/// A call may have another key too.
 extension Workflows {
     /// Queues a new execution for its key, if it has one. The key is strict if any step is.
     static func requestKey(for id: Name, _ terms: ExecutionTerms, _ workflow: Workflow, _ tx: inout Transaction)
@@ -32,7 +32,7 @@ extension Workflows {
             return .ongoing
         }
         var need = PermitNeed.over
-        for id in index.family(of: root).sorted() {
+        for id in index.family(of: root, following: { $0.call?.isDetached != true }).sorted() {
             guard !tx.cluster.isQuarantined(.execution, id), let member = try findUnlessMoved(id, tx) else { continue }
             guard let end = member.end else { return .stopping(untilMs: .max) }
             tx.meter.charge(steps: member.tasks.count)

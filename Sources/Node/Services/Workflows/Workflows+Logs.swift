@@ -21,13 +21,15 @@ extension Workflows {
         ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
             let agent = try tx.caller.agent(or: new.agent, "agent_id")
             let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
-            let topic = Name(LogLine.topic + (known?.terms.workflow ?? LogLine.unnamed).text)
+            let topic = Name(LogLine.topic + (known?.terms.listedWorkflow ?? LogLine.unnamed).text)
             if let id = new.id, try isLogged(new.line, under: EventKey(id, .bus, topic), tx) {
                 return .ok(MessageView(message: "The line was already logged"))
             }
             if let known { try tx.check(.write, .task, known.terms.workflow) }
             try new.line.publish(
-                execution: known.map { ($0.id, $0.terms.workflow) }, incarnation: known?.incarnation, id: new.id,
+                execution: known.map { ($0.id, $0.terms.listedWorkflow) },
+                postedTask: known?.terms.isForPostedTask == true ? known?.terms.workflow : nil,
+                incarnation: known?.incarnation, id: new.id,
                 by: agent, &tx)
             return .created(MessageView(message: "Logged"))
         }.idempotent(.byID),

@@ -8,12 +8,18 @@ import Kit
 /// the events that it has stopped waiting for.
 extension Workflows {
     /// Whether the parent of an execution may have yet to copy its outcome.
-    mutating func isAwaitedByParent(_ link: ExecutionIndex.ParentLink?, _ tx: borrowing Transaction) -> Bool {
+    mutating func isAwaitedByParent(_ key: Name, _ link: ExecutionIndex.ParentLink?, _ tx: borrowing Transaction)
+        -> Bool
+    {
         guard let link else { return false }
+        if let call = link.call {
+            do throws(NodeError) { return try callingTaskUnlessMoved(link.task, tx)?.awaits(key, call) == true } catch {
+                return !hasEnded(link.id)
+            }
+        }
         let parent: Execution?
         do throws(NodeError) { parent = try findUnlessMoved(link.id, tx) } catch { return !hasEnded(link.id) }
         guard let parent else { return false }
-        if let call = link.callKey { return parent.needs(link) && parent.calls.outcomes[call] == nil }
         return parent.openParts[link.part].map { parent.basis($0) == link.basis } ?? false
     }
 
@@ -23,13 +29,14 @@ extension Workflows {
         guard let link = execution.parent else { return false }
         // A call that has ended has nothing to cancel.
         if link.call != nil, execution.end != nil, !execution.isOrphan { return false }
+        if let call = link.call { return try isUnneeded(key, call, of: link.task, isOrphan: execution.isOrphan, tx) }
         if let known = index.isUnneeded[key] { return known }
         let parent: Execution
         do throws(NodeError) { parent = try self.execution(link.id, for: .node, tx) } catch {
             guard error == .blobIsSlow else { return execution.isOrphan }
             throw error
         }
-        let isUnneeded = !parent.needs(link)
+        let isUnneeded = !parent.needs(key, link)
         index.isUnneeded[key] = isUnneeded
         return isUnneeded
     }
@@ -52,14 +59,13 @@ extension Workflows {
 
     /// Wakes the children that an execution has stopped or started to need.
     mutating func reviewChildren(of execution: Execution, _ tx: borrowing Transaction) {
-        let children = [index.children[execution.id], index.calls[execution.id]].flatMap { $0 ?? [:] }
+        let children = index.children[execution.id] ?? [:]
         tx.meter.charge(steps: 2 * children.count)
         var changed: [Name] = []
         for (key, link) in children {
-            let isUnneeded = !execution.needs(link)
+            let isUnneeded = !execution.needs(key, link)
             guard index.isUnneeded.updateValue(isUnneeded, forKey: key) != isUnneeded else { continue }
-            let isSettled = link.callKey.map { execution.calls.outcomes[$0]?.status == .completed } ?? false
-            if !isSettled { changed.append(key) }
+            changed.append(key)
         }
         for key in changed.sorted() { documents.recheck(key) }
     }
@@ -69,7 +75,7 @@ extension Workflows {
         _ names: ArraySlice<String>, _ decider: ExecutionDecider, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
-        var effects: [ExecutionDecider.Effect] = []
+        var effects = try returnEvents(decider, tx)
         for name in names {
             guard let part = try partWithChangedChild(name, execution, tx) else { continue }
             let changed = try outcome(ofChildFor: part, execution, tx)
@@ -93,8 +99,8 @@ extension Workflows {
         var events = try eventFinder(for: execution, tx)
         for (part, untilMs) in execution.expiredWaits {
             let event = events.take(
-                for: part, untilMs: untilMs, mandate.narrowed(to: part, execution), &archivedWaits, tx)
-            if let event { effects += decider.revise(part, to: .value(event)) }
+                for: part, of: execution, untilMs: untilMs, mandate, &archivedWaits, &heldEvents, tx)
+            if let event { effects += decider.revise(part, to: event) }
         }
         return try carryOut(effects, of: decider, &tx)
     }
@@ -122,6 +128,8 @@ struct Listeners: Sendable {
     private var byExecution: [Name: [Name]] = [:]
 
     var isEmpty: Bool { topics.isEmpty }
+
+    func contains(_ key: Name) -> Bool { byExecution[key] != nil }
 
     mutating func add(_ key: Name, on topic: Name) {
         guard topics[topic, default: []].insert(key).inserted else { return }

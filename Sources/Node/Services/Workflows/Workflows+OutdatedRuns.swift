@@ -93,7 +93,9 @@ extension Workflows {
             execution.parse(name).map { execution.workflow.steps[$0.step].isApproval } == true
                 && results.contains { !$0.isTimeout }
         }
-        guard !isAnswered, execution.calls.started.isEmpty else { return .begun }
+        guard !isAnswered, !execution.tasks.keys.contains(where: { execution.task($0)?.line.head != nil }) else {
+            return .begun
+        }
         var furthest = RunProgress.untouched
         for record in execution.tasks.values.lazy.flatMap(\.records.values) where !record.attempts.isEmpty {
             guard record.attempts.count == 1, record.claimed?.mayBeUndelivered == true else { return .begun }

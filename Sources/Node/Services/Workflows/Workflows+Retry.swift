@@ -32,9 +32,10 @@ extension Workflows {
                 "execution \(id.shown) is \(known.status.rawValue); only a failed one can be retried, but you can "
                     + (known.status == .paused ? "resume it" : "fork it"))
         }
-        guard known.parent == nil else {
+        if let link = known.parent, link.call?.isDetached != true {
+            let whole = link.execution.map { "execution \(index.root(of: $0).shown)" } ?? "task \(link.task.shown)"
             throw .conflict(
-                "execution \(id.shown) is a part of execution \(index.root(of: id).shown); retry that, or fork this one"
+                "execution \(id.shown) is a part of \(whole); retry that, or fork this one"
             )
         }
         try checkIsRetryable(known, tx)
@@ -89,7 +90,7 @@ extension Workflows {
             remaining -= ids.count
             for id in ids.prefix(try tx.prefetchDetails(of: ids.map(DocumentKind.execution.name))) {
                 let child = try execution(id, for: .node, tx)
-                if child.end == nil, child.parent.map(parent.needs) == false { return id }
+                if child.end == nil, child.parent.map({ parent.needs(id, $0) }) == false { return id }
                 guard child.end != nil, child.status != .completed else { continue }
                 try checkIsRetryable(child, tx)
                 parents.append(child)

@@ -170,7 +170,8 @@ extension Workflows {
         let isStarter = terms.parent == nil && terms.author.isSame(as: tx.caller)
         if isStarter || terms.definer.isSame(as: tx.caller) || tx.may(.manage, .task, terms.workflow) { return }
         let owner =
-            execution.parent.map { "execution \($0.id.shown); use that id, or" } ?? "\(terms.author.name.shown);"
+            execution.parent?.execution.map { "execution \($0.shown); use that id, or" }
+            ?? "\(terms.author.name.shown);"
         throw .forbidden(
             "execution \(execution.id.shown) belongs to \(owner) ask an operator for the grant "
                 + "`manage task \(terms.workflow.shown)`")

@@ -5,7 +5,7 @@ import Kit
 
 extension Workflows {
     package static let routes =
-        definitionRoutes + executionRoutes + callRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
+        definitionRoutes + executionRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
         + activityRoutes + deletionRoutes + resumeRoutes
 
     package static let tag = Tag("Workflows")

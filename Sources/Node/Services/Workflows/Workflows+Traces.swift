@@ -120,12 +120,31 @@ extension Workflows {
                         kind: "llm", id: "\(id)#\(number)", type: usage.model.text, agent: result?.agent.text ?? "",
                         atMs: fromMs, endMs: result?.atMs, parents: [id], usage: usage))
             }
+            let operations =
+                execution.task(part.name)?.line.operations.values.sorted { $0.position < $1.position } ?? []
+            for operation in operations where operation.entry.kind != .marker && events.count < TraceTree.maximumEvents
+            {
+                try tx.meter.require(steps: 100, for: "showing this trace")
+                events.append(
+                    TracedEvent(operation, of: id, agent: execution.agent(part.name) ?? "", callerEndMs: end?.atMs))
+            }
             let child = Self.child(for: part, execution)
             if kind == "workflow", let reader, let inner = try find(child, for: reader, tx) {
                 events += try self.events(of: inner, below: [id], for: reader, tx)
             }
         }
         return events
+    }
+}
+
+extension TracedEvent {
+    fileprivate init(_ operation: JournalLine.Operation, of task: String, agent: Name, callerEndMs: UInt64?) {
+        let entry = operation.entry
+        self.init(
+            kind: entry.kind.rawValue, id: "\(task)/\(entry.name)", type: entry.name.text, agent: agent.text,
+            atMs: min(entry.startedMs ?? .max, operation.begunMs),
+            endMs: entry.status == .open ? callerEndMs : operation.recordedMs, parents: [task],
+            payload: entry.input ?? .optional(entry.preview), output: entry.value ?? .null, error: entry.error?.message)
     }
 }
 

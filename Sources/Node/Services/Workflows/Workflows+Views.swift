@@ -71,9 +71,15 @@ package struct ExecutionView: JSONView {
         .computed("retries", { $0.execution?.rounds.current ?? 0 }, .count, "How often it was retried.").omitting(
             json: "0"),
         .computed("fork_of", \.execution?.terms.forkOf, .optional(.anyName)).omittingNull,
-        .computed("parent_id", \.head.parent?.id, .optional(.anyName)).omittingNull,
-        .computed("parent_step", \.head.parent?.part, .optional(.text), "The step of the parent that started it.")
-            .omittingNull,
+        .computed("parent_id", \.head.parent?.execution, .optional(.anyName)).omittingNull,
+        .computed(
+            "parent_task_id", \.head.parent?.call?.postedTask, .optional(.anyName), "The posted task that called it."
+        ).omittingNull,
+        .computed(
+            "parent_step", { $0.head.parent?.execution == nil ? nil : $0.head.parent?.part }, .optional(.text),
+            "The step of the parent that started it."
+        )
+        .omittingNull,
         .computed("token_usage", \.usage, .optional(.record)).omittingNull,
         .computed("input", \.input, .optional(.json)),
         .computed("step_results", \.results, .optional(.entries(of: .json))).omittingNull,
@@ -240,6 +246,19 @@ extension Workflows {
         }
     }
 
+    private func reason(toWaitFor operation: JournalLine.Operation, _ tx: borrowing Transaction) -> String {
+        let entry = operation.entry
+        switch entry.kind {
+        case .sleep: return "\(entry.name): resumes at \(ISOTime.text(milliseconds: operation.dueMs ?? 0))"
+        case .receive: return "\(entry.name): a message" + (entry.topic.map { " on \($0)" } ?? "")
+        case .question: return "\(entry.name): the answer to a question"
+        case .call, .step, .marker, .attempt, .restart, .accept:
+            let call = "\(entry.name) (\(entry.child ?? ""))"
+            guard let child = entry.child.flatMap({ cache[$0] }), let part = child.open.first else { return call }
+            return "\(call): \(reason(toWaitFor: part, child, tx.meter.slice(), tx).prefix(500))"
+        }
+    }
+
     private func reason(toWaitForTask part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction)
         -> String
     {
@@ -256,17 +275,13 @@ extension Workflows {
             return "will be retried at \(claim.lease.text): \(claim.reason ?? "")"
         }
         if execution.isPausedOnRequest { return "the execution is paused" }
-        if isSuspended(part.name, of: execution, tx), let names = record?.decision?.awaitedCalls {
-            let calls = names.prefix(3).map { name in
-                let key = execution.callKey(name, of: part.name)
-                let id = execution.child(forCall: key) ?? ""
-                let detail = cache[id].flatMap { child in
-                    child.open.first.map { reason(toWaitFor: $0, child, tx.meter.slice(), tx) }
-                }
-                return "\(execution.calls.started[key]?.description ?? name) (\(id))"
-                    + (detail.map { ": \($0.prefix(500))" } ?? "")
-            }
-            return calls.joined(separator: "; ") + (names.count > 3 ? "; and other calls" : "")
+        if execution.isSuspended(part.name), let waits = record?.line.openWaits,
+            waits.allSatisfy({ wait in
+                wait.entry.child.map { isRunning(child: $0, tx) } ?? (wait.dueMs ?? .max > tx.nowMs)
+            })
+        {
+            let reasons = waits.prefix(3).map { reason(toWaitFor: $0, tx) }
+            return reasons.joined(separator: "; ") + (waits.count > 3 ? "; and other operations" : "")
         }
         if case .request = work { return "the coordinating node is about to start it" }
         let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }

@@ -19,6 +19,7 @@ package struct Workflows: Service {
         Reconciler<Self>(\.histories, decide: { try $0.checkHistory($1, &$3) }),
         Reconciler<Self>(
             \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) }),
+        callerReconciler,
     ]
 
     package static let declarations = Declarations(
@@ -56,6 +57,13 @@ package struct Workflows: Service {
     /// For each schedule, a hash of the changes in its history when that was last read.
     var scheduleChanges: [Name: Basis] = [:]
     private var definitions = ReconcileQueue(.workflow)
+    /// Its keys are the ids of tasks that have made calls.
+    var callers = ReconcileQueue(DocumentKind(rawValue: "caller"))
+    /// By `ExecutionIndex.parentKey(ofCaller:)` and task.
+    var callerReviews: [Name: [Name: CallerReview]] = [:]
+    var heldEvents = HeldEvents()
+    /// It is weak, because `Tasks.source` refers to this service.
+    private(set) weak var tasks: ServiceDirectory.Entry<Tasks>?
     var index = ExecutionIndex()
     var mover = DetailMover(.execution)
     /// The moved executions whose details have to be checked, because the ending of a child has changed.
@@ -94,6 +102,7 @@ package struct Workflows: Service {
 
     package static func configure(_ services: ServiceDirectory) {
         let workflows = services[Self.self]
+        workflows.service.tasks = services[Tasks.self]
         services[Tasks.self].service.source = StepSource(workflows: workflows)
         services[Access.self].service.tokensInUse.append { workflows.service.tokensInUse }
     }
@@ -380,17 +389,17 @@ package struct Workflows: Service {
         _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
     ) {
         // A call is a part of its caller's execution, and subscribers must not take its end for the end of that.
-        let caller = terms.call.flatMap { _ in ExecutionIndex.ParentLink(terms)?.id }
-        if caller != nil, type == "started" || type == "ended" || type == "retried" { return }
+        let caller = terms.call.flatMap { _ in ExecutionIndex.ParentLink(terms)?.execution }
+        if terms.call != nil, type == "started" || type == "ended" || type == "retried" { return }
         var fields: [(key: String, value: JSONValue)] =
             [("execution_id", .name(id)), ("workflow", .name(terms.workflow))]
             + (caller.map { [("parent_id", .name($0))] } ?? []) + fields
         if let incarnation { fields.append(incarnation.eventField) }
         do throws(NodeError) {
             try tx.publish(
-                topic: "\(Self.executionTopic)\(terms.workflow).\(Tasks.segment(of: caller ?? id))", type,
+                topic: "\(Self.executionTopic)\(terms.listedWorkflow).\(Tasks.segment(of: caller ?? id))", type,
                 source: Name(tx.settings.name),
-                correlation: id, JSONValue.object(fields))
+                correlation: id, subject: terms.isForPostedTask ? terms.workflow : nil, JSONValue.object(fields))
         } catch {
             tx.log(.warning, "execution \(id.shown): cannot publish \(type): \(error.message)")
         }
@@ -581,6 +590,7 @@ package struct Workflows: Service {
             (parsed, missingDefinitions) = (ParsedWorkflows(), [:])
             archivedWaits.restart()
             (cache, agendas) = (ExecutionCache(), [:])
+            (callerReviews, heldEvents) = ([:], HeldEvents())
         case .event(let event):
             func name(at range: Range<Int>) -> Name? {
                 tx.events.read(at: event.position, for: .node) { Name(canonical: $0.extracting(range)) }
@@ -610,6 +620,7 @@ package struct Workflows: Service {
             }
         // The execution is read again anyway, or it was deleted.
         case .document(.execution, let key): if !missingDefinitions.isEmpty { missingDefinitions[key] = nil }
+        case .document(.task, let task): reviewCaller(posted: task)
         case .document(.permit, let id): followPermit(id)
         case .document(.quarantine, _): cache.widenChanges()
         case .document: break
@@ -621,7 +632,6 @@ package struct Workflows: Service {
         switch occurrence {
         // The report after a partition needs all parts.
         case .membersChanged: cache.widenChanges()
-        case .stored(.execution, let key): tx.wake(Self.callEnded(of: key))
         case .historyCopied, .peerArchivesChanged: for key in archivedWaits.restart() { recheckWaits(of: key) }
         case .archiveSearched(let page, let ticket):
             if let key = archivedWaits.receive(page, ticket: ticket, now: tx.now) { recheckWaits(of: key) }

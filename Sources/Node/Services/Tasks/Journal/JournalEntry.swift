@@ -48,6 +48,10 @@ package struct JournalEntry: Equatable, JSONRecord {
     package var version: Name?, topic: Name?
     package var child: Name?
     package var consumed: [Name] = []
+    /// The events that a call has delivered. For a restart, those of all earlier journals.
+    package var events: [EventMark] = []
+    /// For a restart: the children of detached calls that were still running.
+    package var survivors: [Name] = []
 
     package static let fields: [JSONField<Self>] = [
         .required("name", \.name, nameType, "Identifies the operation in its journal."),
@@ -68,6 +72,11 @@ package struct JournalEntry: Equatable, JSONRecord {
         .ifSet("execution_id", \.child, .anyName, "The child of a call. The node sets it."),
         .field("consumed", \.consumed, .list(of: .anyName), "The events or messages that ended it. The node sets them.")
             .omitting(json: "[]"),
+        .field("events", \.events, .list(of: .record), "The node's record of received events.").omitting(json: "[]"),
+        .field(
+            "survivors", \.survivors, .list(of: .anyName), "The children that outlive a restart. The node sets them."
+        )
+        .omitting(json: "[]"),
     ]
 
     package init() {}
@@ -78,7 +87,7 @@ package struct JournalEntry: Equatable, JSONRecord {
 
     /// Applies a later entry of the same operation. Unset fields keep their values, but a new status clears the outcome.
     mutating func update(with later: JournalEntry) {
-        if later.status != status { (status, value, error, consumed) = (later.status, nil, nil, []) }
+        if later.status != status { (status, value, error, consumed, events) = (later.status, nil, nil, [], []) }
         arguments = later.arguments ?? arguments
         preview = later.preview ?? preview
         input = later.input ?? input
@@ -86,7 +95,7 @@ package struct JournalEntry: Equatable, JSONRecord {
         error = later.error ?? error
         metadata = later.metadata ?? metadata
         startedMs = later.startedMs ?? startedMs
-        if !later.consumed.isEmpty { consumed = later.consumed }
+        if !later.consumed.isEmpty { (consumed, events) = (later.consumed, later.events) }
         if later.isCleanup { isCleanup = true }
         if later.isShielded { isShielded = true }
     }

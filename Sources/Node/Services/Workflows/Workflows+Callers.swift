@@ -1,0 +1,156 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Tasks
+
+/// The reconciler of the tasks that have made calls. It passes their changes on to their children.
+extension Workflows {
+    /// The state of a caller at its last review. The next one reads only the commits that follow.
+    struct CallerReview: Sendable {
+        let head: JournalCommit.ID, stage: CallerStage
+    }
+
+    static let callerReconciler = Reconciler<Self>(
+        \.callers, index: { try $0.review(caller: $1, $2) }, decide: { try $0.delete(obsolete: $1, &$3) })
+
+    /// Nil for a task that was deleted or cannot be read. For a posted task it uses `Tasks`, so `StepSource` must not
+    /// call it.
+    mutating func callingTask(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallingTask? {
+        guard let (id, part) = task.executionAndPart else {
+            do throws(NodeError) { return try tasks?.service.find(task, tx).map { CallingTask(posted: $0) } } catch {
+                guard error.status == 503 else { return nil }
+                throw error
+            }
+        }
+        return try find(id, for: .node, tx).map { CallingTask(part: part, of: $0) }
+    }
+
+    /// Like `callingTask`, but nil for one whose details have moved, which has ended.
+    mutating func callingTaskUnlessMoved(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallingTask? {
+        Self.isMoved(caller: task, tx) ? nil : try callingTask(task, tx)
+    }
+
+    private static func isMoved(caller task: Name, _ tx: borrowing Transaction) -> Bool {
+        let name = document(ofCaller: task)
+        return tx.documents.fieldCount(of: name) == 1 && (try? MovedDetails(of: name, tx)) != nil
+    }
+
+    private static func document(ofCaller task: Name) -> String {
+        task.executionAndPart.map { DocumentKind.execution.name($0.execution) } ?? DocumentKind.task.name(task)
+    }
+
+    /// Whether a caller no longer needs a child. A remembered answer may be stale, so it never changes `isOrphan`.
+    mutating func isUnneeded(
+        _ child: Name, _ call: CallLink, of task: Name, isOrphan: Bool, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Bool {
+        if index.isUnneeded[child] == isOrphan { return isOrphan }
+        let isUnneeded: Bool
+        if !call.isDetached,
+            !tx.documents.exists(Self.document(ofCaller: task)) || Self.isMoved(caller: task, tx)
+        {
+            isUnneeded = true
+        } else {
+            do throws(NodeError) {
+                isUnneeded = try callingTask(task, tx).map { !$0.needs(child, call) } ?? isOrphan
+            } catch {
+                guard error == .blobIsSlow else { return isOrphan }
+                throw error
+            }
+        }
+        index.isUnneeded[child] = isUnneeded
+        return isUnneeded
+    }
+
+    /// Wakes the children that a change of their caller affects. Its coordinator also deletes the obsolete ones.
+    private mutating func review(caller task: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<(caller: Name, children: [Name])>
+    {
+        let caller = try callingTaskUnlessMoved(task, tx)
+        let key = ExecutionIndex.parentKey(ofCaller: task)
+        let last = forgetReview(of: task)
+        if let caller, let head = caller.line.head, caller.stage == .running || caller.stage == .cleaningUp {
+            callerReviews[key, default: [:]][task] = CallerReview(head: head, stage: caller.stage)
+        }
+        if let caller, let last, last.stage == caller.stage, let at = caller.line.index(of: last.head) {
+            let calls = caller.line.commits[(at + 1)...].flatMap(\.entries).filter { $0.kind == .call }
+            let children = calls.compactMap { caller.line.operations[$0.name]?.entry.child }
+            // Any other status can release an event for the other waits, or has removed its operation.
+            let isLocal = calls.allSatisfy { $0.status == .open || $0.status == .completed }
+            let rivals = calls.flatMap(\.consumed).flatMap { heldEvents.holders(of: $0, for: task).keys }
+            wake(Set(children + rivals).union(isLocal ? [] : index.callsInUse[key]?[task] ?? []), of: caller, tx)
+            return .settled(.onChange)
+        }
+        let open = caller?.line.openWaits.compactMap(\.entry.child) ?? []
+        wake(Set(open).union(index.callsInUse[key]?[task] ?? []), of: caller, tx)
+        let obsolete = obsoleteChildren(of: task, caller, tx)
+        return obsolete.isEmpty ? .settled(.onChange) : .undecided((task, obsolete))
+    }
+
+    private mutating func wake(_ children: Set<Name>, of caller: CallingTask?, _ tx: borrowing Transaction) {
+        tx.meter.charge(steps: 10 * children.count)
+        for child in children.sorted() {
+            guard let entry = index.all[child], let call = entry.parent?.call else { continue }
+            if listeners.contains(child) || heldEvents.hasAny(child) {
+                archivedWaits.forget(child)
+            } else if let caller, caller.needs(child, call) != entry.isOrphan,
+                !entry.status.isFinal || caller.awaits(child, call) == entry.isAwaited
+            {
+                continue
+            }
+            index.isUnneeded[child] = nil
+            recheckWaits(of: child)
+        }
+    }
+
+    /// The finished children that this node coordinates and that no journal refers to: those of a deleted posted task,
+    /// and those before a restart. An endless function would otherwise fill the memory for finished executions.
+    private func obsoleteChildren(of task: Name, _ caller: CallingTask?, _ tx: borrowing Transaction) -> [Name] {
+        let (isPosted, restarts) = (task.executionAndPart == nil, caller?.line.restarts ?? 0)
+        guard isPosted || restarts > 0, let calls = index.calls[ExecutionIndex.parentKey(ofCaller: task)] else {
+            return []
+        }
+        let isDeleted = !tx.documents.exists(Self.document(ofCaller: task))
+        tx.meter.charge(steps: calls.count)
+        var obsolete: [Name] = []
+        for (child, link) in calls {
+            let isOfDeletedTask = isPosted && (caller.map { $0.basis != link.basis } ?? isDeleted)
+            guard let call = link.call, isOfDeletedTask || call.restarts < restarts && !call.isDetached,
+                link.task == task, Self.coordinates(DocumentKind.execution.name(child), tx),
+                memberInUse(ofTree: child, tx) == nil
+            else { continue }
+            obsolete.append(child)
+        }
+        return obsolete.sorted()
+    }
+
+    private mutating func delete(obsolete: (caller: Name, children: [Name]), _ tx: inout Transaction) throws(NodeError)
+        -> NextCheck
+    {
+        _ = try delete(trees: obsolete.children, &tx)
+        guard let last = obsolete.children.last, tx.documents.exists(DocumentKind.execution.name(last)) else {
+            return .onChange
+        }
+        forgetReview(of: obsolete.caller)
+        return NextCheck(atMs: tx.nowMs + 1_000, isLive: false)
+    }
+
+    @discardableResult
+    private mutating func forgetReview(of task: Name) -> CallerReview? {
+        let key = ExecutionIndex.parentKey(ofCaller: task)
+        defer { if callerReviews[key]?.isEmpty == true { callerReviews[key] = nil } }
+        return callerReviews[key]?.removeValue(forKey: task)
+    }
+
+    /// Queues the steps of an execution that have made calls.
+    mutating func reviewCallers(in execution: Name) {
+        let tasks = Set((index.callsInUse[execution] ?? [:]).keys).union((callerReviews[execution] ?? [:]).keys)
+        for task in tasks.sorted() { callers.recheck(task) }
+    }
+
+    /// Queues a posted task that has changed, if it has made calls.
+    mutating func reviewCaller(posted task: Name) {
+        let key = ExecutionIndex.parentKey(ofCaller: task)
+        if index.calls[key] != nil || callerReviews[key] != nil { callers.recheck(task) }
+    }
+}
