@@ -131,6 +131,7 @@ def test_a_posted_task_bypasses_no_approval(secured):
     ("DELETE", "/api/tasks/ID:pay", None),
     ("POST", "/api/tasks/ID:pay/input", {"text": "pay me"}),
     ("POST", "/api/tasks/ID/input", {"text": "pay me"}),
+    *[("POST", f"/api/{recipient}/messages", {"data": "pay me"}) for recipient in ("tasks/ID", "tasks/ID:pay", "executions/ID")],
     ("POST", "/api/events", event("hypha.tasks.any.input", source="mallory")),
 ])
 def test_an_agent_does_not_steer_the_work_of_another(shared, operator, mallory, method, path, body):

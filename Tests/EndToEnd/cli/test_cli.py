@@ -24,7 +24,7 @@ from support.world import call
 COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
             "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups", "tasks delete", "execution delete",
             "context", "messages", "health", "demo", "token create", "token list",
-            "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",
+            "approvals", "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",
             "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show",
             "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
             "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",

@@ -240,6 +240,19 @@ def test_rejected_and_cancelled_executions(three, run):
     """)
 
 
+def test_a_listed_question_is_answered_and_a_message_is_received(three, run):
+    holder = Holder.of_step(three[0], {"id": "asking"})
+    holder.append(begin("question", "a", input="First?"), begin("question", "b", input="Second?"), begin("receive", "c", topic="news"))
+    run(three, """
+        await until(async () => (await all(ada.approvals("asking"))).length === 2);
+        const [, second] = await all(ada.approvals("asking"));
+        await assert.rejects(ada.approve(second), /this is a question/);
+        await ada.answer(second.task_id, "yes", { step: second.step });
+        await ada.sendMessage({ execution: "asking" }, { text: "hello" }, { topic: "news" });
+    """)
+    assert {entry["name"]: entry["value"]["text"] for entry in holder.collect()} == {"b": "yes", "c": "hello"}
+
+
 def test_transfers_stream_and_fail_over(make_cluster, run):
     run(make_cluster(3).start(), """
         const piece = randomBytes(1_000_003);

@@ -93,8 +93,10 @@ export class Client {
   postTask(description: string, input?: unknown, options?: TaskOptions): Promise<TaskInfo>;
   /** Returns a task when it has ended or its agent has a `question`. After a `TimeoutError`, the task continues. */
   waitForTask<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<TaskInfo<Out>>;
-  /** Answers the question of a task's agent. */
-  answer(id: string, answer: {}): Promise<void>;
+  /** Answers the oldest pending question of a task's agent, or the one named `step`. */
+  answer(id: string, answer: {}, options?: { step?: string }): Promise<void>;
+  /** Sends a message that is kept until the recipient's `receive` takes it. Messages with the same `id` count as one. */
+  sendMessage(recipient: { execution: string } | { task: string }, data: unknown, options?: { topic?: string; id?: string }): Promise<void>;
   /** Cancels a task, and interrupts its agent. */
   cancelTask(id: string): Promise<TaskInfo>;
   /** Deletes a task, if it exists. Its id can then run again. Rejects with the status 409 if it has not ended. */
@@ -122,7 +124,7 @@ export class Client {
   deleteExecution(id: string): Promise<void>;
   /** Deletes the matching executions that ended before a time, and returns their number. `label` is `KEY` or `KEY=VALUE`. */
   deleteExecutions(before: Date, options?: { workflow?: string; status?: Execution["status"]; label?: string }): Promise<number>;
-  /** Yields the pending approvals, of all executions or of one. */
+  /** Yields the pending approvals and questions: all, or those of one execution. */
   approvals(execution?: string, options?: { workflow?: string }): AsyncIterableIterator<Approval>;
   /** Approves as the client's agent. The workflow receives `data`. */
   approve(approval: Approval, data?: unknown): Promise<void>;
@@ -361,8 +363,10 @@ export interface TaskInfo<Out = unknown> {
   concurrency_key?: string;
   /** Why its last attempt has failed. */
   reason: string | null;
-  /** The agent's open question, or null. */
+  failure?: Failure;
+  /** The agent's oldest pending question, or null. */
   question: unknown;
+  question_step?: string;
   attempts: { attempt: number; agent_id: string; started_at: string; ended_at: string | null; error: string | null }[];
 }
 
@@ -374,15 +378,31 @@ export interface Execution {
   output: unknown;
   concurrency_key?: string;
   error: { message: string } | null;
+  /** Why it has failed, was cancelled, or has paused on a bug. */
+  failure?: Failure;
   started_at: string;
   completed_at: string | null;
 }
 
+export interface Failure {
+  code: "failed" | "timeout" | "cancelled" | "deadline" | "deleted" | "limit" | "mismatch" | "bug";
+  message: string;
+  /** The class and the fields of the exception. */
+  type?: string;
+  fields?: Record<string, unknown>;
+  step?: string;
+  traceback?: string;
+}
+
 export interface Approval {
-  execution_id: string;
+  /** An approval takes `approve` or `reject`. A question takes `answer`, with its `task_id` and `step`. */
+  kind: "approval" | "question";
+  task_id?: string;
+  /** Null for a posted task, as is `workflow`. */
+  execution_id: string | null;
   /** For a workflow as code, the execution that asks. */
   parent_id?: string | null;
-  workflow: string;
+  workflow: string | null;
   step: string;
   question: unknown;
   by: string[];

@@ -726,9 +726,15 @@ export class Client {
     throw new DOMException(`task ${id} has not ended within ${timeoutMs} ms`, "TimeoutError");
   }
 
-  async answer(id, answer) {
+  async answer(id, answer, { step } = {}) {
     const body = typeof answer === "string" && !isLarge(answer) ? { text: answer } : { data: await this.store(answer) };
-    await this.#transport.post(`/api/tasks/${segment(id)}/input`, body, { idempotent: false });
+    await this.#transport.post(`/api/tasks/${segment(id)}/input`, { ...body, step }, { idempotent: step !== undefined });
+  }
+
+  async sendMessage({ execution, task }, data, { topic, id = newId() } = {}) {
+    if (!execution === !task) throw new TypeError("recipient: expected { execution: ID } or { task: ID }");
+    const path = `/api/${task ? "tasks" : "executions"}/${segment(task || execution)}/messages`;
+    await this.#transport.post(path, { data: await this.store(data), topic, message_id: id });
   }
 
   cancelTask(id) {
@@ -800,7 +806,8 @@ export class Client {
     }
   }
 
-  async #decide({ execution_id, step }, approved, data) {
+  async #decide({ kind, execution_id, step }, approved, data) {
+    if (kind === "question") throw new TypeError("this is a question; use answer(task_id, text, { step })");
     const body = { approved, data: await this.store(data) };
     await this.#transport.post(`/api/executions/${segment(execution_id)}/steps/${segment(step)}/answer`, body);
   }

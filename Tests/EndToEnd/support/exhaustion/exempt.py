@@ -83,6 +83,7 @@ exempt(REQUEST, "expressions of a workflow", "work of an execution's conditions;
 exempt(RUN, "workflows within workflows", "[calls](workflows.md#calls) of one execution; in one request", "executions in one tree",
        "data of one execution")
 exempt(PACING, "output of a task")
+exempt(RUN, "unread [messages](journal.md#messages) of a task or execution", "an answer or a message to a task; answers of one task")
 exempt(EVICTION, "finished tasks", "finished executions", "reasons kept for a reputation")
 
 exempt = Section("Accounts and votes").exempt

@@ -268,6 +268,27 @@ def rendered_sizes(t):
     assert [t.get(f"/api/executions/{id}")["status"] for id in steps] == ["running"] * 3
 
 
+@probe("unread [messages](journal.md#messages) of a task or execution")
+def unread_messages(t):
+    for id, count, data in ("many", 1_000, 0), ("large", 4, "x" * 900 * KIB):
+        t.send(task(id))
+        message = POST(f"/api/tasks/{id}/messages", {"data": data}, by="ada")
+        assert t.count_until(507, count + 1, lambda _, message=message: message) == count
+        t.get(f"/api/tasks/{id}")
+
+
+@probe("an answer or a message to a task; answers of one task")
+def answer_sizes(t):
+    t.send(introduce("bob"))
+    t.send(task())
+    questions = [{"name": f"q{n}", "kind": "question", "status": "open", "input": "?"} for n in range(10)]
+    t.send(POST("/api/tasks/t/journal", claim(t) | {"after": None, "entries": questions}, by="bob"))
+    for verb in "messages", "input":
+        t.send(POST(f"/api/tasks/t/{verb}", {"data": "x" * (MIB - 20)}, by="ada"), 413)
+    assert t.count_until(413, 10, lambda _: POST("/api/tasks/t/input", {"data": "x" * 940 * KIB}, by="ada")) == 8
+    t.get("/api/approvals")
+
+
 @probe("events of a task in one response")
 def task_events(t):
     t.send(introduce("bob"))
