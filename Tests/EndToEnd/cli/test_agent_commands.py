@@ -8,6 +8,7 @@ import pytest
 from support.cluster import LOOPBACK, free_ports
 from support.commands import hypha, succeeded
 from support.executions import Run
+from support.journal import Holder, begin
 from support.world import call, exists
 
 
@@ -101,3 +102,15 @@ def test_logs_costs_and_executions_are_filtered(one, terminal):
                           ("--model large", ["large"]), ("--workflow unknown", [])):
         assert [cost["model"] for cost in terminal.values(f"costs {flags}")] == models, flags
     assert [execution["id"] for execution in terminal.values(f"execution --by {ada}")] == [first.id]
+
+
+def test_approvals_lists_and_answers_questions(one, terminal):
+    holder = Holder.of_task(one, id="t")
+    holder.append(begin("question", "ask#1", input="Size?"), begin("question", "ask#2", input="Colour?"))
+    call(one, "POST", "/api/executions?wait_ms=50", {"id": "e", "steps": [{"id": "ok", "approve": {"question": "Ship?"}}]})
+    assert [[*row[:3], row[-1]] for row in terminal.rows("approvals")[1:-1]] == [
+        ["approval", "e", "ok", "Ship?"], ["question", "t", "ask#1", "Size?"], ["question", "t", "ask#2", "Colour?"]]
+    assert terminal.rows("approvals t --step ask#2 --answer red") == [["answered", "ask#2"]]
+    assert terminal.rows("approvals t --answer large") == [["answered", "ask#1"]]
+    assert "no pending question" in terminal.error("approvals t --answer again")
+    assert [entry["value"]["text"] for entry in holder.collect()] == ["large", "red"]

@@ -13,7 +13,7 @@ from hypha_cluster.testing import serving
 from playwright.sync_api import Page, expect
 
 from support.cluster import poll
-from support.console import DESKTOP, PHONE, refund_desk, tab, violations, visit
+from support.console import DESKTOP, PHONE, click, expect_status, refund_desk, region, tab, violations, visit
 from support.events import event
 from support.world import HOUR, call
 
@@ -31,21 +31,8 @@ def work(node, agent: str, verb: str = "complete", **report) -> dict:
     return task
 
 
-def region(page: Page, name: str):
-    return page.get_by_role("region", name=name, exact=True)
-
-
-def click(where, name: str, role: str = "button"):
-    where.get_by_role(role, name=name, exact=True).click()
-
-
 def open_section(page: Page, name: str):
     page.get_by_role("navigation", name="Sections").get_by_role("link", name=name).click()
-
-
-def expect_status(page: Page, status: str):
-    """The status beside the view's title."""
-    expect(page.locator("h1 + .badge")).to_have_text(status)
 
 
 def test_the_traceback_of_a_failed_run_is_one_click_from_the_overview(page, make_cluster, tmp_path):
@@ -90,7 +77,7 @@ def test_a_failure_that_the_workflow_has_caught_is_not_taken_for_the_cause(page,
         client.start(forgiving, None, id="forgiving")
         poll(lambda: call(three[1], "GET", "/api/approvals?workflow=forgiving"), 30, "it asks")
         page.goto(f"{three.url(1)}/#/executions/forgiving")
-        click(region(page, "Call approve()"), "Approve")
+        click(region(page, "Call approve"), "Approve")
         expect(page.get_by_role("group", name="Traceback")).to_contain_text("the real cause")
 
 
@@ -248,11 +235,14 @@ def test_a_run_is_retried_forked_and_cancelled(page, three):
     work(node, "bob", "fail", reason="it broke")
     visit(page, f"{three.url(1)}/#/executions/{run}")
     click(page, "Retry")
-    expect(page.get_by_role("dialog")).to_contain_text("Steps that runsecondReused resultsfirst")
     click(page.get_by_role("dialog"), "Retry")
     assert work(node, "bob", result="two")["input"]["previous_steps"] == {"first": "one"}
     expect_status(page, "completed")
+    assert page.url.endswith(run)
 
+    click(region(page, "Step second"), "Fork from here")
+    expect(page.get_by_role("dialog")).to_contain_text("Steps that runsecondReused resultsfirst")
+    click(page, "Close")
     page.get_by_role("link", name="first completed").click()
     click(region(page, "Step first"), "Fork from here")
     field = page.get_by_role("dialog").get_by_label("Input")

@@ -12,6 +12,7 @@ from hypha_cluster.testing import serving
 
 from support.browser import Page, Site
 from support.cluster import ROOT, Process, clean_environment
+from support.journal import Holder, begin
 from support.painter import painter
 
 LIBRARIES = ROOT / "Sources/Node/CLISupport/Libraries"

@@ -67,6 +67,19 @@ def visit(page: Page, url: str):
     expect(page.locator("[aria-busy]")).to_have_count(0)
 
 
+def region(page: Page, name: str):
+    return page.get_by_role("region", name=name, exact=True)
+
+
+def click(where, name: str, role: str = "button"):
+    where.get_by_role(role, name=name, exact=True).click()
+
+
+def expect_status(page: Page, status: str):
+    """The status beside the view's title."""
+    expect(page.locator("h1 + .badge")).to_have_text(status)
+
+
 def violations(page: Page) -> list[tuple[str, str]]:
     """The WCAG 2.1 AA rules that the page breaks according to axe-core, each with the first element that breaks it."""
     return [(one["id"], one["nodes"][0]["html"][:200]) for one in Axe().run(page, options=WCAG_AA).response["violations"]]

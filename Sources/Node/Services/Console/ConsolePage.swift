@@ -21,6 +21,7 @@ package enum ConsolePage {
         "execution.js": PackageResources.execution_js,
         "graph.js": PackageResources.graph_js,
         "tasks.js": PackageResources.tasks_js,
+        "journal.js": PackageResources.journal_js,
         "approvals.js": PackageResources.approvals_js,
         "agents.js": PackageResources.agents_js,
         "chats.js": PackageResources.chats_js,

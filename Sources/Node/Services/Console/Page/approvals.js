@@ -1,4 +1,4 @@
-// The inbox of approvals.
+// The inbox of approvals and of agents' questions.
 
 import { api } from "./api.js";
 import { h } from "./dom.js";
@@ -15,7 +15,7 @@ const MAX_CARDS = 200;
 const MAX_CONTEXT = 4_000;
 
 /** A step can ask again after a partition, and then gets a new card. */
-const keyOf = ({ execution_id, step, asked_at }) => `${execution_id} ${step} ${asked_at}`;
+const keyOf = ({ execution_id, task_id, step, asked_at }) => `${task_id ?? execution_id} ${step} ${asked_at}`;
 
 /**
  * The cards of the inbox. While the view is open, a card never moves: new ones are added at the end, and an answered one
@@ -60,6 +60,10 @@ async function answer(event, approval) {
   }
 }
 
+/** Replaces the buttons of a card that is no longer pending. */
+const outcome = (card) =>
+  (card.outcome || card.isGone) && h("p.outcome", { class: tone(card.outcome) }, card.outcome ? `You have ${card.outcome} this.` : "This is no longer pending.");
+
 /** The question, any `background` for it, and the form to answer it. */
 export function approvalForm(approval, background) {
   const [viewer, [step, element]] = [useViewer().data, approval.step.split(".")];
@@ -76,9 +80,7 @@ export function approvalForm(approval, background) {
         choices.length > 1 && field("Answer as", select("agent_id", choices, choices[0])),
         choices.length === 1 && h("p.muted", {}, `You answer as ${line(choices[0], 60)}.`, h("input", { type: "hidden", name: "agent_id", value: choices[0] })),
         field("Comment (optional)", h("textarea", { name: "comment", rows: 2 })),
-        approval.outcome || approval.isGone
-          ? h("p.outcome", { class: tone(approval.outcome) }, approval.outcome ? `You have ${approval.outcome} this.` : "This is no longer pending.")
-          : h("div.answers", {}, h("button.danger", { value: "reject" }, "Reject"), h("button.primary", { value: "approve" }, "Approve")))
+        outcome(approval) || h("div.answers", {}, h("button.danger", { value: "reject" }, "Reject"), h("button.primary", { value: "approve" }, "Approve")))
       : h("p.note", {}, mayWrite ? `Only ${line(named.join(" or "))} can answer.` : "Your token can read this approval, but not answer it."));
 }
 
@@ -92,13 +94,39 @@ function context(approval) {
       Object.keys(execution.step_results).length > 0 && h("details", {}, h("summary", {}, "Results so far"), json(execution.step_results, "Results by step", MAX_CONTEXT))));
 }
 
+async function answerQuestion(event, question) {
+  event.preventDefault();
+  try {
+    await write("POST", api`/api/tasks/${question.task_id}/input`, { step: question.step, text: new FormData(event.target).get("text") });
+    question.outcome = "answered";
+    notify("Answered.");
+  } catch (error) {
+    notify(`Not answered: ${error.message}`, true);
+  }
+}
+
+/** An agent's question, the input of its task, and the form to answer it. */
+function questionForm(question) {
+  const task = use(api`/api/tasks/${question.task_id}`, { everyMs: 30_000 });
+  const text = question.question ?? (task.data?.question_step === question.step ? task.data.question : "The question is too long for this list. Open its task.");
+  return h("form.approval", { key: keyOf(question), onsubmit: (event) => answerQuestion(event, question) },
+    typeof text === "string" ? h("p.question", {}, text.slice(0, 10_000)) : json(text, "Question"),
+    h("div.context", {}, show(task, ({ input, description }) => json(input ?? description, "Input of the task", MAX_CONTEXT))),
+    useGrant(`write task ${question.workflow ?? question.task_id}`)
+      ? h("div.stack", {},
+        field("Answer", h("textarea", { name: "text", rows: 2, required: true })),
+        outcome(question) || h("div.answers", {}, h("button.primary", {}, "Send")))
+      : h("p.note", {}, "Your token can read this question, but not answer it."));
+}
+
 function approvalCard(approval) {
   const id = approval.parent_id ?? approval.execution_id;
-  return h("article.card", { key: keyOf(approval), "aria-label": `Approval for ${line(approval.workflow, 60)} ${shortId(id)}` },
+  const [isQuestion, title] = [approval.kind === "question", id ? `${line(approval.workflow, 60)} ${shortId(id)}` : `Task ${shortId(approval.task_id)}`];
+  return h("article.card", { key: keyOf(approval), "aria-label": `${isQuestion ? "Question of" : "Approval for"} ${title}` },
     h("header", {},
-      h("h2", {}, executionLink(id, `${line(approval.workflow, 60)} ${shortId(id)}`)),
+      h("h2", {}, id ? executionLink(id, title) : link(["tasks", approval.task_id], title)),
       h("p.muted", {}, separated([["asked ", when(approval.asked_at)], approval.deadline_at && ["expires ", when(approval.deadline_at)]]))),
-    approvalForm(approval, context(approval)));
+    isQuestion ? questionForm(approval) : approvalForm(approval, context(approval)));
 }
 
 export function approvalsView({ segments: [id], query: { cursor } }) {
@@ -111,6 +139,6 @@ export function approvalsView({ segments: [id], query: { cursor } }) {
     ];
   }
   const approvals = useApprovals(null, cursor);
-  const none = empty("No approval is pending.", ["A workflow asks a person with a step such as ", code('{"id": "ok", "approve": {"question": "Publish?"}}'), ", or with ", code("await approve(…)"), " in Python."]);
+  const none = empty("No approval or question is pending.", ["A workflow asks a person with a step such as ", code('{"id": "ok", "approve": {"question": "Publish?"}}'), ", or with ", code("await approve(…)"), " or ", code("await ask(…)"), " in Python."]);
   return [heading("Approvals"), show(useCards(approvals, `page ${cursor}`), (all) => all.map(approvalCard), h("div.card", {}, none)), pager(approvals)];
 }

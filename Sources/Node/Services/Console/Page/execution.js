@@ -5,29 +5,39 @@ import { approvalForm, useApprovals, useCards } from "./approvals.js";
 import { h } from "./dom.js";
 import { clock, count, elapsed, line, plural, shortId } from "./format.js";
 import { graph, timeline } from "./graph.js";
+import { SKIP_CLEANUP, cleanupNote, failureDetail, isCleaningUp } from "./journal.js";
 import { go, href, hrefWith } from "./routes.js";
 import { use, useGrant, useList, useWorkList, write } from "./store.js";
 import { concurrencyKey, logLines, taskDetail, useTask } from "./tasks.js";
 import {
-  agentLink, badge, button, card, confirm, empty, executionLink, facts, filters, heading, invalid, json, jsonField, link, muted, notify, pager, parseField,
-  separated, show, table, tabs, when,
+  agentLink, badge, button, card, confirm, empty, executionLink, facts, field, filters, heading, invalid, json, jsonField, link, muted, notify, pager, parseField,
+  select, separated, show, table, tabs, when,
 } from "./ui.js";
 
 /** The most children in the graph, and the most steps whose single attempts the timeline shows. */
 const [MAX_CHILDREN, MAX_RETRIED] = [200, 20];
 
 const isOver = ({ status }) => !["running", "paused"].includes(status);
-const name = (execution) => line(execution.description && execution.parent_id ? execution.description : execution.workflow, 80);
+const name = (execution) => line(execution.description && (execution.parent_id || execution.parent_task_id) ? execution.description : execution.workflow, 80);
 
-/** The step that has failed the execution, with which its error begins. Other steps may have failed without ending it. */
-const failedStep = ({ steps, error }) => steps.find(({ id, status }) => status === "failed" && id === error?.message.match(/^[\w-]+/)?.[0]);
+/** The parameters of the address that belong to the selected item. */
+const NO_SELECTION = { step: null, call: null, element: null, steps: null, operation: null };
+
+/**
+ * The step that has failed or paused the execution. Other steps may have failed without ending it. If there is only one step,
+ * `failure.step` names an operation inside it.
+ */
+function failedStep({ steps, failure, status }) {
+  const step = failure && (steps.length === 1 ? steps[0] : steps.find(({ id }) => id === failure.step?.split(".")[0]));
+  return (status === "paused" || step?.status === "failed") && step;
+}
 
 export const executionTable = (executions) =>
   table(executions, ({ id }) => id, {
     Status: ({ status }) => badge(status),
     Execution: (run) => h("a", { href: href(["executions", run.id]) }, name(run), " ", muted(shortId(run.id))),
-    "Result.fill.wide": ({ error, details_error, output }) =>
-      error || details_error ? h("span.error", {}, line(error?.message ?? details_error)) : output !== null && muted(line(output)),
+    "Result.fill.wide": ({ error, failure, details_error, output }) =>
+      error || failure || details_error ? h("span.error", {}, line((error ?? failure)?.message ?? details_error)) : output !== null && muted(line(output)),
     "Started.number": ({ started_at }) => when(started_at),
     "Duration.number.wide": (run) => elapsed(run.started_at, run.completed_at),
   });
@@ -42,22 +52,24 @@ function reusedSteps({ steps }, first) {
   return steps.filter((step) => step.status === "completed" && step.kind !== "approval" && !isUndone(step) && !again.has(step.id));
 }
 
-function fork(execution, step, { title, action, canEdit }) {
+/** Forks from a step, or from an `operation` in the journal of one of its parts. */
+function fork(execution, step, { part, operation } = {}) {
   // A repeated click starts no second execution.
   const id = newId();
   const reused = reusedSteps(execution, step);
   const names = (steps) => steps.map((one) => one.id).join(", ") || "none";
   confirm({
-    title,
-    action,
+    title: `Fork from ${line(operation ?? step, 80)}`,
+    action: "Start the fork",
     body: [
-      h("p", {}, "This starts a new execution. Approvals are requested again, also those of child workflows, and a workflow in code repeats all of its calls."),
+      h("p", {}, "This starts a new execution. Approvals are requested again, also those of child workflows. ",
+        operation ? "The outcomes that were recorded before this step are reused." : "A step that runs again repeats all of its recorded steps."),
       facts({ "Steps that run": names(execution.steps.filter((one) => !reused.includes(one))), "Reused results": names(reused) }),
-      canEdit && jsonField("Input", "input", parseExactly(execution.text).input),
+      !operation && jsonField("Input", "input", parseExactly(execution.text).input),
     ],
     async run(values) {
-      const input = canEdit ? { input: parseField("The input", values.input) } : {};
-      await write("POST", api`/api/executions/${execution.id}/fork`, { id, from: step, ...input });
+      const start = operation ? { from: `${part}:${operation}` } : { from: step, input: parseField("The input", values.input) };
+      await write("POST", api`/api/executions/${execution.id}/fork`, { id, ...start });
       go(href(["executions", id]));
     },
   });
@@ -65,12 +77,23 @@ function fork(execution, step, { title, action, canEdit }) {
 
 function actions(execution) {
   if (!useGrant(`write task ${execution.workflow}`)) return null;
-  const change = (verb) => write("POST", api`/api/executions/${execution.id}/${verb}`);
-  if (isOver(execution)) {
-    const step = failedStep(execution) ?? ["cancelled", "pending", "failed"].map((status) => execution.steps.find((one) => one.status === status)).find(Boolean);
-    const retry = () => fork(execution, step.id, { title: "Retry this execution", action: "Retry" });
-    return execution.status !== "completed" && step && button("Retry", retry, "primary");
-  }
+  const change = (verb, body) => write("POST", api`/api/executions/${execution.id}/${verb}`, body);
+  const retry = () =>
+    confirm({
+      title: "Retry this execution",
+      body: h("p", {}, "The execution continues where it has failed, under the same id. Completed steps do not run again."),
+      action: "Retry",
+      run: () => change("retry"),
+    });
+  if (isOver(execution)) return execution.status === "failed" && !execution.parent_id && !execution.parent_task_id && button("Retry", retry, "primary");
+  if (isCleaningUp(execution)) return button("Skip cleanup", () => confirm({ ...SKIP_CLEANUP, run: () => change("cancel", { force: true }) }), "danger");
+  const resumeAfterMismatch = () =>
+    confirm({
+      title: "Resume this execution",
+      body: field("If the code still does not match the recorded steps", select("accept", [["", "Pause again"], ["yes", "Keep their outcomes and continue"]], "")),
+      action: "Resume",
+      run: ({ accept }) => change("resume", { accept: accept === "yes" }),
+    });
   const cancel = () =>
     confirm({
       title: "Cancel this execution",
@@ -80,7 +103,8 @@ function actions(execution) {
       run: () => change("cancel"),
     });
   const [text, verb] = execution.status === "paused" ? ["Resume", "resume"] : ["Pause", "pause"];
-  return [button(text, () => change(verb).catch((error) => notify(error.message, true)), null, "toggle"), button("Cancel", cancel, "danger")];
+  const toggle = verb === "resume" && execution.failure?.code === "mismatch" ? resumeAfterMismatch : () => change(verb).catch((error) => notify(error.message, true));
+  return [button(text, toggle, null, "toggle"), button("Cancel", cancel, "danger")];
 }
 
 // Steps and calls as items of the graph
@@ -92,7 +116,7 @@ function stepItem(step) {
   const note = step.elements === undefined ? (step.attempt > 1 ? plural(step.attempt, "attempt") : line(step.agent_id ?? "", 40)) : `×${count(step.elements)}`;
   return {
     step, note, key: `step ${step.id}`, title: step.id, status: (step.status === "completed" && UNDO_STATES[step.undo_status]) || step.status, after: step.depends_on.map((id) => `step ${id}`),
-    start: Date.parse(step.started_at), end: Date.parse(step.completed_at), address: hrefWith({ step: step.id, call: null, element: null }),
+    start: Date.parse(step.started_at), end: Date.parse(step.completed_at), address: hrefWith({ ...NO_SELECTION, step: step.id }),
   };
 }
 
@@ -103,9 +127,9 @@ function callItems(step, children) {
     const start = Date.parse(call.started_at);
     if (row.some(({ end }) => end <= start)) [previous, row] = [row.map(({ key }) => key), []];
     row.push({
-      call, start, key: `call ${call.id}`, title: name(call).replace(/^call\((.+)\)$/, "$1"), status: call.status,
+      call, start, key: `call ${call.id}`, title: name(call).replace(/#1$/, ""), status: call.status,
       note: elapsed(call.started_at, call.completed_at), after: previous,
-      end: Date.parse(call.completed_at), address: hrefWith({ call: call.id, step: null, element: null }),
+      end: Date.parse(call.completed_at), address: hrefWith({ ...NO_SELECTION, call: call.id }),
     });
     return row.at(-1);
   });
@@ -116,8 +140,8 @@ function selection(execution, items, query) {
   const named = items.find(({ step, call }) => (step ? step.id === query.step : call.id === query.call));
   if (named) return named;
   const cause = failedStep(execution);
-  // A workflow in code may have caught the failure of a call. If it has not, its own error quotes that call.
-  if (cause) return items.findLast(({ call }) => call?.error && cause.error?.includes(`${call.description}: `)) ?? items.find(({ step }) => step === cause);
+  // A workflow in code may have caught the failure of a call. If it has not, its own failure names that call.
+  if (cause) return items.findLast(({ call }) => call?.error && call.description === execution.failure.step) ?? items.find(({ step }) => step === cause);
   const telling = [["waiting", "running"], ["cancelled"], ["completed"]].map((statuses) => items.findLast(({ status }) => statuses.includes(status)));
   return telling.find(Boolean) ?? items[0];
 }
@@ -135,7 +159,7 @@ function withAttempts(items, everyMs) {
 // The selected item
 
 function elementPicker(step, element) {
-  const failed = step.failed_elements.map((index) => h("a", { href: hrefWith({ step: step.id, element: index }) }, index));
+  const failed = step.failed_elements.map((index) => h("a", { href: hrefWith({ ...NO_SELECTION, step: step.id, element: index }) }, index));
   return [
     filters({ element: [`Element, from 0 to ${count(step.elements - 1)}`, String(element)] }),
     failed.length > 0 && h("p", {}, "Failed elements: ", separated(failed, ", ")),
@@ -148,6 +172,7 @@ function stepDetail(execution, step, children, query, everyMs) {
   const asking = step.kind === "approval" && !isOver(execution) ? (useCards(useApprovals(execution), execution.id).data ?? []) : [];
   const task = step.task_id && step.elements !== 0 && (element ? `${step.task_id}.${element}` : step.task_id);
   const own = step.kind === "workflow" ? children.filter(({ parent_step }) => isOwn(parent_step)) : [];
+  const forkFrom = (operation) => fork(execution, step.id, { part: element ? `${step.id}.${element}` : step.id, operation });
   return h("div.stack", { key: step.id },
     facts({
       Status: badge(step.status),
@@ -158,9 +183,9 @@ function stepDetail(execution, step, children, query, everyMs) {
       "Undo of the finished elements": step.undo_status && element && badge(step.undo_status),
     }),
     [!task && step.error, step.undo_error && `Its undo has failed: ${step.undo_error}`].map((text) => text && h("p.problem", {}, line(text, 2_000))),
-    asking.filter((approval) => isOwn(approval.step)).map((approval) => approvalForm(approval)),
+    asking.filter((approval) => approval.kind === "approval" && isOwn(approval.step)).map((approval) => approvalForm(approval)),
     task && element && [elementPicker(step, element), invalid("element", query.element, query.element === element)],
-    task && taskDetail(task, everyMs),
+    task && taskDetail(task, everyMs, useGrant(`write task ${execution.workflow}`) && forkFrom),
     own.length > 0 && executionTable(own),
     !task && Object.hasOwn(execution.step_results, step.id) && json(execution.step_results[step.id], "Output"),
     step.status === "pending" && h("p.muted", {}, "This step has not begun."),
@@ -172,7 +197,7 @@ function itemDetail(execution, { step, call, title }, children, query, everyMs) 
     const child = use(api`/api/executions/${call.id}`, { everyMs });
     return card(`Call ${title}`, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs))), executionLink(call.id, "Open as an execution"));
   }
-  const onclick = () => fork(execution, step.id, { title: `Fork from ${step.id}`, action: "Start the fork", canEdit: true });
+  const onclick = () => fork(execution, step.id);
   return card(`Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button("Fork from here", onclick));
 }
 
@@ -203,11 +228,15 @@ function summary(execution) {
       "Started by": line(execution.author, 60),
       "Concurrency key": concurrencyKey("executions", execution),
       Tokens: tokens && count(tokens),
+      Retries: execution.retries,
       Parent: execution.parent_id && executionLink(execution.parent_id),
+      "Called by task": execution.parent_task_id && link(["tasks", execution.parent_task_id], shortId(execution.parent_task_id)),
       "Fork of": execution.fork_of && executionLink(execution.fork_of),
       Labels: execution.labels && separated(Object.entries(execution.labels).map((pair) => link(["executions"], pair.join("="), { label: pair.join("=") })), ", "),
     }),
     execution.error && h("p.problem", {}, line(execution.error.message, 2_000)),
+    execution.status === "paused" && execution.failure && failureDetail(execution.failure, "Traceback of the bug"),
+    cleanupNote(execution),
     execution.waiting.slice(0, 3).map(({ step, why }) => h("p.note", { key: step }, h("strong", {}, step), `: ${line(why, 400)}`)));
 }
 

@@ -33,13 +33,14 @@ function entry(kind, colour, address, title, detail, time) {
 
 /** The first entries of one kind, and a link to the others. */
 function some(items, render, total, segments, query) {
-  const more = `${total > items.length ? count(total) : "all"} ${segments[0] === "executions" ? "failed executions" : segments[0]}`;
-  return [items.slice(0, SHOWN).map(render), Math.max(total, items.length) > SHOWN && h("li.more", { key: segments[0] }, link(segments, `Show ${more}`, query))];
+  const more = `${total > items.length ? count(total) : "all"} ${segments[0] === "executions" ? `${query.status} executions` : segments[0]}`;
+  return [items.slice(0, SHOWN).map(render), Math.max(total, items.length) > SHOWN && h("li.more", { key: href(segments, query) }, link(segments, `Show ${more}`, query))];
 }
 
 function attention(failedToday) {
   const failed = useList(api`/api/executions`.with({ status: "failed" }), { limit: SHOWN, everyMs: 3_000 });
-  const sources = [useTopology(), failed, useApprovals(), useGroups(), useBudgets()];
+  const paused = useList(api`/api/executions`.with({ status: "paused" }), { limit: 20, everyMs: 3_000 });
+  const sources = [useTopology(), failed, useApprovals(), useGroups(), useBudgets(), paused];
   const [topology, executions = [], approvals = [], groups = [], budgets = []] = sources.map(({ data }) => data);
   const recent = executions.filter(({ completed_at }) => Date.now() - Date.parse(completed_at) < DAY_MS);
   const entries = [
@@ -50,8 +51,11 @@ function attention(failedToday) {
     some(recent, (run) =>
       entry("failed", "bad", href(["executions", run.id]), `${line(run.workflow, 60)} ${shortId(run.id)}`, line(run.error?.message ?? ""), run.completed_at),
     recent.length && (failedToday ?? 0), ["executions"], { status: "failed" }),
+    some((paused.data ?? []).filter(({ failure }) => failure), (run) =>
+      entry("paused", "bad", href(["executions", run.id]), `${line(run.workflow, 60)} ${shortId(run.id)}`, line(run.failure.message)), 0, ["executions"], { status: "paused" }),
     some(approvals, (approval) =>
-      entry("approval", "warn", href(["approvals", approval.execution_id]), line(approval.workflow, 60), line(approval.question), approval.asked_at), 0, ["approvals"]),
+      entry(approval.kind, "warn", href(approval.execution_id ? ["approvals", approval.execution_id] : ["tasks", approval.task_id]),
+        line(approval.workflow ?? `Task ${shortId(approval.task_id)}`, 60), line(approval.question), approval.asked_at), 0, ["approvals"]),
     some(groups.filter(groupProblem), (group) =>
       entry(backlog(group) ? "backlog" : "queue", "warn", href(["groups", group.group]), line(group.group, 60), groupProblem(group)), 0, ["groups"]),
     some(budgets.filter(budgetState), (budget) =>

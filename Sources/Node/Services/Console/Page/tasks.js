@@ -4,6 +4,7 @@ import { api } from "./api.js";
 import { files } from "./blobs.js";
 import { h } from "./dom.js";
 import { clock, count, dollars, elapsed, line, shortId } from "./format.js";
+import { SKIP_CLEANUP, cleanupNote, isCleaningUp, recordedSteps, streamedOutput } from "./journal.js";
 import { use, useGrant, useList, useWorkList, write } from "./store.js";
 import {
   agentLink, badge, button, code, confirm, empty, executionLink, facts, field, filters, heading, json, link, muted, pager, separated, show, table, when,
@@ -49,14 +50,15 @@ function attemptDetail(task, attempt, logs, isNewest) {
   const status = attempt.error ? ending : attempt.ended_at ? "completed" : "running";
   const own = logs.filter((one) => one.attempt === attempt.attempt && one.agent_id === attempt.agent_id);
   // The SDKs log the traceback of an exception as the attempt's last error.
-  const traceback = attempt.error && own.find(({ level, message }) => level === "error" && message.includes("\n"));
-  const others = own.filter((one) => one !== traceback);
+  const logged = attempt.error && own.find(({ level, message }) => level === "error" && message.includes("\n"));
+  const traceback = (attempt.error && isNewest && task.failure?.traceback) || logged?.message;
+  const others = own.filter((one) => one !== logged);
   return h("details.attempt", { key: attempt.started_at, open: isNewest },
     h("summary", {}, h("strong", {}, `Attempt ${attempt.attempt}`), " ", badge(status), " ",
       muted(separated([line(attempt.agent_id, 60), clock(attempt.started_at), elapsed(attempt.started_at, attempt.ended_at), attempt.cost && dollars(attempt.cost)]))),
     h("div.stack", {},
       attempt.error && h(status === "cancelled" ? "p.note" : "p.problem", {}, line(attempt.error, 2_000)),
-      traceback && json(traceback.message, "Traceback"),
+      traceback && json(traceback, "Traceback"),
       status === "completed" && json(task.result, "Output"),
       status === "completed" && task.result_parts?.length > 0 && json(task.result_parts, "Parts of the output"),
       others.length > 0 && h("div.value", {}, h("h3", {}, "Logs"), logLines(others)),
@@ -70,14 +72,14 @@ function question(task) {
       title: "Answer the agent",
       body: [h("p", {}, line(task.question, 2_000)), field("Answer", h("textarea", { name: "text", required: true }))],
       action: "Send",
-      run: ({ text }) => write("POST", api`/api/tasks/${task.id}/input`, { text }),
+      run: ({ text }) => write("POST", api`/api/tasks/${task.id}/input`, { text, step: task.question_step }),
     });
   return h("div.note", {}, "The agent asks: ", line(task.question, 2_000), " ",
     useGrant(`write task ${task.workflow ?? task.id}`) && button("Answer", answer), files(task.question, json));
 }
 
-/** The input of a task and its attempts, the newest first. */
-export function taskDetail(id, everyMs) {
+/** The input of a task and its attempts, the newest first. See `recordedSteps` for `fork`. */
+export function taskDetail(id, everyMs, fork) {
   return show(useTask(id, everyMs), (task) => {
     // The lines of a posted task have no index. New ones are on the first page, and a full search is rarely repeated.
     const search = task.execution_id ? { everyMs: Math.max(everyMs, 2_000) } : isOpen(task) ? { maxPages: 1 } : { everyMs: 300_000 };
@@ -88,6 +90,8 @@ export function taskDetail(id, everyMs) {
       task.waiting_for && task.waiting_for !== task.reason && h("p.note", {}, "The task waits: ", line(task.waiting_for, 2_000)),
       hasOwnReason && h(isOpen(task) ? "p.note" : "p.problem", {}, isOpen(task) && "The task waits: ", line(task.reason, 2_000)),
       task.attempts.slice(-MAX_ATTEMPTS).reverse().map((attempt, at) => attemptDetail(task, attempt, logs.data ?? [], at === 0)),
+      recordedSteps(task, everyMs, fork),
+      streamedOutput(task, everyMs),
       logs.error && h("p.muted", {}, `The logs cannot be read: ${logs.error.message}`),
       logs.data?.length === MAX_LINES && h("p.muted", {}, `Only the newest ${MAX_LINES} log lines are shown here.`),
       task.attempts.length === 0 && (task.status === "completed" ? json(task.result, "Output") : !task.reason && h("p.muted", {}, "No agent has taken this task.")),
@@ -98,15 +102,25 @@ export function taskDetail(id, everyMs) {
   });
 }
 
-function taskView(id) {
-  const task = useTask(id, 1_000).data;
+function actions(task) {
+  const { id } = task;
+  if (!useGrant(`write task ${task.workflow ?? id}`)) return null;
+  const retry = () =>
+    confirm({ title: "Retry this task", body: h("p", {}, "The task continues under the same id. Its recorded steps do not run again."), action: "Retry", run: () => write("POST", api`/api/tasks/${id}/retry`) });
+  const skipCleanup = () => confirm({ ...SKIP_CLEANUP, run: () => write("DELETE", api`/api/tasks/${id}`.with({ force: true })) });
   const cancel = () =>
     confirm({ title: "Cancel this task", body: h("p", {}, "Its agent is told to stop."), action: "Cancel the task", kind: "danger", run: () => write("DELETE", api`/api/tasks/${id}`) });
+  if (!isOpen(task)) return task.status === "failed" && !task.execution_id && button("Retry", retry, "primary");
+  return isCleaningUp(task) ? button("Skip cleanup", skipCleanup, "danger") : button("Cancel", cancel, "danger");
+}
+
+function taskView(id) {
+  const task = useTask(id, 1_000).data;
   return [
     heading(line(task?.description || shortId(id), 120), {
       section: [link(["tasks"], "Tasks")],
       status: task && badge(task.status),
-      actions: task && isOpen(task) && useGrant(`write task ${task.workflow ?? id}`) && button("Cancel", cancel, "danger"),
+      actions: task && actions(task),
     }),
     h("div.card.stack", {},
       task && facts({
@@ -117,7 +131,9 @@ function taskView(id) {
         Skills: line(task.skills_required.join(", ")),
         "Concurrency key": concurrencyKey("tasks", task),
         Deadline: when(task.deadline_at),
+        Retries: task.retries,
       }),
+      task && cleanupNote(task),
       taskDetail(id, 1_000)),
   ];
 }

@@ -24,7 +24,7 @@ export const separated = (parts, separator = " · ") => parts.filter(Boolean).fl
 
 const TONES = new Map(
   Object.entries({
-    good: ["completed", "online", "alive", "approved"],
+    good: ["completed", "online", "alive", "approved", "answered"],
     bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent", "unknown", "undo failed"],
     warn: ["waiting", "paused", "suspect", "open", "nearly used up"],
     info: ["running", "claimed", "undoing"],
