@@ -155,6 +155,7 @@ def test_a_starter_controls_its_execution_only_as_a_whole(shared):
     payer.ok("POST", f"{step}/ask", {"token": task["token"], "question": "Which currency?"})
     starter.ok("POST", f"{step}/input", {"text": "euros"})
     olga.ok("POST", f"{child}/pause")
+    starter.denied("POST", f"/api/executions/{execution}/cancel", {"force": True})
     starter.ok("POST", f"/api/executions/{execution}/cancel")
 
 

@@ -424,3 +424,64 @@ struct TaskDeciderTests {
         }
     }
 }
+
+@Suite("Cleanup and waiting in the task state machine")
+struct TaskCleanupTests {
+    /// A task whose agent `x` has asked for 5 seconds of cleanup.
+    private func running(_ body: String = "") throws -> (Desk, FencingToken) {
+        var desk = Desk(body)
+        #expect(desk.claim("x") == nil)
+        let token = try #require(desk.token)
+        var entry = JournalEntry("attempt", .attempt, .completed)
+        entry.timeoutMs = 5_000
+        let appended = JournalCommit.appending([entry], to: JournalLine(), token: token, isStrict: false, atMs: 0)
+        desk.state.record.journal.add(appended.commit)
+        return (desk, token)
+    }
+
+    @Test("The time for cleanup replaces the deadline and the timeout, and does not run without an agent")
+    func timeLimit() throws {
+        var (desk, _) = try running(#""timeout_ms":2000,"deadline_at":"1970-01-01T00:16:41Z""#)
+        desk.wait()
+        #expect(desk.state.cancellation?.expiresMs == 1_006_000)
+        desk.feed(.lost)
+        #expect(desk.state.isCancellationUnseen && desk.state.dueMs == nil)
+        desk.nowMs = 2_000_000
+        #expect(desk.claim("y") == nil)
+        #expect(desk.state.dueMs == 2_005_000)
+        desk.wait()
+        #expect(desk.state.status == .expired && desk.state.cleanup?.status == .timedOut)
+    }
+
+    @Test("A cleanup that keeps losing its agents fails")
+    func losses() throws {
+        var (desk, _) = try running()
+        desk.feed(.cancel(by: "boss"))
+        for _ in 0...TaskDecider.maximumLosses {
+            #expect(desk.claim("x") == nil)
+            desk.feed(.lost)
+        }
+        #expect(desk.state.status == .cancelled && desk.state.cleanup?.status == .failed)
+    }
+
+    @Test("A result completes a cancelled task, unless that would pay a reward", arguments: [0, 1])
+    func result(reward: Int) throws {
+        var (desk, token) = try running("\"reward\":\(reward)")
+        desk.feed(.cancel(by: "boss"))
+        #expect(desk.complete("x", token) == nil)
+        #expect(desk.state.status == (reward == 0 ? .completed : .cancelled))
+    }
+
+    @Test("A wait postpones the timeout by its length")
+    func waiting() throws {
+        var (desk, token) = try running(#""timeout_ms":1000"#)
+        desk.nowMs += 400
+        desk.feed(.heartbeat("x", token))
+        desk.feed(.heartbeat("x", token, isWaiting: true))
+        desk.nowMs += 3_000
+        desk.feed(.heartbeat("x", token))
+        #expect(desk.state.dueMs == 1_015_400)
+        desk.feed(.heartbeat("x", token, isWaiting: false))
+        #expect(desk.state.dueMs == 1_004_000)
+    }
+}
