@@ -453,6 +453,15 @@ struct TaskCleanupTests {
         #expect(desk.state.status == .expired && desk.state.cleanup?.status == .timedOut)
     }
 
+    @Test("The report that ends a cleanup can be repeated, and can rule out a retry", arguments: [false, true])
+    func report(cleanedUp: Bool) throws {
+        var (desk, token) = try running()
+        desk.feed(.cancel(by: "boss"))
+        let report = FailureReport(error: WorkFailure(.cancelled, "stopped"), cleanedUp: cleanedUp)
+        for _ in 0..<2 { #expect(desk.feed(.fail("x", token, report)) == nil) }
+        #expect(desk.state.cleanup?.status == .completed && desk.state.record.hasCleanedUp == cleanedUp)
+    }
+
     @Test("A cleanup that keeps losing its agents fails")
     func losses() throws {
         var (desk, _) = try running()

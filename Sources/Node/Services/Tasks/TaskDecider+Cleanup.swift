@@ -29,9 +29,10 @@ extension TaskDecider {
     }
 
     /// Ends the task as cancelled or expired. `error` is the one with which its function has ended.
-    mutating func endCleanup(with error: WorkFailure, into effects: inout [Effect]) {
+    mutating func endCleanup(with error: WorkFailure, report: FailureReport? = nil, into effects: inout [Effect]) {
         let isCancellation = error.code == .cancelled || error.code == .deadline
-        endCleanup(isCancellation ? Cleanup(.completed) : Cleanup(.failed, error.scrubbed), into: &effects)
+        endCleanup(
+            isCancellation ? Cleanup(.completed) : Cleanup(.failed, error.scrubbed), report: report, into: &effects)
     }
 
     mutating func timeOutCleanup(into effects: inout [Effect]) {
@@ -39,7 +40,7 @@ extension TaskDecider {
         endCleanup(Cleanup(.timedOut, WorkFailure(.timeout, message)), into: &effects)
     }
 
-    mutating func endCleanup(_ cleanup: Cleanup, into effects: inout [Effect]) {
+    mutating func endCleanup(_ cleanup: Cleanup, report: FailureReport? = nil, into effects: inout [Effect]) {
         guard let notice = state.cancellation else { return }
         if state.record.cancellation == nil { write(StoredCancellation(notice), into: &effects) }
         let isExpired = notice.cause == .deadline
@@ -47,6 +48,10 @@ extension TaskDecider {
         claim.reason = Self.storedReason(
             notice.message + (cleanup.error.map { "; its cleanup has failed: \($0.message)" } ?? ""))
         (claim.cleanup, claim.journal) = (cleanup, state.record.line.head)
+        // A retry needs the rest of the report. Its error is in `cleanup`.
+        var rest = report ?? FailureReport()
+        rest.error = nil
+        claim.report = ReportedFailure(rest, about: state)
         write(claim, into: &effects)
         let event = TaskEvent(
             kind: isExpired ? .expired : .cancelled, agent: claim.namedAgent, by: state.record.cancellation?.by,

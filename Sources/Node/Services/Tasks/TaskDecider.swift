@@ -316,7 +316,7 @@ struct TaskDecider: Sendable {
         if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
         guard state.cancellation == nil else {
             let error = failure.error ?? WorkFailure(.failed, reason ?? "\(agent.shown) failed")
-            return endCleanup(with: error, into: &effects)
+            return endCleanup(with: error, report: failure, into: &effects)
         }
         // Only an execution can be resumed, and one that is ending does not wait for that.
         if failure.pause, state.offer != nil, !state.isDraining {
