@@ -54,6 +54,17 @@ struct MessageQueueTests {
         #expect(queue.unread == [message(2)])
     }
 
+    @Test("Deleted messages leave the latest tombstones, and one for each message that has moved to a blob")
+    mutating func deletion() {
+        for number: UInt64 in 1...300 { queue.add(message(number)) }
+        let changes = queue.changes(deleting: Set(queue.unread.map(\.key)), under: "") { $0 != "message//m1" }
+        var tombstones: [String] = []
+        for case .set(let field, _) in changes { tombstones.append(field) }
+        let expected: [Int] = [1] + Array(45...300)
+        #expect(tombstones == expected.map { "received/message//m\($0)" })
+        #expect(changes.count - tombstones.count == 299)
+    }
+
     @Test("A message that two steps have received during a partition is unread only if both release it")
     mutating func twoReceivers() {
         queue.add(message(1))

@@ -102,7 +102,7 @@ extension Workflows {
     {
         var recipient = try execution(message.recipient, for: tx.caller, tx)
         try Self.checkMayControl(recipient, tx)
-        while recipient.messages.isEmpty, let child = try delegate(of: recipient, tx) { recipient = child }
+        while !recipient.messages.hasUnread, let child = try delegate(of: recipient, tx) { recipient = child }
         return recipient
     }
 
@@ -118,20 +118,20 @@ extension Workflows {
     /// Moves the messages that were sent before a delegate had started, as many as fit into one turn. Returns whether
     /// anything was written.
     mutating func forwardMessages(of parent: Execution, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        guard !parent.messages.isEmpty, parent.end == nil, let child = try delegate(of: parent, tx) else {
+        guard parent.messages.hasUnread, parent.end == nil, let child = try delegate(of: parent, tx) else {
             return false
         }
         let (slice, owner) = (tx.meter.slice(), parent.terms.author.owner)
-        var moved: [DocumentMap.Change] = []
+        var moved: Set<Name> = []
         for message in parent.messages.unread where moved.isEmpty || !tx.meter.isOver(slice) {
             tx.meter.charge(steps: Self.stepsPerMessage + message.weight)
             if !child.messages.knows(message) {
                 let copy = DocumentMap.Change.set(field: child.inboxPrefix + message.key.text, value: message.encoded())
                 try tx.put(DocumentKind.execution.name(child.id), [copy], for: owner)
             }
-            moved.append(.unset(field: parent.inboxPrefix + message.key.text))
+            moved.insert(message.key)
         }
-        if !moved.isEmpty { try tx.put(DocumentKind.execution.name(parent.id), moved, for: owner) }
-        return !moved.isEmpty
+        try parent.inbox(of: nil).delete(moved, &tx)
+        return true
     }
 }

@@ -69,7 +69,7 @@ export function recordedSteps(task, everyMs, fork) {
   const steps = state.data ?? [];
   if (steps.length === 0 && !query.steps) return null;
   const selected = steps.find((step) => keyOf(step) === query.operation);
-  return h("section.value", { "aria-label": "Recorded steps" },
+  return h("section.stack", { "aria-label": "Recorded steps" },
     h("h3", {}, "Recorded steps"),
     selected && stepDetail(selected, fork),
     table(steps, keyOf, {

@@ -63,6 +63,7 @@ package struct MessageQueue: Equatable, Sendable {
 
     package var isEmpty: Bool { messages.isEmpty }
 
+    package var hasUnread: Bool { !unreadKeys.isEmpty }
     /// The oldest first.
     package var unread: [WorkMessage] { unreadKeys.compactMap { messages[$0] }.sorted { $0.stamp < $1.stamp } }
 
@@ -154,18 +155,24 @@ package struct MessageQueue: Equatable, Sendable {
                 + "retry when it has received some, or pass large data as a blob")
     }
 
-    /// The writes that delete the messages that a line has received, and keep the latest tombstones.
-    func changes(forgetting line: JournalLine, under prefix: String) -> [DocumentMap.Change] {
-        let received = messages.filter { line.consumed.contains($0.key) || tombstones[$0.key] != nil }
-            .sorted { $0.value.stamp < $1.value.stamp }.map(\.key)
-        let added = received.filter { tombstones[$0] == nil }.suffix(Self.maximumTombstones)
-        let expired = tombstones.sorted { ($0.value, $0.key) < ($1.value, $1.key) }
-            .dropLast(Self.maximumTombstones - added.count)
+    /// The writes that delete some messages, and keep the latest tombstones.
+    ///
+    /// Retried work may have fields in a blob (`MovedDetails`), which cannot be deleted. The tombstone of such a
+    /// message therefore never expires.
+    func changes(deleting keys: Set<Name>, under prefix: String, isInMemory: (String) -> Bool) -> [DocumentMap.Change] {
+        func field(_ key: Name) -> String { prefix + key.text }
         func tombstone(_ key: Name) -> String { prefix + Self.tombstonePrefix + key.text }
-        var changes: [DocumentMap.Change] = added.map {
-            .set(field: tombstone($0), value: JSONValue.bool(true).encoded())
+        let deleted = messages.filter { keys.contains($0.key) || tombstones[$0.key] != nil }
+            .sorted { $0.value.stamp < $1.value.stamp }.map(\.key)
+        let moved = Set(deleted.filter { !isInMemory(field($0)) })
+        let old = tombstones.sorted { ($0.value, $0.key) < ($1.value, $1.key) }.map(\.key)
+        let new = deleted.filter { tombstones[$0] == nil }
+        let kept = moved.union((old + new).suffix(Self.maximumTombstones))
+        var changes: [DocumentMap.Change] = []
+        for key in new where kept.contains(key) {
+            changes.append(.set(field: tombstone(key), value: JSONValue.bool(true).encoded()))
         }
-        changes += received.map { .unset(field: prefix + $0.text) }
-        return changes + expired.map { .unset(field: tombstone($0.key)) }
+        let unneeded = deleted.map(field) + old.filter { !kept.contains($0) }.map(tombstone)
+        return changes + unneeded.filter(isInMemory).map { .unset(field: $0) }
     }
 }

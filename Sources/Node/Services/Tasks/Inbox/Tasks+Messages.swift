@@ -14,6 +14,21 @@ package struct MessageInbox: Equatable, Sendable {
     package init(_ queue: MessageQueue, at address: TaskAddress, step: Name?) {
         (self.queue, self.address, self.step) = (queue, address, step)
     }
+
+    /// Deletes the messages with these keys, and any `otherFields` of their document.
+    package func delete(_ keys: Set<Name>, otherFields: [String] = [], _ tx: inout Transaction) throws(NodeError) {
+        let (document, batchSize) = (address.document, 1_000)
+        var changes = queue.changes(deleting: keys, under: address.prefix) {
+            tx.documents.value(of: $0, in: document) != nil
+        }
+        for field in otherFields where tx.documents.value(of: field, in: document) != nil {
+            changes.append(.unset(field: field))
+        }
+        for start in stride(from: 0, to: changes.count, by: batchSize) {
+            try tx.put(
+                document, Array(changes[start...].prefix(batchSize)), for: Owner(tx.documents.owner(of: document)))
+        }
+    }
 }
 
 /// A request that sends a message to a task or an execution.
@@ -120,12 +135,7 @@ extension Tasks {
 
     /// Deletes the answers and the received messages of a task whose journal a restart is about to empty.
     static func forgetReceived(of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
-        let (inbox, address) = (state.inbox, state.address)
-        var changes = inbox.queue.changes(forgetting: state.record.line, under: inbox.address.prefix)
-        changes += state.record.answers.keys.sorted().map { .unset(field: address.prefix + TaskField.answers[$0].name) }
-        let (owner, batchSize) = (Owner(tx.documents.owner(of: address.document)), 1_000)
-        for start in stride(from: 0, to: changes.count, by: batchSize) {
-            try tx.put(address.document, Array(changes[start...].prefix(batchSize)), for: owner)
-        }
+        let answers = state.record.answers.keys.sorted().map { state.address.prefix + TaskField.answers[$0].name }
+        try state.inbox.delete(state.record.line.consumed, otherFields: answers, &tx)
     }
 }
