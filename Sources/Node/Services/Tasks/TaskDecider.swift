@@ -28,10 +28,12 @@ struct TaskDecider: Sendable {
         case heartbeat(Name, FencingToken, isWaiting: Bool? = nil)
         /// Writes the claim again, unchanged, so that it outranks an `Ending` from a node that cannot see its agent.
         case reaffirm
-        case complete(Name, FencingToken, TaskOutput)
+        /// Makes the claim this node's own, without extending its lease.
+        case adopt
+        case complete(Name, FencingToken, TaskOutput, journal: JournalCommit.ID? = nil)
         case fail(Name, FencingToken, FailureReport)
-        /// The agent returns a step, which its source offers again when one of these calls has ended.
-        case suspend(Name, FencingToken, until: [String])
+        /// The agent returns the task, which is offered again when one of the waits at this head has ended.
+        case suspend(Name, FencingToken, journal: JournalCommit.ID?)
         /// The task cannot be done, and fails without another attempt.
         case reject(String, WorkFailure.Code = .failed)
         /// Begins a new round (`TaskRetry`).
@@ -78,9 +80,10 @@ struct TaskDecider: Sendable {
         case .heartbeat(let agent, let token, let isWaiting): try heartbeat(agent, token, isWaiting, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
         case .retry: try retry(into: &effects)
-        case .complete(let agent, let token, let output): try complete(agent, token, output, into: &effects)
+        case .adopt: try adopt(into: &effects)
+        case .complete(let agent, let token, let output, let head): try complete(agent, token, output, at: head, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
-        case .suspend(let agent, let token, let calls): try suspend(agent, token, until: calls, into: &effects)
+        case .suspend(let agent, let token, let head): try suspend(agent, token, at: head, into: &effects)
         case .reject(let reason, let code): reject(reason, code, into: &effects)
         case .cancel(let by, let isForced): try cancel(by, isForced: isForced, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
@@ -272,7 +275,7 @@ struct TaskDecider: Sendable {
 
     /// Accepts the first result from any agent that has held a claim, because its work may have been expensive.
     private mutating func complete(
-        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, at head: JournalCommit.ID?, into effects: inout [Effect]
     ) throws(NodeError) {
         guard let attempt = state.record.attempt(of: agent, token) else { throw refusal(of: agent, token) }
         let isLate = state.record.failure != nil
@@ -286,6 +289,7 @@ struct TaskDecider: Sendable {
             try checkIsCurrent(highest)
         }
         try checkDeadline()
+        if !isLate { try checkIsHead(head) }
         // An agent could otherwise earn the reward of a cancelled or overdue task by asking for cleanup.
         if state.cancellation != nil, state.terms.reward > 0 { return endCleanup(Cleanup(.skipped), into: &effects) }
         let other = state.record.claimed.flatMap { $0.covers(agent, token) ? nil : $0 }
@@ -298,6 +302,7 @@ struct TaskDecider: Sendable {
         var result = TaskResult(of: attempt, output, at: cluster.nowMs)
         (result.node, result.writer) = (cluster.me, cluster.decisionField("", of: cluster.me))
         result.isLate = isLate
+        result.journal = head ?? state.record.line.head
         write(result, into: &effects)
         guard !isLate else { return }
         effects.append(.count(.completed, agent))
@@ -312,6 +317,7 @@ struct TaskDecider: Sendable {
     ) throws(NodeError) {
         if hasEndedWithoutResult(agent, token) { return }
         let claim = try checkHolds(agent, token)
+        if !failure.isLost { try checkIsHead(failure.journal) }
         let reason = (failure.reason ?? failure.error?.message).map(Self.storedReason)
         if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
         guard state.cancellation == nil else {
@@ -332,24 +338,6 @@ struct TaskDecider: Sendable {
         case .waiting, .failed, .open: return true
         case .expired, .cancelled: return highest.cleanup.map { $0.status != .timedOut } ?? false
         case .claimed, .superseded: return false
-        }
-    }
-
-    /// A suspension is not recorded as an attempt, because a step may be suspended thousands of times. It shows that the
-    /// step makes progress, so earlier losses of its agent no longer count.
-    private mutating func suspend(
-        _ agent: Name, _ token: FencingToken, until calls: [String], into effects: inout [Effect]
-    ) throws(NodeError) {
-        guard state.offer != nil else {
-            throw .conflict("task \(id.shown) is not a step of a workflow, so it has no calls to wait for")
-        }
-        // A repeated request.
-        if state.status == .open, state.highest?.covers(agent, token) == true { return }
-        let instance = try checkHolds(agent, token).instance
-        endPause(into: &effects)
-        reopen("it is suspended", isRecorded: false, into: &effects) {
-            $0.instance = instance
-            ($0.attempt, $0.losses, $0.awaitedCalls) = ($0.attempt - 1, 0, calls)
         }
     }
 
@@ -512,9 +500,10 @@ struct TaskDecider: Sendable {
 
     /// Ends the attempt of an agent that has disappeared. The next attempt begins at once, under the same number.
     private mutating func lose(_ claimed: TaskClaim, _ reason: String, into effects: inout [Effect]) {
-        guard claimed.losses < Self.maximumLosses else { return end(claimed, reason, into: &effects) }
+        let losses = state.hasProgressed(under: claimed) ? 0 : claimed.losses
+        guard losses < Self.maximumLosses else { return end(claimed, reason, into: &effects) }
         resetCleanupTime(into: &effects)
-        reopen(reason, into: &effects) { ($0.attempt, $0.losses) = ($0.attempt - 1, $0.losses + 1) }
+        reopen(reason, into: &effects) { ($0.attempt, $0.losses) = ($0.attempt - 1, losses + 1) }
     }
 
     mutating func reopen(
@@ -545,6 +534,7 @@ struct TaskDecider: Sendable {
             || state.attemptInRound(claimed) >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
         (claim.reason, claim.isReported) = (reason, report != nil)
+        if report != nil { claim.journal = state.record.line.head }
         (claim.code, claim.report) = (code, report.flatMap { ReportedFailure($0, about: state) })
         claim.lease = Lease(
             untilMs: cluster.nowMs

@@ -186,13 +186,6 @@ package struct TaskRecord: Equatable, Sendable {
             || results.contains { $0.token == attempt.token && $0.agent == attempt.agent }
     }
 
-    /// Sets the write time of new claims and results.
-    mutating func noteWritten(at ms: UInt64) {
-        for at in claims.indices where claims[at].writtenMs == 0 { claims[at].writtenMs = ms }
-        for at in results.indices where results[at].writtenMs == 0 { results[at].writtenMs = ms }
-        updatedMs = max(updatedMs, ms)
-    }
-
     mutating func set(_ claim: TaskClaim) {
         claims.removeAll { $0.node == claim.node }
         claims.insert(claim, at: claims.partitionPoint { $0.node > claim.node })

@@ -101,8 +101,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     /// Whether another node has decided in a later round. It is not stored.
     var isOutdated = false
     package internal(set) var reason: String?
-    /// For a suspended step: the names of the calls that it waits for.
-    package internal(set) var awaitedCalls: [String] = []
+    /// Whether the agent has returned the task until one of the waits at `journal` ends.
+    var isSuspension = false
     /// When this was decided, in milliseconds since the Unix epoch.
     package internal(set) var atMs: UInt64 = 0
     /// The first token of the attempt and the time of its start, unless they are `token` and `atMs`.
@@ -183,7 +183,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("waiting", \.waiting, .record).omitting(json: "{}"), .ifSet("cleanup", \.cleanup, .record),
         .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
         .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),
-        .flag("reported", \.isReported), .field("awaits", \.awaitedCalls, .list(of: .text)).omitting(json: "[]"),
+        .flag("reported", \.isReported), .flag("suspended", \.isSuspension),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .ifSet("version", \.version, .text), .ifSet("report", \.report, .record),

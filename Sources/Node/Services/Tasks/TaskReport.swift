@@ -6,7 +6,7 @@ import Spending
 enum Statement: Sendable {
     case complete(CompletionReport)
     case fail(FailureReport)
-    case suspend(until: [String])
+    case suspend(JournalCommit.ID?)
     case heartbeat(isWaiting: Bool?)
     case checkpoint(JSONValue)
     case remark(Remark)
@@ -69,6 +69,10 @@ extension JSONField {
             "One model call or a list of them. Leave out calls through a gateway.")
     }
 
+    fileprivate static func journal(_ path: Path<JournalCommit.ID?>) -> Self {
+        ifSet("journal", path, .record, "The head of the journal that has led to this report.")
+    }
+
     fileprivate static func token(_ path: Path<FencingToken?>, isRequired: Bool = false) -> Self {
         (isRequired ? required : field)("token", path, .optional(.record), "The token that came with the task.")
     }
@@ -78,6 +82,7 @@ struct CompletionReport: ReportBody {
     static let verb: StaticString = "complete", done: StaticString = "completed"
     var token: FencingToken?
     var result: JSONValue?
+    var journal: JournalCommit.ID?
     var parts: [TaskPart] = []
     var metadata: JSONValue?
     var usage: [ReportedCall] = []
@@ -88,7 +93,7 @@ struct CompletionReport: ReportBody {
             "result", \.result, .optional(.json),
             "The result, which may be null. If it is missing, the attempt's `output`."),
         .field("parts", \.parts, TaskPart.list, "Text, data and files that belong to the result."),
-        .ifSet("metadata", \.metadata, .object, "The agent's own fields."), .usage(\.usage),
+        .ifSet("metadata", \.metadata, .object, "The agent's own fields."), .usage(\.usage), .journal(\.journal),
     ]
 
     var statement: Statement { .complete(self) }
@@ -103,6 +108,7 @@ struct FailureReport: ReportBody {
     var cleanedUp = false, pause = false
     var isLost = false, mayRetry = true
     var retryMs: UInt64?
+    var journal: JournalCommit.ID?
     var usage: [ReportedCall] = []
 
     static let fields: [JSONField<Self>] = [
@@ -120,6 +126,7 @@ struct FailureReport: ReportBody {
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
         .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
         .field("retry", \.mayRetry, .bool, "False if the task should not be retried."), .usage(\.usage),
+.journal(\.journal),
     ]
 
     var statement: Statement { .fail(self) }
@@ -138,32 +145,14 @@ struct FailureReport: ReportBody {
     }
 }
 
-extension JSONType<String> {
-    /// The name that an agent gives to one of its calls.
-    package static var callName: Self {
-        JSONType<Name>.name(bytes: 1...128, pattern: "^[!-.0-~]+$").converting(
-            read: { name in
-                guard name.text.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && $0 != UInt8(ascii: "/") }) else {
-                    throw NodeError.invalid("expected characters without spaces and /")
-                }
-                return name.text
-            }, write: { Name($0) })
-    }
-}
-
 struct SuspensionReport: ReportBody {
     static let verb: StaticString = "suspend", done: StaticString = "suspended"
     var token: FencingToken?
-    var calls: [String] = []
+    var journal: JournalCommit.ID?
 
-    static let fields: [JSONField<Self>] = [
-        .token(\.token, isRequired: true),
-        .field(
-            "until", \.calls, .distinct(.callName, count: 0...Offer.maximumCalls),
-            "The calls to wait for. The step is offered again when one ends, or immediately if there are none."),
-    ]
+    static let fields: [JSONField<Self>] = [.token(\.token, isRequired: true), .journal(\.journal)]
 
-    var statement: Statement { .suspend(until: calls) }
+    var statement: Statement { .suspend(journal) }
 }
 
 struct HeartbeatReport: ReportBody {

@@ -22,6 +22,8 @@ package struct TaskState: Equatable, Sendable {
     /// Nil for a posted task.
     package let offer: Offer?
     package let incarnation: WorkIncarnation?
+    /// For a suspended task: whether one of its waits has ended. `Tasks.find` sets it.
+    var hasOutcome = false
 
     package init(
         _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
@@ -36,6 +38,11 @@ package struct TaskState: Equatable, Sendable {
         guard let terms = try TaskField.terms.value(in: fields) else { return nil }
         let incarnation = try TaskField.incarnation.value(in: fields)
         self.init(terms, created: created, atMs: fields.wallMs(of: created), incarnation: incarnation)
+        try read(fields)
+    }
+
+    /// Applies new fields of a posted task.
+    mutating func read(_ fields: [DocumentMap.Field]) throws(NodeError) {
         let prefix = address.prefix
         for field in fields {
             if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name {
@@ -111,7 +118,7 @@ package struct TaskState: Equatable, Sendable {
     /// The agent that does it, or did it last; nil while it is open.
     var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
     /// Whether the next agent may claim it now.
-    var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil }
+    var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil && !isSuspended }
 
     package var status: Status {
         guard result == nil else { return .completed }

@@ -40,6 +40,8 @@ struct Assignment: JSONView {
             "traceparent", { $0.input.trace ?? $0.state.record.trace }, .optional(.record),
             "The parent for the agent's spans."
         ).omittingNull,
+        .computed("journal", \.state.record.line.head, .optional(.record), "The head of its journal, unless that is empty.").omittingNull,
+        .computed("losses", \.claim.losses, .count, "How many of its workers have disappeared since it last made progress.").omitting(json: "0"),
         .computed("checkpoint", \.state.record.checkpoint, .json, "The checkpoint of an earlier attempt."),
         .computed(
             "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,
@@ -70,6 +72,7 @@ struct Delivery: Sendable {
     var isReported = false
     var knowsCancellation = false
     var search: InputSearch?
+    var ready: Tasks.ReadyNotice?
 }
 
 /// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
@@ -119,7 +122,7 @@ extension Tasks {
         ]
     }
 
-    package static let commands = [workCommand] + reportCommands
+    package static let commands = [workCommand, journalCommand] + reportCommands
 
     private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: [.work()]) {
         (service: inout Self, capacity: Capacity, tx) in try service.work(capacity, &tx)

@@ -40,11 +40,11 @@ extension Tasks {
     /// Indexes a task whose details have moved. Returns nil if it has to be reconciled in full, because its details are
     /// in memory, or have just been read for the sake of late writes.
     mutating func loadSummary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Summarized? {
-        guard !task.isOfferedTask, case let name = DocumentKind.task.name(task),
+        // A cached task needs no summary, and the search for one would take longer with each commit of its journal.
+        guard !task.isOfferedTask, (try? cache.updated(task, tx)) == nil, case let name = DocumentKind.task.name(task),
             let moved = try MovedDetails(of: name, tx), let created = tx.documents.created(name)
         else { return nil }
         let summary = try moved.summary(TaskSummary.jsonType)
-        decoded.remove(name)
         if !moved.isAmended || index.all[task] == nil { index.note(task, TaskIndex.Entry(summary, created: created)) }
         guard moved.isAmended else { return Summarized(id: task, summary: summary, isBlocked: false) }
         do throws(NodeError) { _ = try moved.fields(tx) } catch {

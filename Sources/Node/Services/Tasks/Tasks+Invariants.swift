@@ -25,16 +25,17 @@ extension Tasks {
     /// The number of tasks, from the newest, among which `checkInvariants` chooses one every that many milliseconds.
     private static let checkedTasks = 16
 
-    /// `write` caches the state that the decider has computed, without decoding the fields that it has written.
+    /// The cache applies fields in the order of their arrival, and a first read in the order of their names.
     private func checkCache(of task: Name, _ tx: borrowing Transaction) {
         let name = DocumentKind.task.name(task)
-        guard let version = tx.documents.version(of: name), let cached = decoded[name, version],
-            let created = tx.documents.created(name),
+        guard let version = tx.documents.version(of: name), let cached = cache[task, version],
+            (try? MovedDetails(of: name, tx)) == nil, let created = tx.documents.created(name),
             let stored = try? TaskState(tx.documents.fields(of: name), created: created)
         else { return }
         func summary(_ state: TaskState) -> String {
             "\(state.status) by \(state.agent?.shown ?? "no agent") under the token \(state.highest?.token.rawValue ?? 0) "
-                + "until \(state.dueMs ?? 0), after \(state.record.attempts.count) attempts"
+                + "until \(state.dueMs ?? 0), after \(state.record.attempts.count) attempts, "
++ "at the head \(state.record.line.head?.text ?? "null")"
         }
         let (inCache, inDocument) = (summary(cached), summary(stored))
         precondition(inCache == inDocument, "task \(task.shown) is cached as \(inCache), but stored as \(inDocument)")

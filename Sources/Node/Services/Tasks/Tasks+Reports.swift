@@ -32,8 +32,8 @@ extension Tasks {
             ending: FailureReport.self, "Give up a task",
             "The task reopens after a delay, until it has failed `max_attempts` times."),
         route(
-            ending: SuspensionReport.self, "Suspend a step until one of its calls has ended",
-            "The step needs no agent in the meantime. That does not count as an attempt."),
+            ending: SuspensionReport.self, "Suspend a task until one of its waits has ended",
+            "That does not count as an attempt. Without `journal` or an open wait, the task is offered again at once."),
         route(
             HeartbeatReport.self, "Send a heartbeat for a task",
             "From the first heartbeat on, the claim lasts `heartbeat_ms` after the latest one. Send one every 3 seconds."
@@ -88,7 +88,7 @@ extension Tasks {
         ) { (service: inout Self, command: ReportCommand<Body>, tx) in try service.respond(to: command.report, &tx) }
     }
 
-    private static func reporter(_ named: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Name {
+    static func reporter(_ named: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Name {
         if tx.call.session != nil { _ = try worker(tx) }
         return try tx.agent(or: named)
     }
@@ -192,7 +192,7 @@ extension Tasks {
             let value = try completion.result ?? attempt.flatMap { try joinedOutput(of: state, $0, tx) } ?? .null
             let output = TaskOutput(value: value, parts: completion.parts, metadata: completion.metadata)
             do throws(NodeError) {
-                return try end(state, attempt, .complete(agent, try token, output), usage: completion.usage, &tx)
+                return try end(state, attempt, .complete(agent, try token, output, journal: completion.journal), usage: completion.usage, &tx)
             } catch {
                 // Further attempts would only repeat the work and the refusal.
                 if error.code == .tooLarge, state.offer != nil, state.claimed?.firstToken == attempt?.token {
@@ -204,7 +204,9 @@ extension Tasks {
             flush(task, &tx)
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
-        case .suspend(let calls): return try decide(.suspend(agent, try token, until: calls), state, &tx)
+        case .suspend(let head):
+flush(task, &tx)
+return try decide(.suspend(agent, try token, journal: head), state, &tx)
         case .heartbeat(let isWaiting):
             try noteHeartbeat(of: agent, try token, in: state, &tx)
             return try decide(.heartbeat(agent, try token, isWaiting: isWaiting), state, &tx)

@@ -15,7 +15,7 @@ extension Tasks {
         503: "The task is `strict` and this node is on the minority side, or its coordinator did not respond.",
     ]
 
-    package static let routes = taskRoutes + reportRoutes + [messageRoute, retryRoute, usageRoute]
+    package static let routes = taskRoutes + reportRoutes + journalRoutes + [messageRoute, retryRoute, usageRoute]
 
     private static let taskRoutes: [Route<Self>] = [
         Route(

@@ -49,8 +49,7 @@ package struct Tasks: Service {
     private var attachments = ReconcileQueue(Attachments.kind)
     var index = TaskIndex()
     private var mover = DetailMover(.task)
-    /// Only tasks whose details are in memory. For the others, a request must wait for the disk before it writes.
-    var decoded = DecodedDocuments<TaskState>()
+    var cache = TaskCache()
     /// The unfinished tasks that are offered in each document of the source, and the document of each.
     private(set) var offered: [Name: Set<Name>] = [:]
     private(set) var owners: [Name: Name] = [:]
@@ -80,6 +79,8 @@ package struct Tasks: Service {
     var followedUntil: Instant?
     /// How many events of each type this node has published.
     private(set) var published: [String: Int] = [:]
+    var copies = PeerCopies()
+    var journalCounters = (commits: 0, entries: 0, changed: 0)
     var counters = (given: 0, lost: 0)
     private(set) var attemptMetrics = AttemptMetrics()
 
@@ -106,7 +107,7 @@ package struct Tasks: Service {
         let stoppedAt = tasks.count < found.count ? tasks.last.flatMap { all[$0]?.created } : nil
         return try query.page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
             task -> TaskView? in
-            do throws(NodeError) { return try Self.read(task, tx).map { TaskView($0.state, tx) } } catch {
+            do throws(NodeError) { return try TaskCache.read(task, tx).map { TaskView($0, tx) } } catch {
                 guard error.code == .unavailable, error != .blobIsSlow, let entry = all[task] else { throw error }
                 return TaskView(task, entry, withoutDetails: error, tx)
             }
@@ -120,13 +121,15 @@ package struct Tasks: Service {
     }
 
     /// Nil for an unknown task. Throws like `MovedDetails.fields`.
-    package mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
-        guard !task.isOfferedTask else { return try source?.state(of: task, tx) }
-        let name = DocumentKind.task.name(task)
-        if let version = tx.documents.version(of: name), let known = decoded[name, version] { return known }
-        guard let (state, bytes) = try Self.read(task, tx) else { return nil }
-        cache(state, bytes: bytes, tx)
+    mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+        guard var state = try task.isOfferedTask ? source?.state(of: task, tx) : cache.state(of: task, tx) else { return nil }
+        if state.record.isSuspended { state.hasOutcome = hasOutcome(state, tx) }
         return state
+    }
+
+    /// Like `find` for a posted task, but without a call to the source, which may therefore use it.
+    package mutating func posted(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+        try cache.state(of: task, tx)
     }
 
     func input(of state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {
@@ -152,22 +155,6 @@ package struct Tasks: Service {
         let document = owner?.document ?? DocumentKind.task.name(task)
         guard tx.documents.exists(document) else { throw Self.unknown(task) }
         return document
-    }
-
-    private mutating func cache(_ state: TaskState, bytes: Int, _ tx: borrowing Transaction) {
-        let name = state.address.document
-        guard let version = tx.documents.version(of: name), (try? MovedDetails(of: name, tx)) == nil else { return }
-        decoded.note(name, version, state, bytes: bytes)
-    }
-
-    private static func read(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (
-        state: TaskState, bytes: Int
-    )? {
-        let name = DocumentKind.task.name(task)
-        let fields = try tx.details(of: name)
-        tx.meter.charge(steps: fields.parseSteps)
-        guard let created = tx.documents.created(name) else { return nil }
-        return try TaskState(fields, created: created).map { ($0, fields.byteCount) }
     }
 
     static func unknown(_ task: Name) -> NodeError {
@@ -321,11 +308,6 @@ package struct Tasks: Service {
         let stamp = try put(
             fields.changes(of: state.address.document, in: tx.documents), in: state, isLimited: isLimited, &tx)
         var refusal: NodeError?
-        if state.offer == nil {
-            var written = state
-            written.record.noteWritten(at: tx.wallMs(of: stamp))
-            cache(written, bytes: tx.documents.fields(of: state.address.document).byteCount, tx)
-        }
         for effect in effects {
             switch effect {
             case .count(let merit, let agent, let by, let note):
@@ -409,12 +391,12 @@ package struct Tasks: Service {
         case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
         case .document(.task, let key):
             let name = DocumentKind.task.name(key)
-            if !tx.documents.exists(name) { decoded.remove(name) }
+            if !tx.documents.exists(name) { cache.remove(key) }
         case .document(.permit, let id):
             if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }
             workers.noteSlotsChanged()
         case .document(.prompt, _): documents.recheckLive()
-        case .everything: index = TaskIndex()
+        case .everything: (index, cache) = (TaskIndex(), TaskCache())
         case .event(let event):
             let topic = tx.events.read(at: event.position, for: .node) { json in
                 let address = json.extracting(event.view.address)
@@ -435,6 +417,7 @@ package struct Tasks: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         mover.note(occurrence)
+        copies.notice(occurrence, &tx)
         switch occurrence {
         // A link may show that a peer has restarted, and has lost its agents.
         case .opened, .closed, .consumersChanged, .linked: workers.notePresenceChanged()
@@ -471,6 +454,7 @@ package struct Tasks: Service {
     }
 
     private mutating func serveWorkers(_ tx: inout Transaction) {
+        copies.confirmArrivals(&tx)
         Self.reconcilers[0].run(&self, &tx)
         Self.permitReconciler.run(&self, &tx)
         if !undelivered.isEmpty {
@@ -558,7 +542,8 @@ package struct Tasks: Service {
         if decides, !decider.lacksMajority { Self.settleReportedQuestion(of: new, &tx) }
         if new.endedMs != nil { mover.note(task, isMovable: try isSettled(decider, tx), tx) }
         let keptUntilMs = new.endedMs.map { expire(task, endedMs: $0, timerMs, &tx) }
-        let next = [superviseMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
+        let waitMs = watchWaits(of: new, timerMs: timerMs, &tx)
+        let next = [superviseMs, waitMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
         return NextCheck(
             atMs: owedMs ?? next,
             isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil)
@@ -573,7 +558,8 @@ package struct Tasks: Service {
         let (state, address) = (decider.state, decider.state.address)
         // A source reports the conflicts of its tasks.
         if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
-            for conflict in decider.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
+            let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since)
+for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
         }
         if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
             tx.cluster.isStoredByMajority(

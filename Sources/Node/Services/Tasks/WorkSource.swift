@@ -39,6 +39,9 @@ package protocol WorkSource: Sendable {
     /// Accounts for values that an agent is about to add to the document, or refuses them with 413 or 507.
     func reserve(_ changes: [DocumentMap.Change], for task: Name, _ tx: borrowing Transaction) throws(NodeError)
 
+    /// Like `reserve(_:for:_:)`, for a commit of a journal. Even a small one may be refused.
+    func reserve(commitOf bytes: Int, for task: Name, _ tx: borrowing Transaction) throws(NodeError)
+
     /// Called at the coordinator, together with the write of the decision. For `Offer.isDispatched`, the source sends
     /// the work to its agent when the task is claimed. An error then fails the task.
     func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError)
@@ -112,6 +115,7 @@ package struct TaskAddress: Equatable, Sendable {
 
     /// Adds the prefix to a write of a `TaskField`.
     func prefixed(_ change: DocumentMap.Change) -> DocumentMap.Change {
+        if case .unset(let field) = change { return .unset(field: prefix + field) }
         guard case .set(let field, let value) = change else { return change }
         return .set(field: prefix + field, value: value)
     }
@@ -133,9 +137,6 @@ package struct Offer: Equatable, Sendable {
         /// The agent is told to stop, and nothing more is decided.
         case withdrawn
     }
-
-    /// The most child executions that the agents of one execution may start.
-    package static let maximumCalls = 10_000
 
     package let address: TaskAddress
     /// The execution under which the task and its log lines are shown.

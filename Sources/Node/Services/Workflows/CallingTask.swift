@@ -98,8 +98,5 @@ extension Execution {
     var areAllPartsSuspended: Bool { !openParts.isEmpty && openParts.keys.allSatisfy(isSuspended) }
 
     /// Whether a part's agent has suspended it with an open wait. That wait may be ready by now.
-    func isSuspended(_ part: String) -> Bool {
-        guard let record = task(part), let claim = record.decision else { return false }
-        return claim.state == .open && claim.journal != nil && !record.line.openWaitNames.isEmpty
-    }
+    func isSuspended(_ part: String) -> Bool { task(part)?.isSuspended ?? false }
 }

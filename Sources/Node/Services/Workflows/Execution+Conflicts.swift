@@ -77,6 +77,7 @@ extension Execution {
             where !other.isLate && other.writtenMs >= sinceMs {
                 note(repeated, lost: describe(other.agent, other.token))
             }
+            found += task?.journalConflicts(in: id, part: part, sinceMs: sinceMs) ?? []
             guard failure == nil else { continue }
             let round = round(ofPart: part)
             for other in decisions[part] ?? []

@@ -92,6 +92,8 @@ struct Execution: Sendable {
 
     /// The most steps of the `Meter` for parsing one execution: 16 MiB of text, or 500,000 values.
     static let maximumWeight = 1_000_000
+    /// The weight of journals that does not count toward that, so that a function with a full journal can store its result.
+    private static let journalAllowance = 750_000
     static let maximumParts = 10_000
 
     let id: Name
@@ -129,6 +131,7 @@ struct Execution: Sendable {
     /// The size of each field by the hash of its name, and their sums. The weight is in steps of the `Meter`.
     private var sizes: [UInt64: (bytes: Int32, weight: Int32)] = [:]
     private(set) var byteCount = 0, weight = 0
+    private var journalWeight = 0
 
     // The state that `fold` derives from the fields.
     var steps: [StepState] = []
@@ -199,6 +202,7 @@ struct Execution: Sendable {
         activeUntilMs = max(activeUntilMs, field.wallMs)
         if let (part, basis, name) = ExecutionField.splitTask(field.name) {
             try tasks[part, default: PartTasks()].records[basis, default: TaskRecord()].read(field, named: name)
+            if JournalCommit.isField(name) { journalWeight += steps - Int(old?.weight ?? 0) }
             tasks[part]?.basis = nil
             hasUsage = hasUsage || tasks[part]?.records[basis]?.hasUsage == true
             if tasks[part]?.records[basis]?.hasPaused == true { everPaused.insert(part) }
@@ -520,6 +524,7 @@ struct Execution: Sendable {
     ///
     /// - Parameter added: The weight of other values that are about to be written.
     func checkCapacity(for value: [UInt8], added: Int = 0) throws(NodeError) {
+        let weight = weight - min(journalWeight, Self.journalAllowance)
         guard weight + added + Meter.steps(toParse: value.span.bytes) > Self.maximumWeight else { return }
         throw NodeError(
             .tooLarge,

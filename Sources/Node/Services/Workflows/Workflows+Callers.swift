@@ -18,7 +18,7 @@ extension Workflows {
     /// call it.
     mutating func callingTask(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallingTask? {
         guard let (id, part) = task.executionAndPart else {
-            do throws(NodeError) { return try tasks?.service.find(task, tx).map { CallingTask(posted: $0) } } catch {
+            do throws(NodeError) { return try tasks?.service.posted(task, tx).map { CallingTask(posted: $0) } } catch {
                 guard error.status == 503 else { return nil }
                 throw error
             }

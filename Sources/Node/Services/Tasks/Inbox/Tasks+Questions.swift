@@ -11,7 +11,7 @@ extension Tasks {
 
     package mutating func pendingQuestions(ofPosted task: Name, _ tx: borrowing Transaction) throws(NodeError)
         -> [JournalLine.Operation]
-    { try find(task, tx)?.pendingQuestions(at: tx.nowMs) ?? [] }
+    { try posted(task, tx)?.pendingQuestions(at: tx.nowMs) ?? [] }
 
     // MARK: - Asking
 
@@ -33,6 +33,7 @@ extension Tasks {
         throws(NodeError)
     {
         let entry = JournalEntry(reporting: question, in: state.record.line, token: claim.firstToken)
+        try JournalDraft.checkRoom(for: entry, after: state.record.line)
         try source?.reserve([.set(field: TaskField.journal.prefix, value: entry.encoded())], for: state.id, tx)
         try Self.append([Self.endOfReportedQuestion(in: state), entry].compactMap { $0 }, to: state, &tx)
         try announce(question: entry, of: state, by: claim.agent, &tx)

@@ -21,8 +21,8 @@ package struct JournalCommit: Equatable, JSONRecord {
 
     /// Taken from the name of the field.
     package private(set) var id = ID(number: 0, hash: 0)
-    /// The size of the field's value.
-    package private(set) var byteCount = 0
+    /// The size of the field's value, and the steps of the `Meter` for parsing it.
+    package private(set) var byteCount = 0, weight = 0
     package private(set) var parent: ID?
     /// The token of the claim under which it was written.
     package private(set) var token = FencingToken.lowest
@@ -43,7 +43,7 @@ package struct JournalCommit: Equatable, JSONRecord {
 
     init(stored value: [UInt8], id: ID) throws(NodeError) {
         self = try Self.jsonType.read(stored: value, at: "commit \(id.text) of a journal")
-        (self.id, byteCount) = (id, value.count)
+        (self.id, byteCount, weight) = (id, value.count, Meter.steps(toParse: value.span.bytes))
     }
 
     /// The number of restarts, if this commit is one.
@@ -60,9 +60,11 @@ package struct JournalCommit: Equatable, JSONRecord {
         (commit.isStrict, commit.request, commit.atMs, commit.entries) = (isStrict, request, atMs, entries)
         let value = commit.encoded()
         commit.id = ID(number: (line.head?.number ?? 0) + 1, hash: XXH64.hash(value.span.bytes))
-        commit.byteCount = value.count
+        (commit.byteCount, commit.weight) = (value.count, Meter.steps(toParse: value.span.bytes))
         return (commit, commit.field, value)
     }
+
+    package static func isField(_ name: String) -> Bool { name.hasPrefix(TaskField.journal.prefix) }
 
     package var field: String { TaskField.journal.prefix + id.text }
 }

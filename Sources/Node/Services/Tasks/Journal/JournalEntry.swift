@@ -33,6 +33,7 @@ package struct JournalEntry: Equatable, JSONRecord {
     }
 
     package static let nameType = JSONType<Name>.name(bytes: 1...1_024)
+    static let maximumPreviewBytes = 256
 
     package var name: Name = ""
     package var kind = Kind.step
@@ -57,7 +58,7 @@ package struct JournalEntry: Equatable, JSONRecord {
         .required("name", \.name, nameType, "Identifies the operation in its journal."),
         .field("kind", \.kind, .choice), .field("status", \.status, .choice),
         .ifSet("arguments", \.arguments, .text(bytes: 1...128), "A digest of the arguments."),
-        .ifSet("preview", \.preview, .text(bytes: 0...256), "The arguments, for people."),
+        .ifSet("preview", \.preview, .text(bytes: 0...maximumPreviewBytes), "The arguments, for people."),
         .ifSet("input", \.input, .json, "The input of a call or a restart, a question, or a step's full arguments."),
         .ifSet("value", \.value, .json, "The result; omitted if it is null."), .ifSet("error", \.error, .record),
         .ifSet("metadata", \.metadata, .object, "The worker's own fields."), .ifSet("started_at", \.startedMs, .time),

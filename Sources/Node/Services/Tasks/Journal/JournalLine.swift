@@ -20,13 +20,17 @@ package struct JournalLine: Equatable, Sendable {
     package private(set) var operations: [Name: Operation] = [:]
     /// The names of the operations for which the node has yet to supply an outcome.
     package private(set) var openWaitNames: Set<Name> = []
+    /// The same names in the order in which they began, and `Operation.dueMs` of those that have one.
+    private var waitOrder: [Name] = [], dueTimes: [Name: UInt64] = [:]
     /// The ids of the events and messages that have ended waits.
     package private(set) var consumed: Set<Name> = []
     /// The `answerKey` of each open question.
     private(set) var answerKeys: [Name: Name] = [:]
-    /// The latest entry of the kind `attempt`.
+    /// The latest entry of the kind `attempt`, or a restart, which carries its settings.
     package private(set) var attempt: JournalEntry?
-    package private(set) var entryCount = 0, byteCount = 0
+    package private(set) var entryCount = 0, byteCount = 0, weight = 0
+    /// The token of the latest commit that has ended an operation or restarted the function.
+    private(set) var progressToken: FencingToken?
 
     package init() {}
 
@@ -40,9 +44,16 @@ package struct JournalLine: Equatable, Sendable {
     package var restarts: Int { commits.first?.restarts ?? 0 }
 
     /// In the order in which they began.
-    package var openWaits: [Operation] {
-        openWaitNames.compactMap { operations[$0] }.sorted { $0.position < $1.position }
+    package var openWaits: [Operation] { waitOrder.compactMap { operations[$0] } }
+
+    func containsOpenWait(where isWanted: (Operation) -> Bool) -> Bool {
+        waitOrder.contains { operations[$0].map(isWanted) ?? false }
     }
+
+    var awaitsOnlyShielded: Bool { !waitOrder.isEmpty && !containsOpenWait { !$0.entry.isShielded } }
+
+    /// When the next sleep ends or wait times out.
+    func nextDueMs(after nowMs: UInt64) -> UInt64? { dueTimes.values.lazy.filter { $0 > nowMs }.min() }
 
     /// The index in `commits`; nil for a commit that is not on this line.
     package func index(of id: JournalCommit.ID) -> Int? {
@@ -52,10 +63,11 @@ package struct JournalLine: Equatable, Sendable {
 
     mutating func append(_ commit: JournalCommit) {
         commits.append(commit)
-        byteCount += commit.byteCount
+        (byteCount, weight) = (byteCount + commit.byteCount, weight + commit.weight)
         for entry in commit.entries {
             if entry.kind.isOperation { apply(entry, atMs: commit.atMs) } else { consumed.formUnion(entry.consumed) }
-            if entry.kind == .attempt { attempt = entry }
+            if entry.kind == .attempt || entry.kind == .restart { attempt = entry }
+            if entry.kind == .restart || entry.kind.isOperation && entry.status != .open { progressToken = commit.token }
             entryCount += 1
         }
     }
@@ -63,14 +75,19 @@ package struct JournalLine: Equatable, Sendable {
     private mutating func apply(_ entry: JournalEntry, atMs: UInt64) {
         let known = operations.removeValue(forKey: entry.name)
         consumed.subtract(known?.entry.consumed ?? [])
-        openWaitNames.remove(entry.name)
+        if entry.status != .open, openWaitNames.remove(entry.name) != nil, let at = waitOrder.firstIndex(of: entry.name) {
+            dueTimes[waitOrder.remove(at: at)] = nil
+        }
         answerKeys[entry.name] = nil
         guard entry.status != .reset else { return }
         var operation = known ?? Operation(entry: entry, position: entryCount, begunMs: atMs, recordedMs: atMs)
         if entry.status != operation.entry.status { operation.recordedMs = atMs }
         operation.entry.update(with: entry)
         consumed.formUnion(operation.entry.consumed)
-        if entry.kind.isWait, entry.status == .open { openWaitNames.insert(entry.name) }
+        if entry.kind.isWait, entry.status == .open, openWaitNames.insert(entry.name).inserted {
+            waitOrder.append(entry.name)
+            dueTimes[entry.name] = operation.dueMs
+        }
         if entry.kind == .question, entry.status == .open {
             answerKeys[entry.name] = Self.answerKey(for: operation.entry, restarts: restarts)
         }
