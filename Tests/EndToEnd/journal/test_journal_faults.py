@@ -1,0 +1,73 @@
+"""Journals through a partition and the loss of a node."""
+
+import copy
+import signal
+import os
+
+import pytest
+
+from support.cluster import poll
+from support.journal import Holder, step
+
+
+def insist(holder: Holder, *entries: dict):
+    """Repeats an append until it is acknowledged."""
+    holder.head = poll(lambda: holder.try_append(*entries).json().get("head"), 60, "the entries are acknowledged")
+
+
+def test_a_commit_waits_for_a_peer(make_cluster):
+    cluster = make_cluster(2, profile="lan").start()
+    holder = Holder.of_task(cluster[0])
+    holder.append(step("a"))
+    os.kill(cluster[1].pid, signal.SIGSTOP)
+    try:
+        assert not holder.try_append(step("b")).ok or cluster[0].reachable() == 1
+    finally:
+        os.kill(cluster[1].pid, signal.SIGCONT)
+    insist(holder, step("b"))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_request_can_be_repeated_after_its_coordinator_has_died(make_cluster, strict):
+    cluster = make_cluster(3).start()
+    holder = Holder.of_task(cluster[0], strict=strict)
+    assert holder.try_append(step("pay")).ok
+    cluster[0].kill()
+    holder.node = cluster[1]
+    assert [entry["name"] for entry in copy.copy(holder).read()] == ["pay"]
+    insist(holder, step("pay"))
+    holder.append(step("ship"))
+    assert [entry["name"] for entry in holder.read()] == ["pay", "ship"]
+
+
+def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, make_cluster):
+    cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
+    holders = task, run, strict = Holder.of_task(cluster[0]), Holder.of_step(cluster[0]), Holder.of_task(cluster[0], strict=True)
+    for holder in holders:
+        holder.append(step("load"))
+    hosts.cut(0)
+    assert strict.try_append(step("pay", "minority")).status_code == 503
+    poll(lambda: cluster[0].reachable() == 1, 30, "the first node is alone")
+    for holder in task, run:
+        insist(copy.copy(holder), step("pay", "minority"), step("extra"))
+    for holder in holders:
+        holder.node = cluster[1]
+        insist(holder, step("pay", "majority"))
+        insist(holder, step("ship"))
+    hosts.join(0)
+
+    kept = [("load", None, False), ("pay", "majority", False), ("ship", None, False)]
+    for holder in holders:
+        holder.node = cluster[0]
+        expected = kept if holder is strict else [*kept, ("pay", "minority", True), ("extra", None, True)]
+
+        def has_merged(holder=holder, expected=expected):
+            return [(found["name"], found.get("value"), "superseded" in found) for found in holder.steps()] == expected
+
+        poll(has_merged, 60, "the longer line wins")
+
+    def conflicts():
+        reports = [event["data"] for event in cluster[1].get("/api/events?topic=hypha.cluster").json() if event["type"] == "cluster.healed"]
+        return {(found["subject"], found["detail"]) for report in reports for found in report["conflicts"]}
+
+    poll(lambda: {(task.id, "pay"), (run.execution, "run:pay")} <= conflicts(), 60, "both conflicts are reported")
