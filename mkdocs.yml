@@ -136,6 +136,7 @@ nav:
       - Workflows and models:
           - reference/workflows.md
           - reference/tasks.md
+          - reference/journal.md
           - reference/python.md
           - reference/runner.md
           - reference/models.md
@@ -165,6 +166,7 @@ nav:
           - internals/store.md
           - internals/archive.md
           - internals/blobs.md
+          - internals/journal.md
           - internals/finished-work.md
           - internals/models.md
           - internals/console.md

@@ -185,10 +185,10 @@ def dashboards(walk):
     run = walk("POST", "/api/agents/{agent_id}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
     claim = {"agent_id": name, "token": task["token"]}
-    pause = {"name": "pause", "steps": [{"id": "a", "wait": {"for_ms": 1}}]}
-    assert walk("POST", "/api/tasks/{id}/calls", task["id"], body=claim | {"calls": [pause], "until": ["pause"], "wait_ms": 5000})["calls"]
-    assert [call["status"] for call in walk("GET", "/api/tasks/{id}/calls", task["id"])] == ["completed"]
-    walk("POST", "/api/tasks/{id}/suspend", task["id"], body=claim | {"until": ["pause"]})
+    head = walk("POST", "/api/tasks/{id}/journal", task["id"], body=claim | {"entries": [{"name": "rhyme", "value": 1}]})["head"]
+    assert walk("GET", "/api/tasks/{id}/journal", task["id"])["head"] == head
+    assert [step["status"] for step in walk("GET", "/api/tasks/{id}/steps", task["id"])] == ["completed"]
+    walk("POST", "/api/tasks/{id}/suspend", task["id"], body=claim | {"journal": head})
     task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
     claim = {"agent_id": name, "token": task["token"]}
     walk("POST", "/api/tasks/{id}/heartbeat", task["id"], body=claim)

@@ -1,8 +1,8 @@
 """Journals through a partition and the loss of a node."""
 
 import copy
-import signal
 import os
+import signal
 
 import pytest
 
@@ -67,7 +67,7 @@ def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, m
         poll(has_merged, 60, "the longer line wins")
 
     def conflicts():
-        reports = [event["data"] for event in cluster[1].get("/api/events?topic=hypha.cluster").json() if event["type"] == "cluster.healed"]
+        reports = [event["data"] for event in cluster[1].get("/api/events/topic/hypha.cluster").json() if event["type"] == "cluster.healed"]
         return {(found["subject"], found["detail"]) for report in reports for found in report["conflicts"]}
 
     poll(lambda: {(task.id, "pay"), (run.execution, "run:pay")} <= conflicts(), 60, "both conflicts are reported")

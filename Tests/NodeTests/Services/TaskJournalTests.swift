@@ -15,9 +15,12 @@ private func step(_ name: Name, _ value: JSONValue? = nil) -> JournalEntry {
 }
 
 extension JournalLine {
-    fileprivate func adding(_ entries: [JournalEntry], token: Int = 1, isStrict: Bool = false, request: String? = nil) -> JournalLine {
+    fileprivate func adding(_ entries: [JournalEntry], token: Int = 1, isStrict: Bool = false, request: String? = nil)
+        -> JournalLine
+    {
         let commit = JournalCommit.appending(
-            entries, to: self, token: FencingToken(rawValue: token) ?? .lowest, isStrict: isStrict, request: request, atMs: 1_000
+            entries, to: self, token: FencingToken(rawValue: token) ?? .lowest, isStrict: isStrict, request: request,
+            atMs: 1_000
         ).commit
         return JournalLine(commit.restarts == nil ? commits + [commit] : [commit])
     }
@@ -88,7 +91,8 @@ struct TaskJournalTests {
     @Test("A restated wait keeps its place and its time, and an abandoned outcome releases its message")
     func waits() throws {
         var line = JournalLine().adding([
-            try entry(#""kind":"sleep","status":"open","timeout_ms":5"#, named: "z"), JournalEntry("a", .receive, .open),
+            try entry(#""kind":"sleep","status":"open","timeout_ms":5"#, named: "z"),
+            JournalEntry("a", .receive, .open),
             JournalEntry("z", .sleep, .open),
         ])
         #expect(line.openWaits.map(\.entry.name) == ["z", "a"])
@@ -140,7 +144,9 @@ struct TaskJournalTests {
     func room(full: Int) throws {
         let rooms: [JournalDraft.Room] = [.work, .ending, .cleanup, .attempt]
         // A comma weighs 2 steps, and 16 bytes one more.
-        let line = JournalLine().adding([step("large", .string(String(repeating: ",", count: rooms[full].rawValue * 16 / 33)))])
+        let line = JournalLine().adding([
+            step("large", .string(String(repeating: ",", count: rooms[full].rawValue * 16 / 33)))
+        ])
         let purposes = [
             #""value":1"#, #""status":"failed","error":{"code":"limit","message":"m"}"#, #""shielded":true"#,
             #""kind":"attempt""#, #""kind":"restart""#,

@@ -29,12 +29,15 @@ struct TaskCache: Sendable {
         if let known = try updated(task, tx) { return known }
         let name = DocumentKind.task.name(task)
         var position = DocumentMap.ReadPosition()
-        guard let version = tx.documents.version(of: name), let inMemory = tx.documents.fields(of: name, after: &position)
+        guard let version = tx.documents.version(of: name),
+            let inMemory = tx.documents.fields(of: name, after: &position)
         else { return nil }
         let moved = try MovedDetails(of: name, tx)
         let fields = try moved?.fields(tx) ?? inMemory.filter { !MovedDetails.isBookkeeping($0.name) }
         guard let state = try Self.parse(fields, of: name, tx) else { return nil }
-        insert(Entry(state: state, version: version, position: position, bytes: fields.byteCount, hasMoved: moved != nil), for: task)
+        insert(
+            Entry(state: state, version: version, position: position, bytes: fields.byteCount, hasMoved: moved != nil),
+            for: task)
         return state
     }
 

@@ -81,7 +81,8 @@ struct TaskDecider: Sendable {
         case .reaffirm: reaffirm(into: &effects)
         case .retry: try retry(into: &effects)
         case .adopt: try adopt(into: &effects)
-        case .complete(let agent, let token, let output, let head): try complete(agent, token, output, at: head, into: &effects)
+        case .complete(let agent, let token, let output, let head):
+            try complete(agent, token, output, at: head, into: &effects)
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
         case .suspend(let agent, let token, let head): try suspend(agent, token, at: head, into: &effects)
         case .reject(let reason, let code): reject(reason, code, into: &effects)
@@ -275,7 +276,8 @@ struct TaskDecider: Sendable {
 
     /// Accepts the first result from any agent that has held a claim, because its work may have been expensive.
     private mutating func complete(
-        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, at head: JournalCommit.ID?, into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ output: TaskOutput, at head: JournalCommit.ID?,
+        into effects: inout [Effect]
     ) throws(NodeError) {
         guard let attempt = state.record.attempt(of: agent, token) else { throw refusal(of: agent, token) }
         let isLate = state.record.failure != nil

@@ -126,7 +126,7 @@ struct FailureReport: ReportBody {
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
         .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
         .field("retry", \.mayRetry, .bool, "False if the task should not be retried."), .usage(\.usage),
-.journal(\.journal),
+        .journal(\.journal),
     ]
 
     var statement: Statement { .fail(self) }

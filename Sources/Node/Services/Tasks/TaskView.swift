@@ -67,7 +67,8 @@ package struct TaskView: JSONView {
         .computed("failure", \.state.failure, .optional(.record), "Why it has ended, is paused or will be retried.")
             .omittingNull,
         .computed(
-            "waiting_for", \.waitingFor, .optional(.text), "Set if it is suspended, or a concurrency key or a limit delays it."
+            "waiting_for", \.waitingFor, .optional(.text),
+            "Set if it is suspended, or a concurrency key or a limit delays it."
         ).omittingNull,
         .computed("cleanup", \.state.cleanup, .optional(.record), "The cleanup after a cancellation or the deadline.")
             .omittingNull,
@@ -112,7 +113,9 @@ package struct TaskView: JSONView {
         question = state.pendingQuestions(at: tx.nowMs).first?.entry
         ending = claimed == nil && result == nil ? state.highest : nil
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
-        waitingFor = status == .open && state.isSuspended ? state.record.waitsDescription : Tasks.reason(toWaitForPermit: state, tx)
+        waitingFor =
+            status == .open && state.isSuspended
+            ? state.record.waitsDescription : Tasks.reason(toWaitForPermit: state, tx)
         if let agent = state.agent { terms.reservedFor = [agent] }
         if let input { terms.input = input }
 

@@ -40,8 +40,12 @@ struct Assignment: JSONView {
             "traceparent", { $0.input.trace ?? $0.state.record.trace }, .optional(.record),
             "The parent for the agent's spans."
         ).omittingNull,
-        .computed("journal", \.state.record.line.head, .optional(.record), "The head of its journal, unless that is empty.").omittingNull,
-        .computed("losses", \.claim.losses, .count, "How many of its workers have disappeared since it last made progress.").omitting(json: "0"),
+        .computed(
+            "journal", \.state.record.line.head, .optional(.record), "The head of its journal, unless that is empty."
+        ).omittingNull,
+        .computed(
+            "losses", \.claim.losses, .count, "How many of its workers have disappeared since it last made progress."
+        ).omitting(json: "0"),
         .computed("checkpoint", \.state.record.checkpoint, .json, "The checkpoint of an earlier attempt."),
         .computed(
             "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,

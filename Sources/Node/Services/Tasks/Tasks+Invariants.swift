@@ -35,7 +35,7 @@ extension Tasks {
         func summary(_ state: TaskState) -> String {
             "\(state.status) by \(state.agent?.shown ?? "no agent") under the token \(state.highest?.token.rawValue ?? 0) "
                 + "until \(state.dueMs ?? 0), after \(state.record.attempts.count) attempts, "
-+ "at the head \(state.record.line.head?.text ?? "null")"
+                + "at the head \(state.record.line.head?.text ?? "null")"
         }
         let (inCache, inDocument) = (summary(cached), summary(stored))
         precondition(inCache == inDocument, "task \(task.shown) is cached as \(inCache), but stored as \(inDocument)")

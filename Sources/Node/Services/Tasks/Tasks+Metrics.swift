@@ -22,9 +22,11 @@ extension Tasks {
             Int((workers.stepWaitingSinceMs ?? 0) / 1_000))
         out.counter("tasks_assigned_total", "Tasks and steps that this node has assigned to agents.", counters.given)
         out.counter("tasks_lost_total", "Tasks and steps taken from agents that had disconnected.", counters.lost)
-        out.counter("task_commits_total", "Commits that workers have appended to journals here.", journalCounters.commits)
+        out.counter(
+            "task_commits_total", "Commits that workers have appended to journals here.", journalCounters.commits)
         out.counter("task_commit_entries_total", "Entries in those commits.", journalCounters.entries)
-        out.counter("task_commit_conflicts_total", "Appends refused because the journal had changed.", journalCounters.changed)
+        out.counter(
+            "task_commit_conflicts_total", "Appends refused because the journal had changed.", journalCounters.changed)
         out.counter("tasks_posted_total", "Tasks accepted from clients.", published["TaskPosted"] ?? 0)
         out.counter("tasks_claimed_total", "Claims granted by this node.", published["TaskClaimed"] ?? 0)
         out.counter("tasks_completed_total", "Results accepted by this node.", published["TaskCompleted"] ?? 0)

@@ -192,7 +192,9 @@ extension Tasks {
             let value = try completion.result ?? attempt.flatMap { try joinedOutput(of: state, $0, tx) } ?? .null
             let output = TaskOutput(value: value, parts: completion.parts, metadata: completion.metadata)
             do throws(NodeError) {
-                return try end(state, attempt, .complete(agent, try token, output, journal: completion.journal), usage: completion.usage, &tx)
+                return try end(
+                    state, attempt, .complete(agent, try token, output, journal: completion.journal),
+                    usage: completion.usage, &tx)
             } catch {
                 // Further attempts would only repeat the work and the refusal.
                 if error.code == .tooLarge, state.offer != nil, state.claimed?.firstToken == attempt?.token {
@@ -205,8 +207,8 @@ extension Tasks {
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
         case .suspend(let head):
-flush(task, &tx)
-return try decide(.suspend(agent, try token, journal: head), state, &tx)
+            flush(task, &tx)
+            return try decide(.suspend(agent, try token, journal: head), state, &tx)
         case .heartbeat(let isWaiting):
             try noteHeartbeat(of: agent, try token, in: state, &tx)
             return try decide(.heartbeat(agent, try token, isWaiting: isWaiting), state, &tx)

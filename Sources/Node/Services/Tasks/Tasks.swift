@@ -122,7 +122,9 @@ package struct Tasks: Service {
 
     /// Nil for an unknown task. Throws like `MovedDetails.fields`.
     mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
-        guard var state = try task.isOfferedTask ? source?.state(of: task, tx) : cache.state(of: task, tx) else { return nil }
+        guard var state = try task.isOfferedTask ? source?.state(of: task, tx) : cache.state(of: task, tx) else {
+            return nil
+        }
         if state.record.isSuspended { state.hasOutcome = hasOutcome(state, tx) }
         return state
     }
@@ -559,7 +561,7 @@ package struct Tasks: Service {
         // A source reports the conflicts of its tasks.
         if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
             let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since)
-for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
+            for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
         }
         if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
             tx.cluster.isStoredByMajority(

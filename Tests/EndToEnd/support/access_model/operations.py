@@ -265,9 +265,11 @@ def take_a_step_and_send(client: Client, draw: Inputs, verb: str):
 def take_a_step_and_call(client: Client, draw: Inputs, kind: str):
     response = client.http(Request("POST", "/api/tasks/claim", {"agent_id": draw.actor(), "wait_ms": 0}))
     for task in json.loads(response.body) if response.status == 200 else ():
-        call = {"name": "c", "steps": [draw.step(kind)], "input": draw.text()}
-        path = f"/api/tasks/{task['id']}/calls"
-        client.http(Request("POST", path, {"token": task["token"], "calls": [call], "until": ["c"], "wait_ms": 20}))
+        call = {"name": "c", "kind": "call", "status": "open", "steps": [draw.step(kind)], "input": draw.text()}
+        path, claim = f"/api/tasks/{task['id']}/journal", {"token": task["token"]}
+        begun = client.http(Request("POST", path, claim | {"after": task.get("journal"), "entries": [call]}))
+        if begun.status == 200:
+            client.http(Request("POST", path, claim | {"after": json.loads(begun.body)["head"], "collect": True, "wait_ms": 20}))
         client.http(Request("GET", path))
 
 
@@ -302,6 +304,7 @@ WS_COMMANDS: dict[str, Callable[[Inputs], dict]] = {
     "output": lambda draw: report(draw, text=draw.text()),
     "ask": lambda draw: report(draw, question=draw.text()),
     "suspend": report,
+    "journal": lambda draw: report(draw, entries=[{"name": "s", "value": draw.text()}]),
     "channels": lambda draw: {},
     "embedded": lambda draw: {"id": 1, "vectors": [[1, 0]]},
     "authenticate": lambda draw: {"token": "hyt_000000000000_" + "0" * 43},

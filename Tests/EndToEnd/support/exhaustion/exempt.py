@@ -80,7 +80,7 @@ exempt = Section("Tasks").exempt
 exempt(REQUEST, "expressions of a workflow", "work of an execution's conditions; of one input", "a rendered input; a question; an agent or topic",
        "events of a task in one response", "description; required skills; agents in `assigned_to`", "lease", "pause before another attempt",
        "attempts", "a worker's grants for tasks")
-exempt(RUN, "workflows within workflows", "[calls](workflows.md#calls) of one execution; in one request", "executions in one tree",
+exempt(RUN, "workflows within workflows", "the [journal](journal.md#append) of a task; entries in one request", "executions in one tree",
        "data of one execution")
 exempt(PACING, "output of a task")
 exempt(RUN, "unread [messages](journal.md#messages) of a task or execution", "an answer or a message to a task; answers of one task")

@@ -165,23 +165,24 @@ def nested_workflows(t):
         assert outcome(t, f"e{depth}") == status
 
 
-@probe("[calls](workflows.md#calls) of one execution; in one request", slow=True)
-def calls(t):
+@probe("the [journal](journal.md#append) of a task; entries in one request", slow=True)
+def journal(t):
     t.send(execute("e", [WORK | {"timeout_ms": HOUR}]))
     [task] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by="bob"))
 
-    def request(first: int, count: int) -> bytes:
-        calls = [{"name": f"c{n}", "steps": [SKIPPED]} for n in range(first, first + count)]
-        return POST("/api/tasks/e:s/calls", {"token": task["token"], "calls": calls}, by="bob")
+    def append(head: str | None, entries: list[dict], **more) -> bytes:
+        return POST("/api/tasks/e:s/journal", {"token": task["token"], "after": head, "entries": entries} | more, by="bob")
 
-    t.send(request(0, 101), 400)
+    calls = [{"name": f"c{n}", "kind": "call", "status": "open", "steps": [SKIPPED]} for n in range(10_000)]
+    t.send(append(None, calls[:101]), 400)
+    head = None
     for first in range(0, 10_000, 100):
-        t.send(request(first, 100))
-    t.send(request(10_000, 1), 413)
-    everything = {"token": task["token"], "until": [f"c{n}" for n in range(10_000)]}
-    assert t.send(POST("/api/tasks/e:s/calls", everything, by="bob"))["calls"]
-    t.send(POST("/api/tasks/e:s/suspend", everything, by="bob"))
-    t.read(f"/api/tasks/e:s/calls?{ALL}", "/api/executions/e", f"/api/executions?parent_id=e&{ALL}")
+        head = t.send(append(head, calls[first:first + 100]))["head"]
+    t.send(append(head, [{"name": "large", "value": "," * 500_000}]), 413)
+    collected = t.send(append(head, [], collect=True))
+    assert collected["entries"]
+    t.send(POST("/api/tasks/e:s/suspend", {"token": task["token"], "journal": collected["head"]}, by="bob"))
+    t.read(f"/api/tasks/e:s/journal?{ALL}", f"/api/tasks/e:s/steps?{ALL}", "/api/executions/e", f"/api/executions?parent_id=e&{ALL}")
     t.send(POST("/api/executions/e/cancel"))
 
 

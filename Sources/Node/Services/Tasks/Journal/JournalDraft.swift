@@ -158,7 +158,8 @@ struct JournalDraft {
         if let known, known.status != .open, entry.status != .abandoned {
             let isSame = (entry.value ?? known.value) == known.value && (entry.error ?? known.error) == known.error
             guard entry.status != known.status || !isSame else { return }
-            throw .invalid("\(entry.name.shown) is \(known.status.rawValue), and an outcome never changes; reset it first")
+            throw .invalid(
+                "\(entry.name.shown) is \(known.status.rawValue), and an outcome never changes; reset it first")
         }
         switch entry.status {
         case .open where known == nil && entry.kind == .sleep && entry.timeoutMs == nil:

@@ -67,7 +67,9 @@ package struct JournalLine: Equatable, Sendable {
         for entry in commit.entries {
             if entry.kind.isOperation { apply(entry, atMs: commit.atMs) } else { consumed.formUnion(entry.consumed) }
             if entry.kind == .attempt || entry.kind == .restart { attempt = entry }
-            if entry.kind == .restart || entry.kind.isOperation && entry.status != .open { progressToken = commit.token }
+            if entry.kind == .restart || entry.kind.isOperation && entry.status != .open {
+                progressToken = commit.token
+            }
             entryCount += 1
         }
     }
@@ -75,7 +77,8 @@ package struct JournalLine: Equatable, Sendable {
     private mutating func apply(_ entry: JournalEntry, atMs: UInt64) {
         let known = operations.removeValue(forKey: entry.name)
         consumed.subtract(known?.entry.consumed ?? [])
-        if entry.status != .open, openWaitNames.remove(entry.name) != nil, let at = waitOrder.firstIndex(of: entry.name) {
+        if entry.status != .open, openWaitNames.remove(entry.name) != nil, let at = waitOrder.firstIndex(of: entry.name)
+        {
             dueTimes[waitOrder.remove(at: at)] = nil
         }
         answerKeys[entry.name] = nil

@@ -32,5 +32,7 @@ extension TaskDecider {
 
 extension TaskState {
     /// Whether the attempt of a claim has recorded an outcome.
-    func hasProgressed(under claim: TaskClaim) -> Bool { record.line.progressToken.map { $0 >= claim.firstToken } ?? false }
+    func hasProgressed(under claim: TaskClaim) -> Bool {
+        record.line.progressToken.map { $0 >= claim.firstToken } ?? false
+    }
 }

@@ -29,7 +29,9 @@ extension TaskRecord {
         let line = line
         return journal.operations(supersededBy: line).compactMap { operation in
             let lost = operation.entry
-            guard operation.recordedMs >= sinceMs, lost.status == .completed || lost.status == .failed else { return nil }
+            guard operation.recordedMs >= sinceMs, lost.status == .completed || lost.status == .failed else {
+                return nil
+            }
             return Conflict(
                 kind: .doubleExecution, subject: subject.text, detail: (part.map { $0 + ":" } ?? "") + lost.name.text,
                 kept: line.operations[lost.name]?.entry.status.rawValue ?? "not recorded",

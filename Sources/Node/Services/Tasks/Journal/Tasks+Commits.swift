@@ -62,9 +62,13 @@ extension Tasks {
 
     /// The request's claim, once this node has granted or renewed it, so that its commits outrank those of earlier
     /// coordinators. Nil until a majority has stored a strict claim, within this node's present `MajorityLease`.
-    private mutating func ownClaim(for request: JournalAppend, _ tx: inout Transaction) throws(NodeError) -> TaskClaim? {
+    private mutating func ownClaim(for request: JournalAppend, _ tx: inout Transaction) throws(NodeError) -> TaskClaim?
+    {
         let (task, token, agent) = (request.task, request.body.token, try tx.agent(or: request.body.agent))
-        let lost = { NodeError(.claimLost, "\(agent.shown) does not hold task \(task.shown) under this token; stop working on it") }
+        let lost = {
+            NodeError(
+                .claimLost, "\(agent.shown) does not hold task \(task.shown) under this token; stop working on it")
+        }
         guard let state = try find(task, tx), let claim = state.active, claim.isGranted, claim.covers(agent, token)
         else { throw lost() }
         if state.offer?.voidAttempts.contains(where: { $0.covers(agent, token) }) == true { throw lost() }
@@ -86,14 +90,18 @@ extension Tasks {
         let (line, digest) = (state.record.line, request.digest(under: claim))
         if let known = line.commit(repeatedBy: digest, after: request.body.after) {
             // A commit from an earlier term is safe only below one from this term (Raft, section 5.4.2).
-            if state.terms.strict, line.commits.last?.token ?? .lowest < claim.token { try Self.append([], to: state, &tx) }
+            if state.terms.strict, line.commits.last?.token ?? .lowest < claim.token {
+                try Self.append([], to: state, &tx)
+            }
             return known
         }
         guard request.body.after == line.head else {
             journalCounters.changed += 1
             throw .journalChanged(state)
         }
-        var draft = try JournalDraft(request.body.entries.map(\.entry), after: line) { source?.isRunning(child: $0, tx) ?? false }
+        var draft = try JournalDraft(request.body.entries.map(\.entry), after: line) {
+            source?.isRunning(child: $0, tx) ?? false
+        }
         if request.body.collects, !draft.isRestart { try collect(into: &draft, state, tx) }
         guard !draft.entries.isEmpty else { return nil }
         try checkMemory(for: draft, of: state, tx)
@@ -109,7 +117,9 @@ extension Tasks {
 
     /// The engine exempts small writes of running work from its memory limits, but a journal has thousands of those.
     /// Small commits without new work stay exempt, so that a function can always clean up.
-    private func checkMemory(for draft: JournalDraft, of state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+    private func checkMemory(for draft: JournalDraft, of state: TaskState, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         guard draft.firstWork != nil || draft.byteCount > 32 << 10 else { return }
         guard state.offer == nil else {
             do throws(NodeError) { try source?.reserve(commitOf: draft.byteCount, for: state.id, tx) } catch {

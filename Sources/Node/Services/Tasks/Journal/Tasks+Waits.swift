@@ -49,7 +49,9 @@ extension Tasks {
         for wait in line.openWaits where !draft.changes(wait.entry.name) {
             let count = draft.entries.count - before
             guard count == 0 || count < JournalAppend.maximumEntries && !tx.meter.isOver(slice) else { return }
-            guard let outcome = try outcome(of: wait, taken: taken, in: state, tx), taken.isDisjoint(with: outcome.consumed) else { continue }
+            guard let outcome = try outcome(of: wait, taken: taken, in: state, tx),
+                taken.isDisjoint(with: outcome.consumed)
+            else { continue }
             guard draft.add(outcome: outcome, of: wait.entry, maximumBytes: Self.maximumCollectedBytes) else { return }
             taken.formUnion(outcome.consumed)
         }
