@@ -44,7 +44,7 @@ package struct ExecutionView: JSONView {
     package static let fields: [JSONField<Self>] = [
         .computed("id", \.head.id, .anyName),
         .computed("workflow", \.head.workflow, .anyName),
-        .computed("description", \.execution?.workflow.definition.description, .optional(.text)).omittingNull,
+        .computed("description", \.description, .optional(.text), "For a call, its name in the journal.").omittingNull,
         .computed("status", \.head.status, .choice), .computed("started_at", \.head.createdMs, .time),
         .computed("completed_at", \.head.endMs, .optional(.time)),
         .computed("duration_ms", \.durationMs, .optional(.count)),
@@ -92,6 +92,7 @@ package struct ExecutionView: JSONView {
         ).omittingNull,
     ]
 
+    private var description: String? { head.parent?.call?.name.text ?? execution?.workflow.definition.description }
     private var durationMs: UInt64? { head.endMs.map { $0 - min($0, head.createdMs) } }
     private var output: JSONValue { head.endMs == nil ? .null : execution?.output ?? .null }
     private var error: MessageView? { execution?.error.map { MessageView(message: $0) } }
