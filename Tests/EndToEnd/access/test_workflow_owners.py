@@ -91,7 +91,7 @@ def test_each_verb_gives_only_its_own_part(shared, operator):
     [task] = claim(worker)
     worker.denied("GET", f"/api/executions/{execution}")
     stranger = shared.client("stranger", f"work task {name}", "act agent {me}")
-    stranger.denied("GET", f"/api/tasks/{task['id']}/calls")
+    stranger.denied("GET", f"/api/tasks/{task['id']}/journal")
     stranger.denied("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"]})
     worker.ok("POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": task["input"]})
     assert ended(starter, execution)["output"] == 5
@@ -164,8 +164,10 @@ def test_a_deleted_name_stays_with_its_owner_while_code_calls_it(shared, mallory
     child, code = define(olga, PAUSE), define(worker, payment(worker.name))
     start(worker, code)
     [task] = claim(worker)
-    calls = {"calls": [{"name": "c", "steps": [{"id": "a", "workflow": child}]}], "until": ["c"], "wait_ms": 8_000}
-    assert worker.ok("POST", f"/api/tasks/{task['id']}/calls", calls | {"token": task["token"]})["calls"][0]["status"] == "completed"
+    journal, holder = f"/api/tasks/{task['id']}/journal", {"token": task["token"]}
+    call = {"name": "c", "kind": "call", "status": "open", "steps": [{"id": "a", "workflow": child}]}
+    head = worker.ok("POST", journal, holder | {"after": None, "entries": [call]})["head"]
+    assert worker.ok("POST", journal, holder | {"after": head, "collect": True, "wait_ms": 8_000})["entries"][0]["status"] == "completed"
     olga.ok("DELETE", path := f"/api/workflows/{child}")
     mallory.denied("PUT", path, PAUSE)
     olga.ok("PUT", path, PAUSE)

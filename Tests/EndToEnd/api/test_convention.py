@@ -61,8 +61,8 @@ def fill(node):
         ok(node, "POST", "/api/workflows/w0/execute?wait_ms=0", {"id": f"e{n}"})
         [step] = ok(node, "POST", "/api/tasks/claim", {"agent_id": "worker", "wait_ms": 10_000})
         usage = [{"model": "m", "prompt_tokens": tokens, "completion_tokens": 1} for tokens in (1, 2, 3)]
-        calls = [{"name": f"c{n}", "steps": [{"id": "s", "wait": {"for_ms": 1}}]} for n in range(COUNT)]
-        ok(node, "POST", f"/api/tasks/{step['id']}/calls", {"agent_id": "worker", "token": step["token"], "calls": calls})
+        calls = [{"name": f"c{n}", "kind": "call", "status": "open", "steps": [{"id": "s", "wait": {"for_ms": 1}}]} for n in range(COUNT)]
+        ok(node, "POST", f"/api/tasks/{step['id']}/journal", {"agent_id": "worker", "token": step["token"], "after": None, "entries": calls})
         ok(node, "POST", f"/api/tasks/{step['id']}/complete", {"agent_id": "worker", "token": step["token"], "result": 1, "usage": usage})
 
 

@@ -1,10 +1,10 @@
-"""Calls and suspension over HTTP (docs/reference/workflows.md, "Calls"). The Python SDK's tests cover their normal use."""
+"""Calls and suspension over HTTP (docs/reference/journal.md, "Calls")."""
 
 import pytest
 from hypha_cluster import Client, errors
 from hypha_cluster.testing import LocalCluster, eventually
 
-WAIT = {"name": "w", "steps": [{"id": "s", "wait": {"topic": "go"}}]}
+WAIT = {"name": "w", "kind": "call", "status": "open", "steps": [{"id": "s", "wait": {"topic": "go"}}]}
 
 
 def claim(client, agent: str = "bob", wait_ms: int = 10_000) -> dict | None:
@@ -21,26 +21,32 @@ def send(client, verb: str, holder: dict, **fields):
     return client.request("POST", f"/api/tasks/e:s/{verb}", holder | fields)
 
 
+def append(client, holder: dict, *entries: dict, after: str | None = None, task: str = "e:s", **fields):
+    return client.request("POST", f"/api/tasks/{task}/journal", holder | {"after": after, "entries": list(entries)} | fields)
+
+
+def outcome(client, holder: dict, call: dict, task: str = "e:s") -> dict:
+    head = append(client, holder, call, task=task)["head"]
+    [ended] = append(client, holder, after=head, task=task, collect=True, wait_ms=10_000)["entries"]
+    return ended
+
+
 def test_only_the_holder_makes_calls_and_a_name_means_one_call(hypha_node):
     client = hypha_node.client
     start(client)
     holder = claim(client)
     for other in (holder | {"agent_id": "eve"}, holder | {"token": holder["token"] + 1}):
         with pytest.raises(errors.Conflict):
-            send(client, "calls", other, calls=[WAIT])
-    for _ in range(2):
-        assert send(client, "calls", holder, calls=[WAIT, WAIT], until=["w"]) == {"calls": []}
-    for fields in ({"calls": [WAIT | {"name": "new"}, WAIT | {"input": 1}]}, {"until": ["unknown"]}):
-        with pytest.raises(errors.Conflict):
-            send(client, "calls", holder, **fields)
-    with pytest.raises(errors.InvalidRequest, match=r"calls\[1\]"):
-        send(client, "calls", holder, calls=[WAIT | {"name": "new"}, {"name": "empty"}])
-    [call] = client.paginate("/api/tasks/e:s/calls")
+            append(client, other, WAIT)
+    [head] = {append(client, holder, WAIT, WAIT)["head"] for _ in range(2)}
+    with pytest.raises(errors.InvalidRequest, match=r"entries\[1\]"):
+        append(client, holder, WAIT | {"name": "new"}, WAIT | {"name": "empty", "steps": []}, after=head)
+    [child] = client.executions(parent="e")
 
     send(client, "complete", holder, result=None)
-    eventually(lambda: client.execution(call["execution_id"]).status == "cancelled", "the call ends with its step")
+    eventually(lambda: client.execution(child.id).status == "cancelled", "the call ends with its step")
     with pytest.raises(errors.Conflict):
-        send(client, "calls", holder, calls=[WAIT | {"name": "late"}])
+        append(client, holder, WAIT | {"name": "late"}, after=head)
 
 
 def test_a_suspension_is_no_attempt_and_survives_a_restart(hypha_node):
@@ -48,14 +54,14 @@ def test_a_suspension_is_no_attempt_and_survives_a_restart(hypha_node):
     start(client, retry={"attempts": 1})
     for _ in range(30):
         send(client, "suspend", holder := claim(client))
-    send(client, "calls", holder := claim(client), calls=[WAIT])
+    head = append(client, holder := claim(client), WAIT)["head"]
     for _ in range(2):
-        send(client, "suspend", holder, until=["w"])
+        send(client, "suspend", holder, journal=head)
     hypha_node.nodes[0].restart()
     assert claim(client, wait_ms=300) is None
     client.publish("go", "t", 7)
-    [call] = send(client, "calls", holder := claim(client), until=["w"])["calls"]
-    assert call["output"]["data"] == 7
+    [call] = append(client, holder := claim(client), after=head, collect=True)["entries"]
+    assert call["value"]["data"] == 7
     assert [attempt["attempt"] for attempt in send(client, "complete", holder, result=1)["attempts"]] == [1]
 
 
@@ -64,8 +70,7 @@ def test_calls_end_with_their_element_or_a_cancellation(hypha_node):
     start(client, [0, 1], for_each="input", undo={"agent_id": "ada"})
     holders = {task["id"]: {"agent_id": "bob", "token": task["token"]} for _ in range(2)
                for task in client.request("POST", "/api/tasks/claim", {"agent_id": "bob", "wait_ms": 10_000})}
-    for task, holder in holders.items():
-        client.request("POST", f"/api/tasks/{task}/calls", holder | {"calls": [WAIT]})
+    heads = {task: append(client, holder, WAIT, task=task)["head"] for task, holder in holders.items()}
 
     def statuses():
         return sorted(call.status for call in client.executions(parent="e"))
@@ -74,52 +79,49 @@ def test_calls_end_with_their_element_or_a_cancellation(hypha_node):
     eventually(lambda: statuses() == ["cancelled", "running"], "the call of the finished element has ended")
     client.cancel("e")
     with pytest.raises(errors.Conflict):
-        client.request("POST", "/api/tasks/e:s.1/calls", holders["e:s.1"] | {"calls": [WAIT | {"name": "late"}]})
+        append(client, holders["e:s.1"], WAIT | {"name": "late"}, after=heads["e:s.1"], task="e:s.1")
     eventually(lambda: statuses() == ["cancelled"] * 2, "the other call has ended")
 
 
 def test_a_reused_id_does_not_inherit_the_calls_of_a_deleted_execution(tmp_path):
-    def run(input: str):
-        start(client, "x", input=0)
-        call = {"name": "c", "input": input, "steps": [{"id": "s", "agent_id": "echo", "input": "{{input}}"}]}
-        [ended] = send(client, "calls", holder := claim(client), calls=[call], until=["c"], wait_ms=10_000)["calls"]
+    def run(result: str):
+        start(client)
+        head = append(client, holder := claim(client), WAIT | {"steps": [{"id": "s", "agent_id": "echo"}]})["head"]
+        [task] = client.request("POST", "/api/tasks/claim", {"agent_id": "echo", "wait_ms": 10_000})
+        client.request("POST", f"/api/tasks/{task['id']}/complete", {"agent_id": "echo", "token": task["token"], "result": result})
+        [ended] = append(client, holder, after=head, collect=True, wait_ms=10_000)["entries"]
         send(client, "complete", holder, result=None)
         return ended
 
     with LocalCluster(tmp_path, size=1) as cluster:
         client = cluster.client
-        cluster.stub("echo", lambda text: text[:3])
-        assert run("old")["output"] == "old"
+        assert run("old")["value"] == "old"
         client.result("e")
         assert client.request("DELETE", "/api/executions/e")["deleted"] == 2
-        assert run("new")["output"] == "new"
+        assert run("new")["value"] == "new"
 
 
-def test_a_posted_task_has_no_calls(hypha_node):
-    client = hypha_node.client_as("bob")
-    client.register()
-    client.post_task("work", id="t", to="bob")
-    holder = claim(client)
-    for verb in ("calls", "suspend"):
-        with pytest.raises(errors.APIError, match="not a step"):
-            client.request("POST", f"/api/tasks/t/{verb}", holder)
-
-
+@pytest.mark.parametrize("task", ["e:s", "posted"])
 @pytest.mark.parametrize("lacking", ["ada", "bob"])
-def test_a_call_needs_the_grants_of_its_agent_and_not_of_the_starter(hypha_node, lacking):
+def test_a_call_needs_the_grants_of_its_agent_and_not_of_the_starter(hypha_node, lacking, task):
     def caller(name: str) -> Client:
         grants = ["read task >", "write task >", f"act agent {name}", "write agent bob"] + ["read topic go"] * (name != lacking)
         token = hypha_node.client.request("POST", "/api/access/tokens", {"subject": name, "grants": grants})["token"]
         return Client(hypha_node.urls, token=token)
 
     with caller("ada") as ada, caller("bob") as bob:
-        start(ada)
+        if task == "posted":
+            for name in ("ada", "bob"):
+                hypha_node.client_as(name).register()
+            ada.post_task("work", id=task, to="bob")
+        else:
+            start(ada)
         hypha_node.client.publish("go", "t", "secret")
-        [call] = send(bob, "calls", claim(bob), calls=[WAIT], until=["w"], wait_ms=10_000)["calls"]
+        call = outcome(bob, claim(bob), WAIT, task)
     if lacking == "ada":
         assert call["status"] == "completed"
     else:
-        assert call["status"] == "failed" and "bob lacks the grant `read topic go`" in call["error"]
+        assert call["status"] == "failed" and "bob lacks the grant `read topic go`" in call["error"]["message"]
 
 
 def test_a_revoked_token_cannot_be_renewed(hypha_node):

@@ -33,7 +33,7 @@ def requests_about(task: dict, ada: Client, bob: Client) -> list[tuple]:
         "log": {"message": "late"},
     }
     return [
-        (ada, "GET", path), (ada, "GET", f"{path}/calls"), (ada, "DELETE", path), (ada, "POST", f"{path}/input", {"text": "x"}),
+        (ada, "GET", path), (ada, "GET", f"{path}/journal"), (ada, "DELETE", path), (ada, "POST", f"{path}/input", {"text": "x"}),
         (bob, "POST", f"{path}/claim", {}), (bob, "POST", f"{path}/bids", {"price": 1}),
         *((bob, "POST", f"{path}/{verb}", token | body) for verb, body in reports.items()),
     ]

@@ -49,8 +49,9 @@ def test_executions_are_found_by_the_agents_that_they_name_or_that_worked_on_the
     expect(run.id + "named", [run.id])
     [task] = call(three[1], "POST", "/api/tasks/claim", {"agent_id": "chosen", "wait_ms": 20_000})
     expect("chosen", [run.id])
-    calls = [{"name": "help", "steps": [{"id": "a", "agent_id": "helper"}]}]
-    call(three[1], "POST", f"/api/tasks/{task['id']}/calls", {"agent_id": "chosen", "token": task["token"], "calls": calls})
+    calls = [{"name": "help", "kind": "call", "status": "open", "steps": [{"id": "a", "agent_id": "helper"}]}]
+    call(three[1], "POST", f"/api/tasks/{task['id']}/journal",
+         {"agent_id": "chosen", "token": task["token"], "after": None, "entries": calls})
     [helping] = ids(call(three[0], "GET", f"/api/executions?parent_id={run.id}"))
     run.post("cancel")
     run.ended()
