@@ -9,10 +9,14 @@ import Testing
 
 @Suite("Calls")
 struct CallTests {
-    private static func stamp(_ time: Int) -> HybridTimestamp { HybridTimestamp(time: UInt64(time), replica: ReplicaID(1)) }
+    private static func stamp(_ time: Int) -> HybridTimestamp {
+        HybridTimestamp(time: UInt64(time), replica: ReplicaID(1))
+    }
 
     private func line(_ entries: JournalEntry...) -> JournalLine {
-        JournalLine([JournalCommit.appending(entries, to: JournalLine(), token: .lowest, isStrict: false, atMs: 0).commit])
+        JournalLine([
+            JournalCommit.appending(entries, to: JournalLine(), token: .lowest, isStrict: false, atMs: 0).commit
+        ])
     }
 
     private func call(isDetached: Bool = false, isShielded: Bool = false) -> JournalEntry {
@@ -59,10 +63,12 @@ struct CallTests {
         for first in stride(from: 0, to: 600, by: 100) { kept = EventMark.compact(kept + all[first..<first + 100]) }
         let floors = kept.filter { $0.id == nil }
         func isCovered(_ event: EventMark) -> Bool {
-            kept.contains(event) || floors.contains { ($0.topic == nil || $0.topic == event.topic) && event.stamp <= $0.stamp }
+            kept.contains(event)
+                || floors.contains { ($0.topic == nil || $0.topic == event.topic) && event.stamp <= $0.stamp }
         }
         #expect(kept.count <= EventMark.maximumIDs + EventMark.maximumFloors + 1)
         #expect(all.filter { !isCovered($0) }.isEmpty)
-        #expect(isCovered(EventMark(id: "new", topic: "other", stamp: Self.stamp(0))) == (topics > EventMark.maximumFloors))
+        #expect(
+            isCovered(EventMark(id: "new", topic: "other", stamp: Self.stamp(0))) == (topics > EventMark.maximumFloors))
     }
 }

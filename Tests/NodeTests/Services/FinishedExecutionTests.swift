@@ -151,10 +151,12 @@ struct FinishedExecutionTests {
             try start()
             let (task, holder) = try claim()
             let call = #"{"name":"c","kind":"call","status":"open","steps":[{"id":"s","agent_id":"bob"}]}"#
-            let begun = try send(.post("/api/tasks/\(task)/journal"), #"{\#(holder),"after":null,"entries":[\#(call)]}"#)
+            let begun = try send(
+                .post("/api/tasks/\(task)/journal"), #"{\#(holder),"after":null,"entries":[\#(call)]}"#)
             let head = try #require(begun.object["head"] as? String)
             try work(by: "bob", result: result)
-            let ended = try send(.post("/api/tasks/\(task)/journal"), #"{\#(holder),"after":"\#(head)","collect":true}"#)
+            let ended = try send(
+                .post("/api/tasks/\(task)/journal"), #"{\#(holder),"after":"\#(head)","collect":true}"#)
             #expect(ended.text.contains(#""value":"\#(result)""#))
             try send(.post("/api/tasks/\(task)/complete"), #"{\#(holder),"result":1}"#)
             world.put("execution/e", [.remove], at: 0)

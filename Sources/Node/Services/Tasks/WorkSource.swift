@@ -49,6 +49,11 @@ package protocol WorkSource: Sendable {
     /// The agent's response to a task that the source has dispatched; nil if there is none yet.
     func response(to task: Name, attempt: TaskAttempt, _ tx: borrowing Transaction) -> DispatchResponse?
 
+    /// Refuses a call that could not begin after a number of other new ones.
+    func checkCall(
+        _ entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
+        _ tx: borrowing Transaction) throws(NodeError)
+
     /// Starts the child of a call, or finds it, and returns its id. Append the entry in the same atomic write.
     func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
         throws(NodeError) -> Name

@@ -224,6 +224,13 @@ struct StepSource: WorkSource {
         return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)
     }
 
+    func checkCall(
+        _ entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
+        _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        _ = try workflows.service.child(forCall: entry, request, after: earlier, of: state, tx)
+    }
+
     func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
         throws(NodeError) -> Name
     { try workflows.service.beginCall(entry, request, of: state, &tx) }

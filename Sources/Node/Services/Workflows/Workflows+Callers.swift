@@ -93,7 +93,8 @@ extension Workflows {
             guard let entry = index.all[child], let call = entry.parent?.call else { continue }
             if listeners.contains(child) || heldEvents.hasAny(child) {
                 archivedWaits.forget(child)
-            } else if let caller, caller.needs(child, call) != entry.isOrphan, index.isUnneeded[child] != !entry.isOrphan,
+            } else if let caller, caller.needs(child, call) != entry.isOrphan,
+                index.isUnneeded[child] != !entry.isOrphan,
                 !entry.status.isFinal || caller.awaits(child, call) == entry.isAwaited
             {
                 continue

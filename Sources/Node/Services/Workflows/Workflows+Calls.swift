@@ -13,10 +13,13 @@ extension Workflows {
     /// The id of the step that `CallRequest.delayMs` adds.
     private static let delayStep = "_delay"
 
-    /// Returns the id of the child. It follows from the caller, the name and the request, so both sides of a partition
-    /// start the same child, and a call with other arguments never finds it.
-    mutating func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
-        throws(NodeError) -> Name
+    /// Validates a call, and describes its child. The id follows from the caller, the name and the request, so both sides
+    /// of a partition start the same child, and a call with other arguments never finds it.
+    mutating func child(
+        forCall entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
+        _ tx: borrowing Transaction
+    )
+        throws(NodeError) -> (id: Name, terms: ExecutionTerms, workflow: Workflow)
     {
         let workflow = try Workflow(WorkflowDefinition(steps: Self.steps(of: request)))
         var terms = try inheritedTerms(from: state, tx)
@@ -29,11 +32,18 @@ extension Workflows {
         let work = workflow.steps.reduce(Basis(meaningOf: terms.input)) { $0.adding($1.digest) }
         let identity: [JSONValue] = [.name(state.id), terms.basis.json, link.json, work.json]
         let id = Self.id(of: "\(JSONValue.array(identity).plain)")
+        if !tx.documents.exists(DocumentKind.execution.name(id)) { try checkMayStart(call: terms, after: earlier, tx) }
+        return (id, terms, workflow)
+    }
+
+    mutating func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
+        throws(NodeError) -> Name
+    {
+        let (id, terms, workflow) = try child(forCall: entry, request, after: 0, of: state, tx)
         guard !tx.documents.exists(DocumentKind.execution.name(id)) else {
             try resume(child: id, terms, on: state.record.line, &tx)
             return id
         }
-        try checkMayStart(call: terms, tx)
         try tx.meter.require(steps: 1_000, for: "starting these calls (start fewer in one request)")
         try begin(id, terms, &tx)
         try Self.requestKey(for: id, terms, workflow, &tx)
@@ -98,14 +108,16 @@ extension Workflows {
         do throws(NodeError) { try retry(child: id, &tx) } catch { if error.status != 409 { throw error } }
     }
 
-    private func checkMayStart(call terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) {
+    private func checkMayStart(call terms: ExecutionTerms, after earlier: Int, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         guard terms.depth <= Self.maximumDepth else {
             throw NodeError(
                 .tooLarge,
                 "the limit of \(Self.maximumDepth) levels of nested executions is reached; "
                     + "use fewer levels (a called workflow takes two)")
         }
-        try checkCapacity(forCalls: 1, of: terms.author.owner, tx)
+        try checkCapacity(forCalls: earlier + 1, of: terms.author.owner, tx)
         guard let key = terms.concurrencyKey else { return }
         var next = ExecutionIndex.ParentLink(terms)
         for _ in 0..<terms.depth {

@@ -28,15 +28,21 @@ extension Tasks {
     ) throws(NodeError) {
         // A wait that is cancelled from the start has no effect.
         let begun = draft.beginnings.filter { state.cancellation == nil || draft.entries[$0].isShielded }
-        for at in begun where draft.entries[at].kind == .call {
-            let new = request.body.entries[at]
-            do throws(NodeError) {
-                guard let source else { throw .invalid("this node has no workflows, and so no calls") }
-                draft.setChild(try source.beginCall(new.entry, new.call, of: state, &tx), at: at)
+        let calls = begun.filter { draft.entries[$0].kind == .call }
+        func forEntry(_ at: Int, _ work: (any WorkSource, JournalEntry, CallRequest) throws -> Void) throws(NodeError) {
+            do {
+                guard let source else { throw NodeError.invalid("this node has no workflows, and so no calls") }
+                try work(source, request.body.entries[at].entry, request.body.entries[at].call)
             } catch {
+                let error = NodeError(error)
                 throw error.status == 503 || error.code == .paused ? error : error.located(at: "entries[\(at)]")
             }
         }
+        // A refused call must not leave the children of those before it.
+        for (earlier, at) in calls.enumerated().dropFirst() {
+            try forEntry(at) { try $0.checkCall($1, $2, after: earlier, of: state, tx) }
+        }
+        for at in calls { try forEntry(at) { draft.setChild(try $0.beginCall($1, $2, of: state, &tx), at: at) } }
         for at in begun where draft.entries[at].kind == .question {
             try announce(question: draft.entries[at], of: state, by: agent, &tx)
         }
