@@ -321,6 +321,7 @@ struct TaskDecider: Sendable {
         let claim = try checkHolds(agent, token)
         if !failure.isLost { try checkIsHead(failure.journal) }
         let reason = (failure.reason ?? failure.error?.message).map(Self.storedReason)
+        if failure.isReturned { return returnTask(reason ?? "\(agent.shown) has returned it", into: &effects) }
         if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
         guard state.cancellation == nil else {
             let error = failure.error ?? WorkFailure(.failed, reason ?? "\(agent.shown) failed")
@@ -494,7 +495,7 @@ struct TaskDecider: Sendable {
     /// Whether the agent cannot have reported in time at another node. A reputation mark is permanent.
     private var isLapseCertain: Bool { state.terms.strict || !cluster.mayBePartitioned }
 
-    /// Reopens a task whose claim never reached the agent. That is not recorded as an attempt.
+    /// Reopens a task whose claim never reached the agent, or was returned. That is not recorded as an attempt.
     mutating func returnTask(_ reason: String, into effects: inout [Effect]) {
         resetCleanupTime(into: &effects)
         reopen(reason, isRecorded: false, into: &effects) { $0.attempt -= 1 }

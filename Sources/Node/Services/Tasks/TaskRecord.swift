@@ -142,6 +142,9 @@ package struct TaskRecord: Equatable, Sendable {
 
     package var hasUsage: Bool { !usage.isEmpty }
 
+    /// Whether the claim with this first token has model calls. An attempt also shows those of suspended claims.
+    func hasUsage(under token: FencingToken) -> Bool { usage.keys.contains { $0.hasPrefix("\(token.rawValue)/") } }
+
     /// All attempts, in the order in which they began.
     package var attempts: [TaskAttempt] {
         var all: [Name: TaskAttempt] = [:]

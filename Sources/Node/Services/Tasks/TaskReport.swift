@@ -6,7 +6,7 @@ import Spending
 enum Statement: Sendable {
     case complete(CompletionReport)
     case fail(FailureReport)
-    case suspend(JournalCommit.ID?)
+    case suspend(SuspensionReport)
     case heartbeat(isWaiting: Bool?)
     case checkpoint(JSONValue)
     case remark(Remark)
@@ -106,7 +106,7 @@ struct FailureReport: ReportBody {
     var error: WorkFailure?
     var operations: [Name] = []
     var cleanedUp = false, pause = false
-    var isLost = false, mayRetry = true
+    var isLost = false, isReturned = false, mayRetry = true
     var retryMs: UInt64?
     var journal: JournalCommit.ID?
     var usage: [ReportedCall] = []
@@ -124,6 +124,9 @@ struct FailureReport: ReportBody {
             "pause", \.pause, .bool,
             "True for a bug: the step waits for a worker with another `version`, or for `resume`."),
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
+        .field(
+            "returned", \.isReturned, .bool,
+            "With `lost`: the agent gives the task back in good order, which does not count toward `losses`."),
         .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
         .field("retry", \.mayRetry, .bool, "False if the task should not be retried."), .usage(\.usage),
         .journal(\.journal),
@@ -136,6 +139,7 @@ struct FailureReport: ReportBody {
         guard !pause || mayRetry && !isLost && !cleanedUp && retryMs == nil else {
             throw .invalid(field: "pause", "cannot be combined with lost, cleaned_up, retry or retry_after_ms")
         }
+        guard !isReturned || isLost else { throw .invalid(field: "returned", "needs lost: true") }
         guard !cleanedUp || !isLost else { throw .invalid(field: "cleaned_up", "excludes lost") }
         guard !isLost || mayRetry && retryMs == nil else {
             throw .invalid(
@@ -149,10 +153,11 @@ struct SuspensionReport: ReportBody {
     static let verb: StaticString = "suspend", done: StaticString = "suspended"
     var token: FencingToken?
     var journal: JournalCommit.ID?
+    var usage: [ReportedCall] = []
 
-    static let fields: [JSONField<Self>] = [.token(\.token, isRequired: true), .journal(\.journal)]
+    static let fields: [JSONField<Self>] = [.token(\.token, isRequired: true), .journal(\.journal), .usage(\.usage)]
 
-    var statement: Statement { .suspend(journal) }
+    var statement: Statement { .suspend(self) }
 }
 
 struct HeartbeatReport: ReportBody {

@@ -206,9 +206,11 @@ extension Tasks {
             flush(task, &tx)
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
-        case .suspend(let head):
+        case .suspend(let suspension):
             flush(task, &tx)
-            return try decide(.suspend(agent, try token, journal: head), state, &tx)
+            let attempt = try suspension.usage.isEmpty ? nil : state.record.attempt(of: agent, token)
+            return try end(
+                state, attempt, .suspend(agent, try token, journal: suspension.journal), usage: suspension.usage, &tx)
         case .heartbeat(let isWaiting):
             try noteHeartbeat(of: agent, try token, in: state, &tx)
             return try decide(.heartbeat(agent, try token, isWaiting: isWaiting), state, &tx)
@@ -231,7 +233,9 @@ extension Tasks {
         _ state: TaskState, _ attempt: TaskAttempt?, _ input: TaskDecider.Input, usage calls: [ReportedCall],
         _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
-        guard let attempt, attempt.usage.isEmpty, !calls.isEmpty else { return try decide(input, state, &tx) }
+        guard let attempt, !calls.isEmpty, !state.record.hasUsage(under: attempt.token) else {
+            return try decide(input, state, &tx)
+        }
         let usage = try calls.map { (call) throws(NodeError) in try call.priced(tx) }
         try put(Self.usageField(attempt.token, tx).set(usage), in: state, &tx)
         try Spending.count(
