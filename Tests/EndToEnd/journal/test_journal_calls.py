@@ -3,6 +3,7 @@
 import uuid
 
 import pytest
+
 from support.history import eventually
 from support.journal import Holder, attempt, begin, step
 from support.world import call, exists, settle
