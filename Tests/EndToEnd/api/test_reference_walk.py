@@ -200,6 +200,8 @@ def dashboards(walk):
     walk("POST", "/api/tasks/{id}/complete", task["id"], body=claim | {"result": "a verse", "usage": usage})
     assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["token_usage"]["total_tokens"] == 2
     walk("POST", "/api/executions/{id}/fork", run, body={"from": "answer", "outputs": {"answer": 1}})
+    late = walk("POST", "/api/executions", body={"steps": [{"id": "a", "wait": {"for_ms": 60_000}}], "timeout_ms": 1})
+    assert walk("POST", "/api/executions/{id}/retry", late["id"])["retries"] == 1
     walk("POST", "/api/executions", body={"agents": [name]}, query={"wait_ms": 0})
     walk("POST", "/api/logs", body={"message": "done", "execution_id": run})
     assert len(walk("GET", "/api/logs", query={"execution_id": run})) == 2
@@ -426,6 +428,8 @@ def tasks(walk, ada, bob):
     done, failed, dropped = posted(), posted(max_attempts=1), posted(deadline_at="2099-01-01T00:00:00Z")
     walk("POST", "/api/tasks/{id}/complete", done, body={**claimed(done), "result": {"ok": True}}, by=bob)
     walk("POST", "/api/tasks/{id}/rate", done, body={"rating": 1}, by=ada)
+    walk("POST", "/api/tasks/{id}/fail", failed, body={**claimed(failed), "reason": "no"}, by=bob)
+    assert walk("POST", "/api/tasks/{id}/retry", failed, by=ada)["retries"] == 1
     walk("POST", "/api/tasks/{id}/fail", failed, body={**claimed(failed), "reason": "no"}, by=bob)
     walk("DELETE", "/api/tasks/{id}", dropped, by=ada)
     walk("DELETE", "/api/tasks", query={"id": dropped}, by=ada)
