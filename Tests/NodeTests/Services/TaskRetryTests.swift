@@ -10,7 +10,7 @@ private let ada = ReplicaID(0xa), bob = ReplicaID(0xb)
 
 extension TaskState {
     fileprivate init(isStrict: Bool) throws {
-        let terms = try TaskTerms(json: ["description": "d", "max_attempts": 2, "strict": .bool(isStrict)])
+        let terms = try TaskTerms(json: ["description": "d", "max_attempts": .number(2), "strict": .bool(isStrict)])
         self.init(terms, created: HybridTimestamp(milliseconds: 1_000, replica: ada))
     }
 

@@ -87,6 +87,8 @@ extension Execution {
     fileprivate func stage(ofCaller name: String) -> CallerStage {
         guard let part = openParts[name] else { return result(name) == nil ? .stopped : .completed }
         if cancellation(of: part) != nil { return .cleaningUp }
+        // A retry is about to reset its open calls. Their children continue when they begin again.
+        if let record = task(name), record.round < round(ofPart: name) { return .stopped }
         // After another step has failed, this one may finish so that it can be undone.
         return part.isDraining && isCancelled ? .stopped : .running
     }

@@ -32,7 +32,7 @@ extension Workflows {
                 "execution \(id.shown) is \(known.status.rawValue); only a failed one can be retried, but you can "
                     + (known.status == .paused ? "resume it" : "fork it"))
         }
-        if let link = known.parent, link.call?.isDetached != true {
+        if let link = known.parent, try !isIndependent(known, link, tx) {
             let whole = link.execution.map { "execution \(index.root(of: $0).shown)" } ?? "task \(link.task.shown)"
             throw .conflict(
                 "execution \(id.shown) is a part of \(whole); retry that, or fork this one"
@@ -43,12 +43,23 @@ extension Workflows {
             return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
         }
         try checkCapacity(toStart: known.terms, tx)
+        if known.parent != nil { try checkCapacity(forCalls: 1, of: known.terms.author.owner, tx) }
         let key = known.terms.concurrencyKey
         if let wait = try Response<ExecutionView>.waitToCreate(.execution, id: nil, concurrencyKey: key, &tx) {
             return wait
         }
         let stamp = try beginRound(of: known, &tx)
         return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
+    }
+
+    /// Whether a child is detached, and its caller has neither stopped nor acted on its failure.
+    private mutating func isIndependent(
+        _ child: Execution, _ link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction
+    )
+        throws(NodeError) -> Bool
+    {
+        guard let call = link.call, call.isDetached else { return false }
+        return try callingTask(link.task, tx)?.needs(child.id, call) ?? !child.isOrphan
     }
 
     /// Continues a child that has failed, or was cancelled with its parent, when its step or call begins again. It does
