@@ -96,6 +96,8 @@ extension Plan {
         var blobs = SeededRandom(seed: (seed, 0x62_6c6f_6273, 0, 0))
         options[runs: .blobs] = blobs.oneIn(4)
         if blobs.oneIn(2) { options.blobGraceMs = 4_000 }
+        var journal = SeededRandom(seed: (seed, 0x6a_6f75_726e_616c, 0, 0))
+        options[runs: .journal] = journal.oneIn(8)
         quietMs = 100 + rng.below(4_000)
         let strikes = 4 + Int(rng.below(14))
         var at: UInt64 = 0

@@ -25,7 +25,7 @@ extension Workload {
 /// The workloads that a plan can enable. The raw value is the name in the plan's text.
 enum WorkloadKind: String, CaseIterable, Sendable {
     case tokens, budgets, votes, strict, workflows, sagas
-    case schedules, payments
+    case schedules, payments, journal
     /// Its check purges events.
     case blobs
     /// Its check restarts a node.
@@ -44,6 +44,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .sagas: "clients also run workflows whose steps are undone after a failure"
         case .schedules: "clients also change a schedule and perform its runs"
         case .payments: "clients also repeat grants and transfers at other nodes"
+        case .journal: "clients also run durable functions"
         case .blobs: "clients also upload blobs, and write and delete references to them"
         case .progress: "a client also checks that every node keeps accepting writes"
         }
@@ -60,6 +61,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .workflows: WorkflowWorkload(cluster, random)
         case .schedules: ScheduleWorkload(cluster, random)
         case .payments: PaymentWorkload(cluster, random)
+        case .journal: JournalWorkload(cluster, random)
         case .blobs: BlobWorkload(cluster, random)
         case .progress: ProgressWorkload(cluster, random)
         case .sagas: SagaWorkload(cluster, random)

@@ -51,6 +51,7 @@ enum Scenarios {
             "Random fault schedules",
             [
                 RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, RandomBlobs.self, RandomKeys.self,
+                RandomJournal.self,
                 SagasOnBothSides.self,
             ]),
         Group(
@@ -138,7 +139,8 @@ enum Scenarios {
             "Workflows, schedules and votes",
             [
                 UndoOnOneSide.self, EndingAfterShortFaults.self, OutputAfterShortPartition.self,
-                ExecutionsUnderFaults.self, CallsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
+                JournalWithoutFaults.self, JournalFailover.self, JournalOnBothSides.self, JournalUnderFaults.self,
+                ExecutionsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,
                 FinishedWhileOff.self, FinishedAtTheLimit.self, DeletedSchedule.self, OverlappingRuns.self,
