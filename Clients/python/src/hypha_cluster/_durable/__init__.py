@@ -1,10 +1,12 @@
 """Runs a function against the journal of its task, so that it continues after a failure. This package does no I/O.
 
 - `run` is the worker's handle for one run of a function, and `interface` has the types that the two exchange.
-- `steps`, `waits`, `concurrency` and `control` have the public operations, which `operation` makes awaitable.
-- `scope` names operations, `history` finds them in the journal, and `writer` appends to it.
+- `steps`, `waits`, `concurrency` and `control` have the public operations.
+- `operation` is what they return, `scope` names them, and `pending` has the rules that all of them follow once started.
+- `engine` holds the state of a run: its `history`, the `writer` that appends to it, the `sequencer` that delivers outcomes
+  in their recorded order, and the `activity` that tells whether the function is waiting.
 - `arguments`, `results` and `failures` convert between the application's objects and entries.
 
-A function may use any number of threads and event loops. One lock for each run guards all shared state, and `signal` has
-the only way to wait.
+A function may use any number of threads and event loops. One lock for each run guards all shared state. Operations are
+written once, as coroutines that wait only through `signals`; in a thread without an event loop, that blocks instead.
 """

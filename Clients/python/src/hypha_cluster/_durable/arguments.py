@@ -1,0 +1,213 @@
+"""Digests of arguments. They are the same in every process for equal values, and differ for Ann's row and Bob's.
+
+Data is compared in full. Any other object, such as a row of an ORM or an HTTP client, is compared by its class and the data
+in its public attributes, but not by the further objects that it refers to.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import hashlib
+import inspect
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from types import CodeType
+from typing import Any
+
+import pydantic
+
+from .._definition import Target
+from .._file import File
+from .._values import truncate
+from .results import SCALARS, STANDARD_VALUES, fields_of, return_type
+
+_PACKAGE = __name__.partition(".")[0] + "."
+_ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
+_MAX_PREVIEW_BYTES = 256
+#: The most captured variables whose digests are recorded.
+_MAX_CAPTURED = 12
+_sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
+_readable_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
+
+
+def digest(form: Any) -> str:
+    return hashlib.sha256(_sorted_json(form).encode()).hexdigest()[:20]
+
+
+def shorten(text: str) -> str:
+    short = truncate(text[:_MAX_PREVIEW_BYTES], _MAX_PREVIEW_BYTES - 3)
+    return short if len(short) == len(text) else f"{short}…"
+
+
+def preview(name: str, forms: Sequence[Any]) -> str:
+    return shorten(f"{name}({_readable_json(forms)[1:-1]})")
+
+
+def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = ()) -> Any:
+    """Returns JSON that stands for a value. `around` has the ids of the values that contain it."""
+    if type(value) in SCALARS:
+        return value
+    if id(value) in around:
+        return "<cycle>"
+    inner = functools.partial(canonical, opens_objects=opens_objects, around=(*around, id(value)))
+    if isinstance(value, Mapping):
+        return {key if type(key) is str else _sorted_json(inner(key)): inner(it) for key, it in value.items()}
+    if isinstance(value, enum.Enum):
+        return inner(value.value)
+    if isinstance(value, (str, int, float, range, *STANDARD_VALUES)):
+        return str(value)
+    if isinstance(value, bytes | bytearray | memoryview | File):
+        return f"<{(value if isinstance(value, File) else File.from_bytes(bytes(value))).digest}>"
+    if isinstance(value, Sequence):
+        return list(map(inner, value))
+    if isinstance(value, Set):
+        return sorted(map(inner, value), key=_sorted_json)
+    if (fields := fields_of(value)) is not None:
+        # A deployment may add a field with a default.
+        forms, defaults = {name: inner(it) for name, it in fields.items()}, _defaults(value.__class__)
+        return {name: form for name, form in forms.items() if name not in defaults or form != defaults[name]}
+    return _canonical_object(value, inner) if opens_objects else f"<{type(value).__name__}>"
+
+
+@functools.lru_cache(maxsize=1024)
+def _defaults(model: Any) -> dict[str, Any]:
+    fields = model.model_fields if issubclass(model, pydantic.BaseModel) else {it.name: it for it in dataclasses.fields(model)}
+    return {
+        name: canonical(it.default_factory() if it.default_factory in (list, dict, set) else it.default, False)
+        for name, it in fields.items()
+    }
+
+
+def _canonical_object(value: Any, inner: Callable[..., Any]) -> Any:
+    kind = type(value)
+    if hasattr(kind, "__digest__"):
+        return value.__digest__()
+    if isinstance(value, Target):
+        return value.name
+    if isinstance(value, BaseException):
+        return str(value)
+    if isinstance(value, functools.partial):
+        return inner([value.func, value.args, value.keywords])
+    if inspect.isroutine(value) or inspect.isclass(value) or inspect.ismodule(value):
+        return f"<{value.__name__}>"
+    if kind.__module__.startswith(_PACKAGE) or hasattr(kind, "get_secret_value"):
+        return f"<{kind.__name__}>"
+    if hasattr(kind, "__array__"):
+        return inner(value.__array__().tolist())
+    if isinstance(value, type({}.values())):
+        return inner(list(value))
+    slots = (name for base in kind.__mro__ for name, it in vars(base).items() if inspect.ismemberdescriptor(it))
+    attributes = {name: getattr(value, name, None) for name in slots} if hasattr(kind, "__slots__") else {}
+    attributes |= getattr(value, "__dict__", {})
+    if public := {name: it for name, it in attributes.items() if not name.startswith("_")}:
+        return {f"<{kind.__name__}>": inner(public, opens_objects=False)}
+    # By convention, a repr in angle brackets does not describe a value.
+    if not (text := repr(value)).startswith("<"):
+        return _ADDRESS.sub("", text)
+    exposed = {name: it for name, it in attributes.items() if isinstance(getattr(kind, name[1:], None), property)}
+    return {f"<{kind.__name__}>": inner(exposed, opens_objects=False)}
+
+
+_signatures: dict[tuple[CodeType, bool], inspect.Signature] = {}
+_MAX_SIGNATURES = 4096
+
+
+def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
+    """A decorator may supply arguments itself, so this does not look behind one."""
+    if not isinstance(code := getattr(function, "__code__", None), CodeType) or not inspect.isroutine(function):
+        return None
+    if (signature := _signatures.get(key := (code, inspect.ismethod(function)))) is None:
+        if len(_signatures) >= _MAX_SIGNATURES:
+            _signatures.clear()
+        signature = _signatures[key] = inspect.signature(function, follow_wrapped=False)
+    return signature
+
+
+class Invocation:
+    """A step's function with its arguments. Raises TypeError if they do not fit, before the step has a record."""
+
+    def __init__(
+        self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any], caller: CodeType
+    ) -> None:
+        if not callable(function):
+            raise TypeError(f"step() takes a function, not {type(function).__name__}; write step(f, x) instead of step(f(x))")
+        while type(function) is functools.partial:
+            function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
+        self._function, self._args, self._kwargs, self._options = function, args, kwargs, options
+        name = getattr(function, "__name__", None)
+        self.name: str | None = None if name == "<lambda>" else name
+        code = function if inspect.isroutine(function) else type(function).__call__
+        flags = getattr(getattr(code, "__code__", None), "co_flags", 0)
+        if flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+            raise TypeError(f"the step {name} must return its result; stream partial results with task.output()")
+        self.is_async = bool(flags & inspect.CO_COROUTINE)
+        self.returns = return_type(code)
+        self._is_compared: bool = options.get("compare", True)
+        if (signature := _signature(function)) is not None:
+            self._bind(signature)
+        self._caller = caller
+
+    def _bind(self, signature: inspect.Signature) -> None:
+        for option in self._options.keys() & signature.parameters.keys():
+            if option not in signature.bind_partial(*self._args, **self._kwargs).arguments:
+                raise TypeError(
+                    f"`{option}` is both an option of step() and a parameter of {self._function.__name__}; "
+                    "give the function its value by position or with functools.partial"
+                )
+        try:
+            bound = signature.bind(*self._args, **self._kwargs)
+        except TypeError as error:
+            raise TypeError(f"step({self._function.__name__}): {error}") from None
+        if self._kwargs:
+            self._args, self._kwargs = bound.args, bound.kwargs
+
+    def _captured(self) -> dict[str, Any]:
+        """The arguments in disguise, as in `step(row.pay)` and `step(lambda: pay(row))`."""
+        function, caller = self._function, self._caller
+        if inspect.ismethod(function):
+            # Most objects with methods are services whose state changes, so only an identity counts.
+            owner: Any = function.__self__
+            texts = {name: it for name, it in (fields_of(owner) or {}).items() if isinstance(it, str)}
+            identity = inspect.getattr_static(owner, "id", None) is not None and not inspect.isclass(owner)
+            return {"self": _sorted_json(canonical(owner.id if identity else texts, False))} if identity or texts else {}
+        if not inspect.isfunction(function) or function.__code__ not in caller.co_consts:
+            return {}
+        code = function.__code__
+        captured = dict(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            # A variable may not have a value yet.
+            with contextlib.suppress(ValueError):
+                if name in caller.co_cellvars:
+                    captured[name] = cell.cell_contents
+        return dict(sorted(captured.items())[:_MAX_CAPTURED])
+
+    def call(self) -> Any:
+        return self._function(*self._args, **self._kwargs)
+
+    def _forms(self) -> list[Any]:
+        return [canonical(it) for it in (*self._args, *([self._kwargs] if self._kwargs else []))]
+
+    def summary(self, name: str) -> tuple[str | None, str, dict[str, str]]:
+        """The digest and the preview of the arguments, and the digests of the captured variables."""
+        if not self._is_compared:
+            return None, preview(name, [canonical(it, False) for it in self._args]), {}
+        for value in (*self._args, *self._kwargs.values()):
+            if inspect.isgenerator(value) or (isinstance(value, Iterator) and not hasattr(value, "close")):
+                raise TypeError(f"step({name}): a replay cannot compare an iterator; pass a list")
+        forms = self._forms()
+        return digest(forms), preview(name, forms), {name: digest(canonical(it))[:12] for name, it in self._captured().items()}
+
+    def stored_arguments(self) -> Any:
+        return self._forms() if self._options.get("store_arguments") else None
+
+    def mutable_state(self) -> dict[str, str]:
+        """The digests of the data through which the step could act on its caller, each with a description."""
+        if not self._is_compared:
+            return {}
+        values = {f"its argument {number}": it for number, it in enumerate(self._args, 1) if type(it) not in SCALARS}
+        values |= {f"`{name}`": it for name, it in (self._kwargs | self._captured()).items()}
+        return {label: digest(canonical(it, False)) for label, it in values.items()}

@@ -1,0 +1,175 @@
+"""Converts exceptions to the `error` of an entry, and back.
+
+The function never receives the exception that a step has raised, because a replay could not. It always receives one that
+was rebuilt from the record.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import traceback
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+from .._values import dump, present, truncate
+from ..errors import Cancelled, NonRetryableError, OperationFailed, StepFailed
+from . import results
+
+E = TypeVar("E", bound=BaseException)
+
+_PACKAGE = str(Path(__file__).parent.parent)
+#: The node's limits are twice as high. The shapes and the arguments are a part of an entry's 4 KiB of metadata.
+_MAX_MESSAGE_BYTES, _MAX_TRACEBACK_BYTES, _MAX_FIELD_BYTES, _MAX_SHAPE_BYTES = 4000, 8000, 8000, 500
+_MAX_CLASSES = 5
+#: The attributes that built-in exceptions keep outside of their dictionary.
+_BUILT_IN_FIELDS = ("errno", "strerror", "filename")
+
+
+@dataclass
+class Origin:
+    """The record behind an `OperationFailed`."""
+
+    error: dict[str, Any]
+    #: The operations that Retry has to run again, beginning with this one.
+    operations: list[str]
+    cleaned_up: bool = False
+
+
+def with_origin(error: E, origin: Origin) -> E:
+    vars(error)["_hypha_origin"] = origin
+    return error
+
+
+def origin_of(error: BaseException) -> Origin | None:
+    return vars(error).get("_hypha_origin")
+
+
+def members(error: BaseException) -> list[BaseException]:
+    """The exceptions in a group, or the exception itself. Python 3.10 has groups only from a library."""
+    if not any(base.__name__ == "BaseExceptionGroup" for base in type(error).__mro__):
+        return [error]
+    return [member for it in getattr(error, "exceptions", ()) for member in members(it)]
+
+
+def causes(error: BaseException, outside: BaseException | None) -> Iterator[BaseException]:
+    """Yields an exception and all that have led to it, up to but not including `outside`."""
+    stack: list[BaseException | None] = [error]
+    seen = {id(outside)}
+    while stack:
+        if (it := stack.pop()) is not None and id(it) not in seen:
+            seen.add(id(it))
+            yield it
+            stack += [it.__context__, it.__cause__, *members(it)]
+
+
+def format_error(error: BaseException) -> str:
+    """The traceback, from the first frame of the application."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):
+        frames = frames.tb_next
+    return "".join(traceback.format_exception(type(error), error, frames)).rstrip()
+
+
+def application_line() -> str | None:
+    """The line of the application that has called this package, unless an event loop or a new thread has."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith(("hypha_cluster.", "contextlib")):
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__", "").startswith(("asyncio.", "threading")):
+        return None
+    return f"{frame.f_code.co_filename}, line {frame.f_lineno}"
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return "its message cannot be read"
+
+
+def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The public attributes that have a small JSON form, and the metadata that restores their types."""
+    given = present(**{name: getattr(error, name) for name in _BUILT_IN_FIELDS}) if isinstance(error, OSError) else {}
+    given |= {name: it for name, it in vars(error).items() if not name.startswith("_")}
+    if not all(type(it) is str and it == _text(error) for it in error.args):
+        given["args"] = list(error.args)
+    fields, shapes = dict[str, Any](), dict[str, Any]()
+    for name, value in given.items():
+        with contextlib.suppress(Exception):
+            plain, shape = results.encode(value, Any)
+            if len(dump([fields, name, plain])) <= _MAX_FIELD_BYTES and len(dump([shapes, shape])) <= _MAX_SHAPE_BYTES:
+                fields[name] = plain
+                shapes |= {name: shape} if shape else {}
+    return fields, shapes
+
+
+def describe(error: BaseException, code: str) -> dict[str, Any]:
+    """A failed operation passes on the type and the fields of its original exception."""
+    name, text = type(error).__name__, _text(error)
+    if (origin := origin_of(error)) is not None:
+        details = present(type=origin.error.get("type", name), fields=origin.error.get("fields"), step=origin.operations[0])
+        text = f"{origin.operations[0]}: {origin.error['message']}" if isinstance(error, StepFailed) else text
+    else:
+        details = present(type=truncate(name, 100), fields=_attributes(error)[0] or None)
+    message = text if type(error) in (NonRetryableError, Cancelled) else f"{name}: {text}".removesuffix(": " * (not text))
+    ending = format_error(error).encode(errors="replace")[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+    return {"code": code, "message": truncate(message or name, _MAX_MESSAGE_BYTES), "traceback": ending} | details
+
+
+def blueprint(error: Exception) -> dict[str, Any]:
+    """The metadata from which `step_failure` rebuilds an exception."""
+    bases = (it for it in type(error).__mro__ if issubclass(it, Exception) and not issubclass(it, StepFailed))
+    classes = [results.class_name(it) for it in bases if it not in StepFailed.__mro__]
+    return present(classes=classes[:_MAX_CLASSES], shapes=_attributes(error)[1] or None)
+
+
+class _RecordedTraceback(Exception):
+    """Shows where a step has failed, which may have been in another process."""
+
+
+def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> StepFailed:
+    failure = _instantiate(metadata.get("classes", ()))
+    vars(failure).update(vars(OperationFailed(step, error)))
+    name, message = error.get("type"), error["message"]
+    text = vars(failure)["_text"] = "" if message == name else message.removeprefix(f"{name}: ")
+    object.__setattr__(failure, "args", (text,) if text else ())
+    for field, plain in error.get("fields", {}).items():
+        with contextlib.suppress(AttributeError, TypeError, ValueError):
+            if not field.startswith("_"):
+                object.__setattr__(failure, field, results.decode(plain, metadata.get("shapes", {}).get(field, {}), Any))
+    object.__setattr__(failure, "__cause__", _RecordedTraceback(f"in {step}\n{error.get('traceback', message)}"))
+    return with_origin(failure, Origin(error, [step, *metadata.get("causes", ())], metadata.get("cleaned_up", False)))
+
+
+def _instantiate(class_names: list[str]) -> StepFailed:
+    """Uses the most specific class that this process knows and can extend. No `__init__` runs."""
+    for name in class_names:
+        if bases := _exception_classes(name):
+            with contextlib.suppress(Exception):
+                failure: StepFailed = bases[0].__new__(_failure_class(bases))
+                return failure
+    return StepFailed.__new__(_failure_class(()))
+
+
+def _exception_classes(name: str) -> tuple[Any, ...]:
+    """A class that a function defines exists once for each of its calls."""
+    found: list[Any] = [results.find_class(name)]
+    if found == [None]:
+        found = [Exception]
+        for kind in found:
+            found += type.__subclasses__(kind)
+    matches = (it for it in found if results.class_name(it) == name and issubclass(it, Exception))
+    # These two would end the coroutine or the generator that they pass through.
+    return tuple(dict.fromkeys(it for it in matches if not issubclass(it, StopIteration | StopAsyncIteration)))
+
+
+def _failure_class(bases: tuple[type, ...]) -> type[StepFailed]:
+    def text(self: StepFailed) -> str:
+        return str(vars(self)["_text"])
+
+    methods = {"__str__": text, "__repr__": lambda self: f"StepFailed({text(self)!r})", "__setattr__": object.__setattr__}
+    return type("StepFailed", (*bases, StepFailed), methods | {"__module__": StepFailed.__module__})

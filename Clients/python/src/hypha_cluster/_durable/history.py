@@ -1,0 +1,162 @@
+"""The entries of a journal, folded into operations, and the parts of them that a replay has yet to reach.
+
+A name is a path such as `gather#1.0/pay:ann#2`. Each segment has a label, an optional key and a count. A segment that has
+several scopes inside it adds the scope's number after a dot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from .interface import Entry
+
+WAITS = ("call", "sleep", "receive", "question")
+#: The beginning of the names of the markers that make an operator's `accept` permanent.
+ACCEPTED = "accepted@"
+
+
+@dataclass
+class Record:
+    """All entries with one name."""
+
+    entry: Entry
+    #: The index of the entry that lets the function continue: its outcome, or the beginning of a detached call.
+    position: int
+    #: The version of the code that has begun it.
+    version: str | None
+
+    @property
+    def name(self) -> str:
+        return str(self.entry["name"])
+
+    @property
+    def status(self) -> str:
+        return str(self.entry["status"])
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        return self.entry.get("metadata") or {}
+
+    @property
+    def has_outcome(self) -> bool:
+        return self.status not in ("open", "abandoned")
+
+
+def lineage(name: str) -> Iterator[tuple[str, str]]:
+    """Yields an operation and those around it, from the outermost, each with the path of its scope."""
+    path = ""
+    for segment in name.split("/"):
+        label, _, count = segment.partition("#")
+        yield path, f"{path}{label}#{count.partition('.')[0]}"
+        path += f"{segment}/"
+
+
+def has_key(name: str) -> bool:
+    return ":" in name.rpartition("/")[2]
+
+
+class History:
+    """Its user holds the run's lock."""
+
+    def __init__(self, entries: Sequence[Entry], version: str | None) -> None:
+        self.version = version
+        self.records: dict[str, Record] = {}
+        self.length = 0
+        self.restart: Entry | None = None
+        #: The operations that Retry has removed. They may begin again although later ones are recorded.
+        self.reset: set[str] = set()
+        #: The operations that have others recorded inside them.
+        self.parents: set[str] = set()
+        #: By name, the arguments that an operator has accepted instead of the recorded ones.
+        self.accepted_arguments: dict[str, str] = {}
+        self._excused: set[str] = set()
+        self._writing_version: str | None = None
+        for entry in entries:
+            self.apply(entry)
+        #: The number of entries that earlier runs have written.
+        self.inherited = self.length
+        runs = [entry["kind"] for entry in entries if entry["kind"] in ("attempt", "accept")]
+        #: An operator has told this run to tolerate mismatches.
+        self.is_accepting = runs[-1:] == ["accept"]
+        #: The records that the function is expected to come across, and has not yet.
+        self.unreplayed = {name: record for name, record in self.records.items() if self._is_expected(record)}
+        #: By the path of a scope: its operations that the function must still create, each with the first record in it.
+        self.unreached: dict[str, dict[str, Record]] = {}
+        for record in self.unreplayed.values():
+            for path, name in lineage(record.name):
+                # Operations with a key may come in any order, or not at all.
+                if not has_key(name) or self.is_of_other_code(record):
+                    self.unreached.setdefault(path, {}).setdefault(name, record)
+        #: By the name of a `gather` or `race`, the numbers of its branches among those scopes.
+        self.branches: dict[str, list[int]] = {}
+        for name, _, number in (path[:-1].rpartition(".") for path in self.unreached):
+            if number.isdecimal():
+                self.branches.setdefault(name, []).append(int(number))
+
+    def apply(self, entry: Entry) -> None:
+        """Folds an entry as the node does (JournalEntry.swift)."""
+        name, kind = entry["name"], entry["kind"]
+        if kind == "attempt":
+            self._writing_version = entry.get("version")
+        elif kind == "restart":
+            self.restart = entry
+        elif name.startswith(ACCEPTED) and "#" not in name:
+            self._excused.update(entry["value"].get("unreached", ()))
+            self.accepted_arguments |= entry["value"].get("arguments", {})
+        elif entry["status"] == "reset":
+            self.records.pop(name, None)
+            self.reset.add(name)
+        elif (record := self.records.get(name)) is not None:
+            if entry["status"] != record.status:
+                record.entry = {key: it for key, it in record.entry.items() if key not in ("value", "error", "consumed")}
+                record.position = record.position if record.entry.get("detached") else self.length
+            record.entry |= entry
+        elif kind != "accept":
+            fields = {key: it for key, it in entry.items() if key not in ("input", "steps")}
+            self.records[name] = Record(fields, self.length, self._writing_version)
+            if "/" in name:
+                self.parents.update(outer for _, outer in lineage(name) if outer != name)
+        self.length += 1
+
+    def _is_expected(self, record: Record) -> bool:
+        """A replay does not enter a step that has ended."""
+        if record.name in self._excused or record.metadata.get("optional"):
+            return False
+        around = (self.records.get(name) for _, name in lineage(record.name) if name != record.name)
+        return not any(it is not None and it.entry["kind"] == "step" and it.status != "open" for it in around)
+
+    def is_of_other_code(self, record: Record) -> bool:
+        return record.version != self.version
+
+    def outcome_positions(self) -> list[int]:
+        """The winner of a race is a decision of the function, so it is not delivered."""
+        return [
+            record.position
+            for record in self.unreplayed.values()
+            if (record.has_outcome and "winner" not in record.metadata) or (record.entry.get("detached") and record.status == "open")
+        ]
+
+    def reach(self, path: str, name: str) -> None:
+        if (names := self.unreached.get(path)) is not None:
+            names.pop(name, None)
+            if not names:
+                del self.unreached[path]
+
+    def expects_progress(self, prefix: str) -> bool:
+        """Whether an earlier run has come further in the scopes with this prefix, not counting its cleanup."""
+        scopes = (names for path, names in self.unreached.items() if path.startswith(prefix))
+        return any(not record.entry.get("cleanup") for names in scopes for record in names.values())
+
+    def excuse(self, path: str) -> list[Record]:
+        """Stops expecting the unreached operations of a scope, and returns their records and those inside them."""
+        names = self.unreached.get(path, {})
+        excused = [it for it in self.records.values() if any(name in names for _, name in lineage(it.name))]
+        for record in excused:
+            self.unreplayed.pop(record.name, None)
+            for scope, name in lineage(record.name):
+                if scope.startswith(path):
+                    self.reach(scope, name)
+        self.unreached.pop(path, None)
+        return excused

@@ -1,0 +1,147 @@
+"""The object that every operation returns."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from ..errors import Cancelled, OperationFailed
+from .failures import causes
+from .pending import Pending, Request
+from .scope import Key, Scope, current_scope, require_scope
+from .signals import current_owner, drive, running_loop
+
+T_co = TypeVar("T_co", covariant=True)
+
+
+def noting_cleanup(scope: Scope) -> Scope:
+    """The scope for an operation that is created now. If an exception is propagating, the operation is cleanup."""
+    frame, error = scope.frame, sys.exc_info()[1]
+    if scope.names.failures and current_owner() is scope.names.owner:
+        # The function may have kept a failure, to raise it after its cleanup.
+        while scope.names.failures:
+            frame.note_cleanup(scope.names.failures.pop())
+    if error is None or error is frame.outer_exception:
+        if not scope.is_cleanup:
+            frame.interrupted.clear()
+            frame.has_cleaned_up_interruption = False
+        return scope
+    frame.note_cleanup(error)
+    chain = list(causes(error, frame.outer_exception))
+    is_interrupted = any(isinstance(it, asyncio.CancelledError) for it in chain)
+    if is_interrupted and not any(region.is_lost and region.is_racing for region in scope.regions):
+        for outer in frame.outwards():
+            outer.has_cleaned_up_interruption = True
+    if (is_interrupted and scope.is_lost) or any(isinstance(it, Cancelled) for it in chain):
+        scope = scope.shielded()
+    return scope._replace(is_cleanup=True)
+
+
+class Operation(Coroutine[Any, Any, T_co]):
+    """A step, a call or a wait. Await it in an async function, or call `result()` in a plain one.
+
+    It receives its name when it is created, and starts when it is awaited.
+    """
+
+    def __init__(
+        self, request: Request, label: str, key: Key | None, perform: Callable[[Pending], Awaitable[T_co]]
+    ) -> None:
+        scope = require_scope(request.description)
+        self._request, self._perform = request, perform
+        self._name = scope.next_name(label, key)
+        self._scope = noting_cleanup(scope)
+        self._coroutine: Coroutine[Any, Any, T_co] | None = None
+        self._has_started = False
+        self._value: tuple[T_co] | None = None
+        self._error: BaseException | None = None
+        scope.unawaited[self._name] = request.description
+
+    def result(self) -> T_co:
+        """Runs the operation, blocks until it has ended, and returns its value."""
+        if running_loop() is not None and not self._has_started:
+            self._scope.engine.stop(
+                f"{self._request.description}.result() would block the event loop; await the operation instead", self._name
+            )
+        return drive(self._once())
+
+    def __await__(self) -> Generator[Any, None, T_co]:
+        return self._once().__await__()
+
+    async def _once(self) -> T_co:
+        if not self._has_started:
+            self._has_started = True
+            self._claim()
+            try:
+                self._value = (await self._run(),)
+            except BaseException as error:
+                self._error = error
+                raise
+        if self._value is None:
+            raise self._error or RuntimeError(f"another task is awaiting {self._request.description} already")
+        return self._value[0]
+
+    async def _run(self) -> T_co:
+        pending = Pending(self._name, self._request, self._starting_scope())
+        try:
+            await pending.require_running()
+            return await self._perform(pending)
+        except asyncio.CancelledError:
+            pending.abandon()
+            raise
+        except OperationFailed as error:
+            if not pending.is_foreign:
+                pending.scope.names.failures.append(error)
+            raise
+        finally:
+            pending.close()
+
+    def _starting_scope(self) -> Scope:
+        """An operation may start in another scope than it was created in, for example as an argument of `race`."""
+        created, scope = self._scope, current_scope.get(self._scope)
+        if scope is created or scope.engine is not created.engine:
+            return created
+        return scope._replace(
+            shielded_regions=max(scope.shielded_regions, created.shielded_regions),
+            is_cleanup=scope.is_cleanup or created.is_cleanup,
+        )
+
+    def _claim(self) -> None:
+        self._scope.unawaited.pop(self._name, None)
+
+    # The protocol of coroutines, which `asyncio.create_task` needs
+
+    def _as_coroutine(self) -> Coroutine[Any, Any, T_co]:
+        if self._coroutine is None:
+            self._claim()
+            self._coroutine = self._once()
+        return self._coroutine
+
+    def send(self, value: Any, /) -> Any:
+        return self._as_coroutine().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._as_coroutine().throw(*error)
+
+    def close(self) -> None:
+        self._as_coroutine().close()
+
+    # Mistakes
+
+    def __repr__(self) -> str:
+        return f"<Operation {self._name}>"
+
+    def _mistaken_for_value(self, *_: object) -> NoReturn:
+        self._scope.engine.stop(
+            f"{self._request.description} is used as if it were its value; await it, or call .result() in a plain function",
+            self._name,
+        )
+
+    if not TYPE_CHECKING:
+        # Otherwise, `if approve(…):` would be true.
+        __bool__ = __format__ = __getitem__ = __iter__ = __digest__ = _mistaken_for_value
+        __hash__ = object.__hash__
+
+        def __eq__(self, other):
+            return self._mistaken_for_value() if isinstance(other, str | int | float | list | dict) else self is other

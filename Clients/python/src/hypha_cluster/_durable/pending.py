@@ -1,0 +1,393 @@
+"""The rules that every operation follows between its start and its end.
+
+An operation looks for its record with `find`. If it has none, `admit` decides whether it may begin, and `write` records it.
+Either way, the function receives the outcome through `deliver`, from the record. So a replay sees what the first run saw.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NoReturn, TypeVar
+
+from .._loop import call_soon
+from .._values import present, substitute, truncate
+from ..errors import Cancelled, OperationRefused, TaskCancelled
+from . import sequencer
+from .activity import Activity, State
+from .arguments import digest
+from .failures import Origin, with_origin
+from .history import WAITS, Record
+from .interface import Entry
+from .results import deterministic
+from .scope import Scope
+from .signals import Signal, current_owner, running_loop, settle
+from .writer import Write
+
+T = TypeVar("T")
+
+#: A replay must cancel an abandoned operation within twice the time of the first run, plus this many seconds.
+ABANDON_GRACE = 10.0
+#: An abandonment waits this many seconds for another entry. If the function fails first, it is never recorded.
+_FLUSH_DELAY = 0.5
+#: After this many operations, code that ignores its eviction is slowed down to one in a second.
+_MAX_REFUSALS = 100
+#: A shorter wait is not worth a suspension.
+_BRIEF_MS = 2_000
+
+
+@dataclass
+class Request:
+    """The facts about an operation that a replay compares with its record."""
+
+    kind: str
+    #: For messages, such as `call(notify)`.
+    description: str
+    #: A digest; None if any arguments match.
+    arguments: str | None = None
+    preview: str | None = None
+    #: The digests of the caller's variables that a step's function uses, by name.
+    captured: dict[str, str] = field(default_factory=dict)
+    input: Any = None
+
+
+class Pending:
+    is_brief = False
+    #: It ends at once when its region is lost.
+    is_wait = False
+    _is_abandoned = False
+    _last_write: Write | None = None
+    _watched: str | None = None
+
+    def __init__(self, name: str, request: Request, scope: Scope) -> None:
+        self.name, self.request, self.scope, self.engine = name, request, scope, scope.engine
+        self.signal = Signal()
+        self.must_finish = scope.is_shielded or scope.is_cleanup
+        self._owner, self._began = current_owner(), time.monotonic()
+        self.is_foreign = self._owner is not scope.names.owner
+        self._is_idle = False
+        with self.engine.lock:
+            self.activity = Activity(self.engine.lock, scope.activity)
+            self.engine.is_concurrent |= self.is_foreign or scope.names.is_foreign
+            self.engine.sequencer.release(self._owner)
+            if isinstance(self._owner, asyncio.Task):
+                self.engine.tasks.add(self._owner)
+            for region in scope.regions:
+                region.operations[self] = None
+                region.starts += 1
+
+    def close(self) -> None:
+        engine = self.engine
+        with engine.lock:
+            for region in self.scope.regions:
+                del region.operations[self]
+            if self._watched is not None:
+                engine.watchers[self._watched].remove(self)
+                if not engine.watchers[self._watched]:
+                    del engine.watchers[self._watched]
+            if (record := engine.history.unreplayed.pop(self.name, None)) is not None:
+                engine.sequencer.skip(record.position)
+            self.activity.set(State.ABSENT)
+            self.scope.frame.signal.set()
+            engine.review()
+
+    @property
+    def record(self) -> Record | None:
+        return self.engine.history.records.get(self.name)
+
+    # Waiting
+
+    def wake(self) -> None:
+        if self._is_idle:
+            self.activity.set(State.BUSY)
+        self.signal.set()
+
+    def watch(self, name: str) -> None:
+        """Asks to be woken by the entries with this name."""
+        with self.engine.lock:
+            self._watched = name
+            self.engine.watchers.setdefault(name, []).append(self)
+
+    async def wait(self, timeout: float | None = None) -> None:
+        await self.require_running()
+        await self.signal.wait(timeout)
+        await self.require_running()
+
+    async def idle_until(self, condition: Callable[[], object], state: State = State.WAITING) -> None:
+        """Waits without counting as busy."""
+        try:
+            while True:
+                with self.engine.lock:
+                    if condition():
+                        return
+                    self._is_idle = True
+                    self.activity.set(state)
+                    self.scope.frame.signal.set()
+                await self.wait()
+        finally:
+            self._is_idle = False
+            self.activity.set(State.BUSY)
+
+    async def require_running(self) -> None:
+        """Never returns if the run is ending."""
+        engine = self.engine
+        if engine.ending is None and not self.scope.is_detached:
+            return
+        while engine.ending is not None and not engine.is_evicted:
+            with engine.lock:
+                self.activity.set(State.WAITING)
+                engine.review()
+            await self.signal.wait()
+        # A loop with a bare `except:` must not block the event loop that it shares with other functions.
+        self.scope.names.refusals += 1
+        await (Signal().wait(1) if self.scope.names.refusals > _MAX_REFUSALS else settle(1))
+        raise TaskCancelled if running_loop() is None else asyncio.CancelledError
+
+    # Replaying
+
+    async def find(self) -> Record | None:
+        """Returns the record, if it matches. An abandoned operation waits here until it is cancelled again."""
+        if (record := self.record) is not None:
+            self.compare(record)
+            if not record.has_outcome:
+                self.engine.history.unreplayed.pop(self.name, None)
+            if record.status == "abandoned":
+                await self._stay_abandoned(record)
+        return self.record
+
+    def compare(self, record: Record) -> None:
+        request, history = self.request, self.engine.history
+        kind, captured = record.metadata.get("kind", record.entry["kind"]), record.metadata.get("captured", {})
+        if kind != request.kind:
+            problem = f"{self.name} is a {request.kind}, but was recorded as a {kind}"
+            if not record.has_outcome:
+                self.engine.mismatch(problem, record)
+        elif request.arguments is None:
+            return
+        elif record.entry.get("arguments", request.arguments) != request.arguments:
+            problem = f"{self.name} has other arguments than its record: {request.preview}, not {record.entry.get('preview')}"
+        elif changed := [name for name, it in request.captured.items() if captured.get(name, it) != it]:
+            problem = f"{self.name} has other arguments than its record: it uses `{changed[0]}`, which has another value"
+        else:
+            return
+        if not self.is_accepted():
+            suffix = "" if history.is_of_other_code(record) else " (pass compare=False if they may differ)"
+            self.engine.mismatch(problem + suffix, record)
+
+    def is_accepted(self) -> bool:
+        """Whether an operator lets this request have the recorded outcome."""
+        history, identity = self.engine.history, digest([self.request.kind, self.request.arguments, self.request.captured])
+        with self.engine.lock:
+            if history.is_accepting and history.accepted_arguments.get(self.name) != identity:
+                self.engine.accept(arguments={self.name: identity})
+            return history.is_accepting or history.accepted_arguments.get(self.name) == identity
+
+    async def _stay_abandoned(self, record: Record) -> None:
+        if (after_ms := record.metadata.get("abandoned_after_ms")) is None:
+            await self.idle_until(lambda: self.scope.is_lost, State.ABSENT)
+            self.interrupt()
+        deadline = time.monotonic() + after_ms / 500 + ABANDON_GRACE
+        while not self.scope.is_lost and (remaining := deadline - time.monotonic()) > 0:
+            await self.wait(remaining)
+        if self.scope.is_lost:
+            self.interrupt()
+        if not self.engine.history.is_accepting:
+            self.engine.mismatch(f"an earlier run has cancelled {self.name}, but this one keeps waiting for it", record)
+        with self.engine.lock:
+            self.engine.forget(record)
+
+    # Beginning
+
+    async def admit(self) -> None:
+        """Returns if an operation without a record may begin."""
+        await self.require_wanted()
+        history = self.engine.history
+        if history.unreached or self.engine.sequencer.is_replaying:
+            self.require_in_order()
+            # Another branch may still find a mismatch.
+            await self.engine.sequencer.turn(history.inherited, self._owner, self.signal, self.wait)
+            self.engine.sequencer.release(self._owner)
+            await self._await_other_tasks()
+            self.require_in_order(certain=False)
+            await self.require_wanted()
+        history.unreplayed.clear()
+
+    async def _await_other_tasks(self) -> None:
+        for _ in range(sequencer.PATIENCE_SLICES):
+            if self._obstacle(certain=False) is not None:
+                await self.wait(sequencer.PATIENCE / sequencer.PATIENCE_SLICES)
+
+    def _obstacle(self, certain: bool) -> str | None:
+        return None if self.name in self.engine.history.reset else self.scope.obstacle(self.is_foreign, certain=certain)
+
+    def require_in_order(self, certain: bool = True) -> None:
+        while self.engine.ending is None and (path := self._obstacle(certain)) is not None:
+            self.engine.require_reached(path, f"begins {self.name}")
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self.engine.cancellation is not None and not self.scope.is_shielded
+
+    async def require_wanted(self) -> None:
+        """A cancellation is final, so it needs no record: a replay raises it at the same operations."""
+        await self.require_running()
+        if self.is_cancelled:
+            await settle(1)
+            raise self.cancelled()
+        if any(region.is_doomed or region.is_lost for region in self.scope.exposed_regions):
+            await self.idle_until(lambda: self.scope.is_lost, State.ABSENT)
+            await settle(1)
+            self.interrupt()
+
+    def cancelled(self) -> Cancelled:
+        given = self.engine.cancellation or {}
+        return Cancelled(**present(message=given.get("message"), code=given.get("code")))
+
+    async def confirm_claim(self) -> None:
+        """Returns when the claim is live, and all decisions that have led here are stored."""
+        with self.engine.lock:
+            barrier = self.engine.writer.barrier(self.signal)
+        while barrier is not None and not barrier.is_done:
+            await self.wait()
+
+    # Recording
+
+    def entry(self, status: str, metadata: dict[str, Any] | None = None, **fields: Any) -> Entry:
+        request = self.request
+        return present(
+            name=self.name,
+            kind=request.kind,
+            status=status,
+            arguments=request.arguments,
+            preview=request.preview,
+            input=request.input if status != "abandoned" else None,
+            metadata=(metadata or {}) | present(captured=request.captured or None) or None,
+            cleanup=self.scope.is_cleanup or None,
+            shielded=self.scope.is_shielded or None,
+            **fields,
+        )
+
+    def _stand_in(self, status: str, metadata: dict[str, Any], **fields: Any) -> Entry:
+        """An entry for an operation that may never have begun. The node takes a wait only as `open`, so a marker stands in."""
+        if self.request.kind not in WAITS:
+            return self.entry(status, metadata, **fields)
+        return self.entry(status, metadata | {"kind": self.request.kind}, **fields) | {"kind": "marker"}
+
+    async def write(self, entry: Entry) -> None:
+        """If the entry is refused, this records a failure in its place, so that a replay takes the same path."""
+        if (refusal := await self._append(entry)) is None:
+            return
+        error = {"code": "limit", "message": truncate(f"the cluster refused a {self.request.kind}: {refusal}", 1000)}
+        self.request.input = None
+        # A full journal still has room for cleanup.
+        if await self._append(self._stand_in("failed", {"refused": True}, error=error) | {"cleanup": True}):
+            raise self._refused(error)
+
+    async def _append(self, entry: Entry) -> Exception | None:
+        with self.engine.lock:
+            if self._is_abandoned:
+                self.interrupt()
+            write = self._last_write = self.engine.writer.append(entry, self.signal)
+            if entry["kind"] in WAITS:
+                self.engine.writer.collect()
+        while not write.is_done and not self._is_abandoned:
+            if write.is_held:
+                await self.idle_until(lambda: write.is_done or self._is_abandoned)
+            else:
+                await self.wait()
+        return write.refusal
+
+    def _refused(self, error: dict[str, Any]) -> OperationRefused:
+        return with_origin(OperationRefused(self.name, error, self.request.description), Origin(error, [self.name]))
+
+    async def begin_wait(self, metadata: dict[str, Any] | None = None, **fields: Any) -> None:
+        record = await self.find()
+        self.watch(self.name)
+        if record is None:
+            await self.admit()
+            await self.write(self.entry("open", metadata, **fields))
+        elif not record.has_outcome:
+            with self.engine.lock:
+                self.engine.collect()
+
+    async def perform_wait(self, metadata: dict[str, Any] | None = None, **fields: Any) -> Record:
+        """Begins an operation for which the node supplies the outcome, and waits for that."""
+        self.is_wait = True
+        self.is_brief |= fields.get("timeout_ms", _BRIEF_MS) < _BRIEF_MS
+        await self.begin_wait(metadata, **fields)
+        await self.idle_until(lambda: self.scope.is_lost or ((it := self.record) is not None and it.has_outcome))
+        with self.engine.lock:
+            self._abandon_if_forfeited()
+        return await self.deliver()
+
+    # Ending
+
+    async def deliver(self) -> Record:
+        if (record := self.record) is None or self._is_abandoned:
+            self.interrupt()
+        await self.engine.sequencer.turn(record.position, self._owner, self.signal, self.wait)
+        await self.require_running()
+        with self.engine.lock:
+            if self._is_abandoned:
+                self.interrupt()
+            self.is_wait = False
+            if record.position >= self.engine.history.inherited:
+                self.engine.history.unreplayed.clear()
+        if record.metadata.get("refused"):
+            raise self._refused(record.entry["error"])
+        return record
+
+    def convert(self, record: Record, parse: Callable[[Any], T], plain: Any) -> T:
+        """Converts a recorded value. The function gets a copy, because it may change that."""
+        try:
+            return deterministic(parse, substitute(plain, lambda it: it))
+        except Exception as error:
+            problem = f"the recorded value of {record.name} does not fit its type: {error}. Correct the type, and resume"
+        self.engine.stop(problem, record.name, "mismatch")
+
+    def notice_loss(self) -> None:
+        self._abandon_if_forfeited()
+        self.wake()
+
+    def _abandon_if_forfeited(self) -> None:
+        """A lost wait keeps an outcome that it has already, unless that is an event on which no run has acted."""
+        if not self.is_wait or not self.scope.is_lost:
+            return
+        if (record := self.record) is not None and record.has_outcome:
+            is_new_loss = any(region.is_lost and not region.is_doomed for region in self.scope.exposed_regions)
+            if not (record.entry.get("consumed") and is_new_loss) or self.scope.names.path in self.engine.history.unreached:
+                return
+        self.abandon()
+
+    def interrupt(self) -> NoReturn:
+        for region in self.scope.exposed_regions[::-1]:
+            region.has_noticed = True
+            if region.is_lost:
+                break
+        raise asyncio.CancelledError
+
+    def abandon(self) -> None:
+        """Records that the function has not received the outcome, so that a replay does not either."""
+        engine, writer = self.engine, self.engine.writer
+        with engine.lock:
+            if self._is_abandoned or engine.ending is not None or self.scope.is_detached:
+                return
+            self._is_abandoned = True
+            record, entry = self.record, self._abandonment()
+            if not any(region.is_lost and region.is_racing for region in self.scope.exposed_regions):
+                for frame in self.scope.frame.outwards():
+                    frame.interrupted[self.name] = entry["kind"]
+            if record is None or record.status != "abandoned":
+                writer.defer(entry)
+                call_soon(writer.loop, functools.partial(writer.loop.call_later, _FLUSH_DELAY, writer.flush))
+
+    def _abandonment(self) -> Entry:
+        metadata = {} if self.scope.is_lost else {"abandoned_after_ms": int((time.monotonic() - self._began) * 1000)}
+        if (record := self.record) is not None:
+            return self.entry("abandoned", record.metadata | metadata) | {"kind": record.entry["kind"]}
+        if self._last_write is None or self.engine.writer.withdraw(self._last_write):
+            return self._stand_in("abandoned", metadata)
+        return self.entry("abandoned", metadata)

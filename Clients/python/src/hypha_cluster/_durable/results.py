@@ -1,0 +1,194 @@
+"""Stores the result of a step, so that the first run and every replay receive an equal value of the same type.
+
+The value is stored as ordinary JSON, and converted back to the function's return type. Where that is not enough, because
+the type is missing or a time has a named zone, the entry also has a *shape*: a sparse tree of the necessary corrections.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import enum
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pydantic
+
+from .._values import _fields, adapter, dump, from_plain, substitute, to_plain, to_stable_plain
+from ..errors import NonRetryableError
+
+T = TypeVar("T")
+#: May have `class`, `zone`, `keys` (of a dictionary, with their own shape) and `parts` (by index, key or field).
+Shape = dict[str, Any]
+
+SCALARS = frozenset({str, int, float, bool, type(None)})
+STANDARD_VALUES = (date, time, timedelta, Decimal, UUID, PurePath)
+_JSON = SCALARS | {list, dict}
+_COLLECTIONS = (tuple, set, frozenset, collections.deque, collections.Counter, collections.OrderedDict)
+#: A larger shape is stored with the value, where it can move to a blob.
+_MAX_SHAPE_BYTES = 2000
+
+
+def deterministic(parse: Callable[[Any], T], value: Any) -> T:
+    """Converts JSON, and refuses a type whose defaults or validators would give a replay another value."""
+    parsed = parse(value)
+    if parsed is not value and (again := parse(value)) != parsed and to_stable_plain(again) != to_stable_plain(parsed):
+        raise NonRetryableError(
+            f"{type(parsed).__name__} would differ in each replay, probably by a default_factory; give those fields a value"
+        )
+    return parsed
+
+
+def fields_of(value: Any) -> dict[str, Any] | None:
+    """The fields of a Pydantic model or a dataclass."""
+    return _fields(value) if _is_model(type(value)) else None
+
+
+def _is_model(kind: type) -> bool:
+    return pydantic.BaseModel in kind.__mro__ or dataclasses.is_dataclass(kind)
+
+
+def class_name(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def find_class(name: str) -> type | None:
+    """This imports nothing, so a journal cannot make a worker run other code."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for attribute in path.split("."):
+        found = getattr(found, attribute, None)
+    return found if isinstance(found, type) else None
+
+
+def return_type(function: Any) -> Any:
+    """The annotated type; Any if there is none, or if it has no JSON form."""
+    annotation = getattr(function, "__annotations__", {}).get("return", Any)
+    local: list[type] = []
+    for cell in (getattr(function, "__closure__", None) or ()) if isinstance(annotation, str) else ():
+        with contextlib.suppress(ValueError):
+            local += filter(inspect.isclass, [cell.cell_contents])
+    try:
+        return _resolve(annotation, getattr(function, "__module__", None), tuple(local))
+    except TypeError:
+        # It cannot be hashed.
+        return Any
+
+
+@functools.lru_cache(maxsize=1024)
+def _resolve(annotation: Any, module: str, local: tuple[type, ...]) -> Any:
+    names = getattr(sys.modules.get(module), "__dict__", {}) | {it.__name__: it for it in local}
+    try:
+        hints = typing.get_type_hints(SimpleNamespace(__annotations__={"return": annotation}), names, include_extras=True)
+        adapter(hints["return"])
+    except (NameError, AttributeError, SyntaxError, pydantic.PydanticUserError):
+        return Any
+    return hints["return"]
+
+
+def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
+    """Returns a plain value, and the metadata that `decode` needs. Raises TypeError."""
+    if value is None or type(value) in (int, bool) or (type(value) is str and value.isascii()):
+        return value, {}
+    plain, metadata = to_plain(value), dict[str, Any]()
+    try:
+        shape = _shape(value, from_plain(plain, annotation, extra="ignore"))
+    except ValueError:
+        # The step has run, so its value is stored. `decode` refuses it until the annotation is corrected.
+        shape = _shape(value, plain)
+    except TypeError:
+        # The annotation would give it another class, such as its base class.
+        shape, metadata = _shape(value, plain), {"untyped": True}
+    if shape and len(dump(shape)) > _MAX_SHAPE_BYTES:
+        return {"value": plain, "shape": shape}, metadata | {"wrapped": True}
+    return plain, metadata | ({"shape": shape} if shape else {})
+
+
+def decode(plain: Any, metadata: dict[str, Any], annotation: Any) -> Any:
+    """Raises ValueError."""
+    plain, shape = (plain["value"], plain["shape"]) if metadata.get("wrapped") else (plain, metadata.get("shape"))
+    is_converted = metadata.get("untyped") or type(plain) is annotation
+    value = plain if is_converted else from_plain(plain, annotation, extra="ignore")
+    return _restore(value, shape) if shape else value
+
+
+def _is_restorable(kind: type) -> bool:
+    return _is_model(kind) or issubclass(kind, (enum.Enum, *STANDARD_VALUES, *_COLLECTIONS))
+
+
+def _shape(value: Any, copy: Any) -> Shape:
+    """The corrections that turn `copy`, which has been through JSON, into `value`. Raises TypeError if there are none."""
+    kind, shape = type(value), dict[str, Any]()
+    if kind in SCALARS:
+        return shape
+    if type(copy) in _JSON and kind not in _JSON and _is_restorable(kind):
+        shape["class"] = class_name(kind)
+        copy = copy if isinstance(value, _COLLECTIONS) else _instance(kind, copy)
+    if isinstance(value, datetime):
+        return shape | ({"zone": value.tzinfo.key} if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key else {})
+    if isinstance(value, dict) and isinstance(copy, dict):
+        if value.keys() != copy.keys() and any(type(key) is not str for key in value):
+            keys = to_plain(list(value))
+            shape["keys"], copy = [keys, _shape(list(value), keys)], dict(zip(value, copy.values(), strict=True))
+        pairs = [(key, it, copy[key]) for key, it in value.items() if key in copy]
+    elif isinstance(value, (list, *_COLLECTIONS)) and isinstance(copy, list | tuple):
+        pairs = list(zip(range(len(copy)), value, copy, strict=False))
+    elif (fields := fields_of(value)) is not None and isinstance(copy, kind):
+        pairs = [(name, it, getattr(copy, name, it)) for name, it in fields.items()]
+    elif isinstance(value, list | dict) or value == copy:
+        return shape
+    else:
+        raise TypeError(f"a {kind.__name__} would change on its way through JSON; return plain data, a dataclass or a model")
+    parts = {str(key): part for key, it, other in pairs if (part := _shape(it, other))}
+    return shape | ({"parts": parts} if parts else {})
+
+
+def _instance(kind: Any, plain: Any) -> Any:
+    if issubclass(kind, _COLLECTIONS):
+        # A named tuple has another constructor.
+        return getattr(kind, "_make", kind)(plain)
+    return kind(plain) if issubclass(kind, PurePath) else from_plain(plain, kind, extra="ignore")
+
+
+def _restore(value: Any, shape: Shape) -> Any:
+    kind = None
+    if "class" in shape and type(value) in _JSON:
+        if (kind := find_class(shape["class"])) is None or not _is_restorable(kind):
+            raise ValueError(f"the class {shape['class']} cannot be found; annotate the return type of the step's function")
+        if not issubclass(kind, _COLLECTIONS):
+            kind, value = None, _instance(kind, value)
+    if "zone" in shape and isinstance(value, datetime):
+        return value.astimezone(ZoneInfo(shape["zone"]))
+    if "keys" in shape and isinstance(value, dict):
+        value = dict(zip(_restore(*shape["keys"]), value.values(), strict=True))
+    value = _restore_parts(value, shape["parts"]) if "parts" in shape else value
+    return value if kind is None else _instance(kind, value)
+
+
+def _restore_parts(value: Any, shapes: dict[str, Shape]) -> Any:
+    def restore(key: object, part: Any) -> Any:
+        return _restore(part, shapes[str(key)]) if str(key) in shapes else part
+
+    if isinstance(value, dict):
+        return {key: restore(key, part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        parts = [restore(index, part) for index, part in enumerate(value)]
+        return parts if isinstance(value, list) else _instance(type(value), parts)
+    extra = getattr(value, "model_extra", None) or {}
+    for name, part in (fields_of(value) or {}).items():
+        if name in extra:
+            extra[name] = restore(name, part)
+        elif name in shapes:
+            object.__setattr__(value, name, restore(name, part))
+    return value

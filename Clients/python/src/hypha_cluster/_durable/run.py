@@ -1,0 +1,215 @@
+"""One run of a function, from its beginning until it ends or is evicted. It may span several claims."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from .._values import present
+from ..errors import BlobError, Cancelled, NonRetryableError, OperationFailed, ReplayDiverged, TaskCancelled
+from .control import Restart, entering
+from .engine import Engine
+from .failures import describe, members
+from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
+from .scope import Frame, Names, Scope, current_scope
+from .signals import current_owner, drive
+
+#: The most operations that a `fail` request may name.
+_MAX_RETRIED = 1000
+#: How often an ending run checks whether the function's tasks have unwound, in seconds.
+_UNWIND_POLL = 0.005
+_FINAL = (OperationFailed, NonRetryableError, BlobError, Cancelled)
+
+
+class Run:
+    """Create it on the event loop of the journal, which also calls `on_waiting`. Any thread may use its methods.
+
+    It writes nothing until the function uses an operation.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        entries: Sequence[Entry],
+        settings: Settings,
+        cancellation: Cancellation | None = None,
+        on_waiting: Callable[[bool], None] = lambda _: None,
+        hooks: Hooks | None = None,
+    ) -> None:
+        self._engine = engine = Engine(journal, entries, settings, on_waiting, hooks)
+        engine.cancellation = cancellation
+        frame = Frame(None, None, engine.region, engine.signal)
+        self._scope = Scope(engine, Names("", None, False), frame, engine.activity, {}, (engine.region,))
+
+    def input(self, task_input: Any) -> Any:
+        """The input of the latest restart, or else that of the task."""
+        return task_input if (restart := self._engine.history.restart) is None else restart.get("input")
+
+    @property
+    def has_operations(self) -> bool:
+        return self._scope.frame.has_operations
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._engine.is_waiting
+
+    @property
+    def waits_long(self) -> bool:
+        """Whether nothing is likely to happen soon, so that the function should be suspended at once."""
+        with self._engine.lock:
+            return not self._engine.is_concurrent and not any(it.is_brief for it in self._engine.region.operations)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a call waits for the end of an operator's pause."""
+        return self._engine.writer.is_paused
+
+    def notify(self) -> None:
+        """Collects the outcomes that are ready."""
+        with self._engine.lock:
+            self._engine.collect()
+
+    def cancel(self, cancellation: Cancellation) -> None:
+        with self._engine.lock:
+            self._engine.cancel(cancellation)
+
+    def suspend(self) -> bool:
+        """Returns whether the claim may be released. If so, nothing is written and no step begins until `resume`."""
+        with self._engine.lock:
+            if not self.is_waiting or self._engine.writer.is_busy or self._has_timer():
+                return False
+            self._engine.writer.flush()
+            if not self._engine.writer.is_busy:
+                self._engine.writer.suspend()
+            return self._engine.writer.is_suspended
+
+    def _has_timer(self) -> bool:
+        """The cluster would not wake the function for `asyncio.sleep` or `asyncio.timeout`. asyncio has no API for this."""
+        for loop in {task.get_loop() for task in self._engine.tasks}:
+            for timer in list(getattr(loop, "_scheduled", ())):
+                scope = None if timer.cancelled() else timer._context.get(current_scope)
+                if scope is not None and scope.engine is self._engine and not scope.frame.is_over:
+                    return True
+        return False
+
+    def resume(self, cancellation: Cancellation | None = None) -> None:
+        """Continues under a new claim. No other attempt may have written to the journal."""
+        engine = self._engine
+        with engine.lock:
+            engine.writer.is_suspended, engine.is_resuming = False, True
+            engine.cancel(cancellation)
+            engine.writer.retry_held()
+            engine.writer.collect()
+            engine.review()
+
+    def evict(self) -> None:
+        """Makes the function unwind. From now on, no operation has an effect."""
+        self._engine.evict(Evicted())
+
+    def drain(self) -> None:
+        """Evicts the function as soon as its running steps are recorded."""
+        self._engine.halt(Evicted())
+
+    async def execute(self, function: Callable[[], Awaitable[Any]]) -> Ending:
+        """Runs an async function in the current task, and returns when all its code has unwound."""
+        value, error = None, None
+        try:
+            with entering(self._scope):
+                value = await self._in_task(function)
+        except GeneratorExit:
+            raise
+        except BaseException as raised:
+            error = raised
+        return await self._finish(value, error)
+
+    def execute_plain(self, function: Callable[[], Any]) -> Ending:
+        """Like `execute`, for a plain function in the current thread."""
+        value, error = None, None
+        try:
+            with entering(self._scope):
+                self._begin()
+                returned = function()
+                # A plain decorator can hide that a function is async.
+                value = asyncio.run(self._in_task(lambda: returned)) if inspect.isawaitable(returned) else returned
+        except BaseException as raised:
+            error = raised
+        return drive(self._finish(value, error))
+
+    def _begin(self) -> None:
+        self._scope.names.owner = current_owner()
+        if self._engine.is_evicted:
+            raise TaskCancelled
+
+    async def _in_task(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        task = asyncio.current_task()
+        assert task is not None
+        with self._engine.lock:
+            self._engine.tasks.add(task)
+        try:
+            self._begin()
+            return await function()
+        finally:
+            with self._engine.lock:
+                self._engine.tasks.discard(task)
+
+    async def _finish(self, value: Any, error: BaseException | None) -> Ending:
+        engine = self._engine
+        try:
+            if engine.ending is None:
+                engine.halt(await self._conclude(value, error))
+            elif error is None and not self.has_operations and engine.ending == Evicted() and not engine.history.records:
+                return Completed(value)
+        except ReplayDiverged:
+            pass
+        except (asyncio.CancelledError, TaskCancelled):
+            self.evict()
+        # Otherwise the garbage collector would run the remaining `finally` blocks, inside another run.
+        while not self._has_unwound():
+            with contextlib.suppress(asyncio.CancelledError, TaskCancelled):
+                await engine.signal.wait(_UNWIND_POLL if engine.is_evicted else None)
+        assert engine.ending is not None
+        return engine.ending
+
+    def _has_unwound(self) -> bool:
+        engine = self._engine
+        with engine.lock:
+            has_tasks = any(not task.done() and task.get_loop().is_running() for task in engine.tasks)
+            return engine.is_evicted and not engine.region.operations and not has_tasks
+
+    async def _conclude(self, value: Any, error: BaseException | None) -> Ending:
+        engine, scope = self._engine, self._scope
+        # These exceptions may come from using an operation as its value.
+        if error is None or type(error) in (Restart, TypeError, AttributeError, NonRetryableError):
+            await scope.require_awaited()
+        is_bug = error is not None and not all(isinstance(it, (*_FINAL, Restart)) for it in members(error))
+        if error is not None and is_bug and not scope.frame.has_cleaned_up(error):
+            return Bug(error, describe(error, "bug"))
+        await scope.wind_down(error)
+        engine.require_reached("", "has returned" if error is None else f"has ended with {type(error).__name__}")
+        if error is None:
+            if engine.has_requested_restart:
+                engine.stop("the function has caught the exception of restart(); catch Exception instead of BaseException")
+            return Completed(value)
+        first = members(error)[0]
+        if isinstance(first, Restart):
+            return await self._restart(first.input)
+        code = first.code if isinstance(first, Cancelled) else "bug" if is_bug else "failed"
+        operations = scope.frame.failed_operations(error)
+        operations += [name for name in scope.frame.interrupted if name in engine.history.records]
+        described = describe(error if is_bug else first, code)
+        return Failed(error, described, operations[:_MAX_RETRIED], scope.frame.has_cleaned_up(error))
+
+    async def _restart(self, input: Any) -> Ending:
+        """The entry needs a commit to itself."""
+        engine = self._engine
+        for entry in (None, present(name="restart", kind="restart", status="completed", input=input)):
+            with engine.lock:
+                write = engine.writer.append(entry, engine.signal)
+            while engine.ending is None and (not write.is_done or engine.writer.is_busy):
+                await engine.signal.wait()
+        if write.refusal is not None:
+            return Failed(write.refusal, describe(write.refusal, "limit"))
+        return Restarted([engine.history.restart or {}])

@@ -1,0 +1,215 @@
+"""The place in a function at which an operation is created. It gives the operation its name."""
+
+from __future__ import annotations
+
+import contextvars
+import hashlib
+import sys
+from collections.abc import Iterator
+from typing import NamedTuple
+from uuid import UUID
+
+from .._values import truncate
+from ..errors import Cancelled, OperationFailed
+from .activity import Activity, State
+from .engine import Engine, Region
+from .failures import causes, origin_of
+from .history import has_key
+from .signals import Signal, current_owner, settle
+
+Key = str | int | UUID
+
+_ESCAPES = str.maketrans({character: f"%{ord(character):02X}" for character in "%/#:"})
+#: A longer name or key is shortened, because a whole path has at most 1,024 bytes.
+_MAX_LABEL_BYTES = 80
+#: The attribute of an exception that lists the frames in which an operation began while it was propagating.
+_HANDLED_IN = "_hypha_handled_in"
+
+
+def _escape(text: str) -> str:
+    escaped = text.translate(_ESCAPES)
+    if truncate(escaped, _MAX_LABEL_BYTES) == escaped:
+        return escaped
+    digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:24]
+    return f"{truncate(escaped, _MAX_LABEL_BYTES - 25)}~{digest}"
+
+
+class Names:
+    """Counts the operations of one sequential piece of code."""
+
+    def __init__(self, path: str, parent: Names | None, is_foreign: bool) -> None:
+        #: Empty, or ending in a slash.
+        self.path = path
+        self.parent = parent
+        #: It runs in a task or thread of the application's own, so its parent continues meanwhile.
+        self.is_foreign = is_foreign
+        self.owner = current_owner()
+        self.counts: dict[str, int] = {}
+        self.key_owners: dict[str, object] = {}
+        #: The failures that this code has received since it last created an operation.
+        self.failures: list[OperationFailed] = []
+        #: The number of operations that it has tried after its eviction.
+        self.refusals = 0
+
+
+class Frame:
+    """The function, or one try of a step: code that succeeds or fails as a whole."""
+
+    has_operations = is_over = False
+
+    def __init__(self, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal) -> None:
+        #: The step's name and the number of the try.
+        self.step = step
+        self.parent, self.region, self.signal = parent, region, signal
+        #: The exception that the code around it is handling.
+        self.outer_exception = sys.exc_info()[1]
+        #: The kinds of the operations that were abandoned since the last ordinary one, by name. If the frame fails now,
+        #: that failure has caused it, as in a task group or after a timeout. So they have to run again in the next try.
+        self.interrupted: dict[str, str] = {}
+        self.has_cleaned_up_interruption = False
+        self._identity = object()
+
+    def outwards(self) -> Iterator[Frame]:
+        frame: Frame | None = self
+        while frame is not None:
+            yield frame
+            frame = frame.parent
+
+    def note_cleanup(self, error: BaseException) -> None:
+        for cause in causes(error, self.outer_exception):
+            vars(cause).setdefault(_HANDLED_IN, set()).add(self._identity)
+
+    def has_cleaned_up(self, error: BaseException) -> bool:
+        """Whether an operation may have undone earlier ones because of this exception."""
+        return self.has_cleaned_up_interruption or any(
+            self._identity in vars(it).get(_HANDLED_IN, ()) or ((origin := origin_of(it)) and origin.cleaned_up)
+            for it in causes(error, self.outer_exception)
+        )
+
+    def failed_operations(self, error: BaseException) -> list[str]:
+        origins = filter(None, map(origin_of, causes(error, self.outer_exception)))
+        return list(dict.fromkeys(name for origin in origins for name in origin.operations))
+
+
+class Scope(NamedTuple):
+    engine: Engine
+    names: Names
+    frame: Frame
+    activity: Activity
+    #: The operations that were created here and have not started: their descriptions, by name.
+    unawaited: dict[str, str]
+    #: From the outermost.
+    regions: tuple[Region, ...]
+    #: How many of those lie outside of the innermost shield.
+    shielded_regions: int = 0
+    is_cleanup: bool = False
+
+    @property
+    def is_shielded(self) -> bool:
+        return self.shielded_regions > 0
+
+    @property
+    def exposed_regions(self) -> tuple[Region, ...]:
+        return self.regions[self.shielded_regions :]
+
+    @property
+    def is_lost(self) -> bool:
+        return any(region.is_lost for region in self.exposed_regions)
+
+    @property
+    def is_detached(self) -> bool:
+        return any(region.is_detached for region in self.regions)
+
+    def shielded(self) -> Scope:
+        return self._replace(shielded_regions=len(self.regions))
+
+    def next_name(self, name: str, key: Key | None) -> str:
+        if not isinstance(name, str) or not name:
+            raise TypeError(f"name: expected a text, found {name!r}")
+        if key is not None and not isinstance(key, Key):
+            raise TypeError(f"key: expected a text, a whole number or a UUID, found {type(key).__name__}")
+        label = _escape(name) if key is None else f"{_escape(name)}:{_escape(str(key))}"
+        with self.engine.lock:
+            if self.engine.ending is None and not self.is_detached:
+                self._check_owner(label)
+            count = self.names.counts[label] = self.names.counts.get(label, 0) + 1
+            full = f"{self.names.path}{label}#{count}"
+            self.engine.history.reach(self.names.path, full)
+            self.frame.has_operations = True
+        return full
+
+    def _check_owner(self, label: str) -> None:
+        owner = current_owner()
+        if self.frame.is_over and self.frame.step is not None:
+            self.engine.stop(f"{label} comes from a task that has outlived the step {self.frame.step[0]}; await that task")
+        if not has_key(label) and owner is not self.names.owner:
+            self.engine.stop(
+                f"{label} runs in a concurrent task or thread, where a replay could give it another operation's outcome; "
+                "give it a key= of its own, put the code into `with branch(key)`, or use gather or race from hypha_cluster"
+            )
+        if has_key(label) and owner is not self.names.key_owners.setdefault(label, owner):
+            self.engine.stop(f"two tasks or threads share the key of {label}; give each a key or a branch of its own")
+
+    def obstacle(self, is_foreign: bool, *, certain: bool) -> str | None:
+        """The path of this scope or of one around it, if an earlier run has come further there.
+
+        That is `certain` if only this code could have reached the recorded operation. Otherwise a concurrent task may
+        still do so, and the record counts only if other code has written it.
+        """
+        history = self.engine.history
+        names: Names | None = self.names
+        with self.engine.lock:
+            while names is not None and history.unreached:
+                for name, record in history.unreached.get(names.path, {}).items():
+                    if not (is_foreign or has_key(name)) or (not certain and history.is_of_other_code(record)):
+                        return names.path
+                is_foreign, names = is_foreign or names.is_foreign, names.parent
+        return None
+
+    async def require_awaited(self) -> None:
+        if self.unawaited:
+            # It may have been given to a task that has not begun.
+            await settle()
+        for name, description in list(self.unawaited.items()):
+            self.engine.stop(
+                f"the function has returned without awaiting {description}; await it, or call .result() in a plain function",
+                name,
+            )
+
+    async def wind_down(self, error: BaseException | None) -> None:
+        """Ends a frame whose own tasks still have operations. Steps and calls finish, and waits are abandoned."""
+        engine, frame = self.engine, self.frame
+        if frame.has_operations and engine.is_concurrent:
+            await settle()
+        while frame.region.operations and engine.ending is None and not self.is_detached:
+            with engine.lock:
+                is_idle = self.activity.state is State.WAITING or not self.activity.has_busy_children
+                is_needed = isinstance(error, Cancelled) or any(it.must_finish for it in frame.region.operations)
+                if is_idle and not is_needed and not frame.region.is_lost:
+                    frame.region.lose()
+            await frame.signal.wait()
+            await settle()
+
+
+current_scope: contextvars.ContextVar[Scope] = contextvars.ContextVar("hypha_cluster.scope")
+
+
+def require_scope(description: str) -> Scope:
+    if (scope := current_scope.get(None)) is None:
+        raise RuntimeError(
+            f"only the function of a @workflow or an @agent can use {description}; elsewhere, use client.execute. "
+            "A thread that the function starts needs contextvars.copy_context().run, and a key= for its operations"
+        )
+    return scope
+
+
+def current_step() -> tuple[str, int] | None:
+    """The name of the innermost running step, and the number of its try."""
+    return None if (scope := current_scope.get(None)) is None else scope.frame.step
+
+
+def is_replaying() -> bool:
+    """Whether the calling code has run before, or is unwinding after an eviction. It should then publish nothing."""
+    if (scope := current_scope.get(None)) is None or scope.frame.step is not None:
+        return False
+    return bool(scope.engine.history.unreplayed) or (scope.engine.is_evicted and scope.frame.has_operations)

@@ -1,0 +1,306 @@
+"""`step`, which runs a function in this process and records its outcome, and the steps that the package provides."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from datetime import datetime, timezone
+from random import SystemRandom
+from typing import Any, ParamSpec, TypeVar, overload
+from uuid import UUID, uuid4
+
+from typing_extensions import TypedDict, TypeVarTuple, Unpack
+
+from .._definition import Target
+from .._values import Duration, milliseconds, present, seconds
+from ..errors import NonRetryableError, OperationFailed, RetryAfter
+from . import failures, results
+from .activity import State
+from .arguments import Invocation
+from .control import entering
+from .engine import Region
+from .history import Record
+from .interface import Bug, Entry, Failed
+from .jobs import Group, Job
+from .operation import Operation
+from .pending import Pending, Request
+from .retry import Retry
+from .scope import Frame, Key, Names, Scope, require_scope
+from .signals import on_loop, running_loop
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+_ONE_TRY = Retry(1)
+#: The most bytes of names that the record of a failed step lists for Retry. Its metadata has at most 4 KiB.
+_MAX_CAUSE_BYTES = 1500
+
+
+class _Timeout(TimeoutError):
+    pass
+
+
+class _Step:
+    def __init__(self, pending: Pending, invocation: Invocation, retry: Retry | None, timeout: Duration | None) -> None:
+        self._pending, self._engine, self._invocation = pending, pending.engine, invocation
+        self._retry, self._timeout = retry, timeout
+
+    async def run(self) -> Any:
+        pending, hooks = self._pending, self._engine.hooks
+        record = await pending.find()
+        while record is None or record.status == "open":
+            if record is not None:
+                await self._back_off(record)
+            await self._begin()
+            entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
+            if hooks is not None:
+                hooks.before_record(pending.name)
+            await pending.write(entry)
+            record = pending.record
+            if hooks is not None and entry["status"] != "open":
+                hooks.after_step(pending.name)
+        return await self._result(await pending.deliver())
+
+    async def _begin(self) -> None:
+        pending = self._pending
+        # A step with recorded operations inside it is entered even after a cancellation, because it may have cleanup to do.
+        has_begun = pending.name in self._engine.history.parents
+        if not has_begun:
+            await pending.admit()
+        await pending.confirm_claim()
+        if not has_begun:
+            await pending.require_wanted()
+        if self._engine.hooks is not None:
+            self._engine.hooks.before_step(pending.name)
+        await pending.require_running()
+
+    async def _back_off(self, record: Record) -> None:
+        """The delay is a recorded sleep, so it survives a crash and needs no worker."""
+        if not (delay_ms := record.metadata["delay_ms"]):
+            return
+        scope = self._pending.scope._replace(activity=self._pending.activity)
+        pause = Pending(f"{record.name}.retry{record.metadata['pause']}", Request("sleep", "a retry"), scope)
+        try:
+            if (await pause.perform_wait({"optional": True}, timeout_ms=delay_ms)).status == "cancelled":
+                raise pause.cancelled()
+        except asyncio.CancelledError:
+            pause.abandon()
+            raise
+        finally:
+            pause.close()
+
+    async def _try(self, number: int) -> Entry:
+        pending, outer = self._pending, self._pending.scope
+        frame = Frame((pending.name, number), outer.frame, Region(), pending.signal)
+        names = Names(f"{pending.name}/", outer.names, pending.is_foreign)
+        scope = outer._replace(
+            names=names, frame=frame, activity=pending.activity, unawaited={}, regions=(*outer.regions, frame.region)
+        )
+        pending.activity.on_change = self._activity_changed
+        started_at = datetime.fromtimestamp(time.time(), timezone.utc).isoformat(timespec="milliseconds")[:-6] + "Z"
+        before, deliveries = self._invocation.mutable_state(), self._engine.sequencer.deliveries
+        try:
+            value = await self._run_frame(scope)
+        except Exception as error:
+            entry = self._failure(error, frame, number)
+        else:
+            # Concurrent code that has run meanwhile may have made a change.
+            is_alone = before and deliveries == self._engine.sequencer.deliveries
+            after = self._invocation.mutable_state() if is_alone else before
+            entry = self._success(value, next((name for name in before if before[name] != after.get(name)), None))
+        if frame.has_operations and isinstance(self._engine.ending, Bug):
+            # The step may have caught a mismatch.
+            await pending.require_running()
+        return entry | {"started_at": started_at}
+
+    def _activity_changed(self) -> None:
+        self._pending.signal.set()
+        if self._engine.ending is not None:
+            self._engine.review()
+
+    async def _run_frame(self, scope: Scope) -> Any:
+        error = None
+        try:
+            value = await self._run_body(scope)
+            await scope.require_awaited()
+            return value
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            if not isinstance(error, GeneratorExit):
+                await scope.wind_down(error)
+            scope.frame.is_over = True
+
+    async def _run_body(self, scope: Scope) -> Any:
+        """The body runs in its caller's task or thread, unless it would block a loop or may have to be given up."""
+        invocation = self._invocation
+        has_loop = running_loop() is not None
+        regions = scope.exposed_regions
+        is_exposed = len(scope.regions) > 2 if has_loop else any(region.is_racing for region in regions)
+        if self._timeout is not None or is_exposed or invocation.is_async != has_loop:
+            return await on_loop(self._run_job(Job(scope, invocation.call, invocation.is_async)))
+        with entering(scope):
+            value = invocation.call()
+            while has_loop and inspect.isawaitable(value):
+                value = await value
+        return await on_loop(self._run_job(Job(scope, value, True))) if inspect.isawaitable(value) else value
+
+    async def _run_job(self, job: Job) -> Any:
+        group, activity = Group(self._pending, [job]), self._pending.activity
+        began = activity.busy_seconds
+
+        def check_timeout() -> float | None:
+            if self._timeout is None or activity.state is State.WAITING:
+                return None
+            if (remaining := began + seconds(self._timeout) - activity.busy_seconds) <= 0:
+                group.lose()
+            return remaining
+
+        await group.run(check=check_timeout)
+        if isinstance(job.error, asyncio.CancelledError):
+            await self._pending.require_running()
+            if self._pending.scope.is_lost:
+                self._pending.interrupt()
+            if self._timeout is not None and job.region.is_lost:
+                raise _Timeout(f"the step has not ended within {seconds(self._timeout):g} seconds")
+        if job.error is not None:
+            raise job.error
+        return job.value
+
+    def _success(self, value: Any, changed: str | None) -> Entry:
+        try:
+            plain, metadata = results.encode(value, self._invocation.returns)
+        except Exception as error:
+            problem = NonRetryableError(f"{self._pending.name} has run, but its result cannot be stored: {error}")
+            return self._pending.entry("failed", error=failures.describe(problem, "bug"))
+        return self._pending.entry("completed", metadata | present(changed=changed), value=plain)
+
+    def _failure(self, error: Exception, frame: Frame, number: int) -> Entry:
+        policy = self._retry or (Retry() if isinstance(error, RetryAfter) else _ONE_TRY)
+        cleaned_up, code = frame.has_cleaned_up(error), "failed"
+        if isinstance(error, _Timeout):
+            error, code = TimeoutError(*error.args), "timeout"
+        described = failures.describe(error, code)
+        with self._engine.lock:
+            for name, kind in () if cleaned_up else frame.interrupted.items():
+                self._engine.writer.defer({"name": name, "kind": kind, "status": "reset"})
+        # Another try would replay a failed operation inside the step, or skip the operations that cleanup has undone.
+        if number < policy.attempts and not cleaned_up and not isinstance(error, NonRetryableError | OperationFailed):
+            delay_ms = milliseconds(max(0, seconds(error.delay)) if isinstance(error, RetryAfter) else policy._delay(number))
+            # Retry begins to count the tries again, so their numbers cannot name the pauses.
+            progress = {"tries": number, "delay_ms": delay_ms, "pause": self._engine.history.length}
+            return self._pending.entry("open", progress, error=described)
+        causes = frame.failed_operations(error)
+        while sum(len(name.encode()) + 3 for name in causes) > _MAX_CAUSE_BYTES:
+            causes.pop()
+        metadata = present(tries=number, causes=causes or None, cleaned_up=cleaned_up or None)
+        return self._pending.entry("failed", metadata | failures.blueprint(error), error=described)
+
+    async def _result(self, record: Record) -> Any:
+        pending, history = self._pending, self._engine.history
+        if record.status == "cancelled":
+            raise pending.cancelled()
+        if record.status == "failed":
+            if (error := record.entry["error"])["code"] == "bug":
+                # The step has had its effect, so the function must not handle this as a failure of that.
+                self._engine.halt(Failed(NonRetryableError(error["message"]), error | {"step": record.name}, [record.name]))
+                await pending.require_running()
+            raise failures.step_failure(record.name, error, record.metadata)
+        changed = record.metadata.get("changed")
+        if changed and pending.request.arguments and not history.is_of_other_code(record) and not pending.is_accepted():
+            self._engine.stop(
+                f"{record.name} has changed {changed}, which a replay would not do; return the new value instead, or pass "
+                "a copy. If the function does not depend on the change, pass compare=False",
+                record.name,
+            )
+        # Only another try of a step around it would read the value again.
+        plain = record.entry.get("value") if pending.scope.frame.step else record.entry.pop("value", None)
+        decode = functools.partial(results.decode, metadata=record.metadata, annotation=self._invocation.returns)
+        return pending.convert(record, decode, plain)
+
+
+class _Options(TypedDict, total=False):
+    name: str | None
+    key: Key | None
+    compare: bool
+    retry: Retry | None
+    timeout: Duration | None
+    store_arguments: bool
+
+
+@overload
+def step(function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Operation[T]: ...
+@overload
+def step(function: Callable[[Unpack[Ts]], Awaitable[T]], /, *args: Unpack[Ts], **options: Unpack[_Options]) -> Operation[T]: ...
+@overload
+def step(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Operation[T]: ...
+@overload
+def step(function: Callable[[Unpack[Ts]], T], /, *args: Unpack[Ts], **options: Unpack[_Options]) -> Operation[T]: ...
+def step(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Operation[Any]:
+    """Runs a plain or async function in this process, and records its result. A replay returns that without running it.
+
+    The result is converted to the function's return type. Raises `StepFailed`. A step whose outcome was not recorded may
+    run twice, so pass `idempotency_key()` to the services that it changes. Other keyword arguments go to the function.
+
+    Args:
+        name: By default that of the function. A lambda needs one.
+        key: Tells the step from others of its name. It is needed in a task or thread of your own.
+        compare: False lets a replay have other arguments than the recorded ones.
+        retry: By default there is one try, or `Retry()` if the function raises `RetryAfter`.
+        timeout: The limit of one try, not counting its waits. A plain function cannot be stopped, and is left running.
+        store_arguments: Stores all arguments for people to read, instead of a short preview.
+    """
+    if isinstance(function, Target):
+        raise TypeError(f"{function.name} runs at a worker of its own; use call({function.name}, …)")
+    options = {option: kwargs.pop(option) for option in _Options.__annotations__ if option in kwargs}
+    invocation = Invocation(function, args, kwargs, options, sys._getframe(1).f_code)
+    name, retry = options.get("name") or invocation.name, options.get("retry")
+    if name is None:
+        require_scope("step()").engine.stop("a step needs name= if its function has no name, like a lambda")
+    if not isinstance(retry, Retry | None):
+        raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
+    arguments, preview, captured = invocation.summary(name)
+    request = Request("step", f"step({name})", arguments, preview, captured, invocation.stored_arguments())
+    return Operation(request, name, options.get("key"), lambda it: _Step(it, invocation, retry, options.get("timeout")).run())
+
+
+def idempotency_key() -> str:
+    """Identifies the running step. It is the same in every try and attempt, after a retry, and across a partition."""
+    scope = require_scope("idempotency_key()")
+    if scope.frame.step is None:
+        raise RuntimeError("idempotency_key() identifies a step; call it inside the step's function")
+    restart = scope.engine.history.restart
+    return f"{scope.engine.settings.id}/{restart['value'] if restart else 0}/{scope.frame.step[0]}"
+
+
+def _now() -> datetime:
+    return datetime.now(timezone.utc)
+
+
+def _uuid() -> UUID:
+    return uuid4()
+
+
+def _random() -> float:
+    return SystemRandom().random()
+
+
+def now(*, name: str = "now", key: Key | None = None) -> Operation[datetime]:
+    """Returns the time in UTC. A replay receives the same value."""
+    return step(_now, name=name, key=key)
+
+
+def uuid(*, name: str = "uuid", key: Key | None = None) -> Operation[UUID]:
+    """Returns a random UUID. A replay receives the same value."""
+    return step(_uuid, name=name, key=key)
+
+
+def random(*, name: str = "random", key: Key | None = None) -> Operation[float]:
+    """Returns a random number from 0 up to but not including 1. A replay receives the same value."""
+    return step(_random, name=name, key=key)
