@@ -75,7 +75,9 @@ def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = 
 
 @functools.lru_cache(maxsize=1024)
 def _defaults(model: Any) -> dict[str, Any]:
-    fields = model.model_fields if issubclass(model, pydantic.BaseModel) else {it.name: it for it in dataclasses.fields(model)}
+    fields = (
+        model.model_fields if issubclass(model, pydantic.BaseModel) else {it.name: it for it in dataclasses.fields(model)}
+    )
     return {
         name: canonical(it.default_factory() if it.default_factory in (list, dict, set) else it.default, False)
         for name, it in fields.items()
@@ -134,7 +136,9 @@ class Invocation:
         self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any], caller: CodeType
     ) -> None:
         if not callable(function):
-            raise TypeError(f"step() takes a function, not {type(function).__name__}; write step(f, x) instead of step(f(x))")
+            raise TypeError(
+                f"step() takes a function, not {type(function).__name__}; write step(f, x) instead of step(f(x))"
+            )
         while type(function) is functools.partial:
             function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
         self._function, self._args, self._kwargs, self._options = function, args, kwargs, options
@@ -199,7 +203,11 @@ class Invocation:
             if inspect.isgenerator(value) or (isinstance(value, Iterator) and not hasattr(value, "close")):
                 raise TypeError(f"step({name}): a replay cannot compare an iterator; pass a list")
         forms = self._forms()
-        return digest(forms), preview(name, forms), {name: digest(canonical(it))[:12] for name, it in self._captured().items()}
+        return (
+            digest(forms),
+            preview(name, forms),
+            {name: digest(canonical(it))[:12] for name, it in self._captured().items()},
+        )
 
     def stored_arguments(self) -> Any:
         return self._forms() if self._options.get("store_arguments") else None

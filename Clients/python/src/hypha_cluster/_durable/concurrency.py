@@ -29,7 +29,7 @@ Branch = Awaitable[T] | Callable[[], T]
 
 def _adopt(branches: Sequence[object], name: str) -> None:
     for branch in branches:
-        if not asyncio.iscoroutine(branch) and not callable(branch) or inspect.isgenerator(branch):
+        if (not asyncio.iscoroutine(branch) and not callable(branch)) or inspect.isgenerator(branch):
             raise TypeError(
                 f"{name}() takes coroutines, operations and functions, as in {name}(call(a, 1), call(b, 2)) or "
                 f"{name}(*calls), not {type(branch).__name__}"
@@ -145,7 +145,12 @@ class _Race:
         pending, engine, index = self._pending, self._pending.engine, self._jobs.index(job)
         with engine.lock:
             is_interrupted = job.scope.is_lost and isinstance(job.error, asyncio.CancelledError)
-            if self._winner is None and engine.ending is None and not is_interrupted and not isinstance(job.error, Cancelled):
+            if (
+                self._winner is None
+                and engine.ending is None
+                and not is_interrupted
+                and not isinstance(job.error, Cancelled)
+            ):
                 self._winner = index
                 engine.writer.defer(pending.entry("completed", {"winner": index}, value=index))
             if self._winner == index:

@@ -81,13 +81,7 @@ class Engine:
         self.lock = threading.RLock()
         self.history = History(entries, settings.version)
         self.sequencer = Sequencer(self.lock, self.history.outcome_positions())
-        attempt = present(
-            name="attempt",
-            kind="attempt",
-            status="completed",
-            version=settings.version,
-            timeout_ms=settings.cleanup_timeout_ms,
-        )
+        attempt = present(name="attempt", kind="attempt", status="completed", version=settings.version)
         self.writer = Writer(journal, self.lock, attempt, self)
         self.cancellation: Cancellation | None = None
         #: Once this is set, nothing begins or is delivered. The function is evicted when its steps have been recorded.

@@ -7,7 +7,6 @@ was rebuilt from the record.
 from __future__ import annotations
 
 import contextlib
-import functools
 import inspect
 import traceback
 from collections.abc import Iterator

@@ -135,7 +135,8 @@ class History:
         return [
             record.position
             for record in self.unreplayed.values()
-            if (record.has_outcome and "winner" not in record.metadata) or (record.entry.get("detached") and record.status == "open")
+            if (record.has_outcome and "winner" not in record.metadata)
+            or (record.entry.get("detached") and record.status == "open")
         ]
 
     def reach(self, path: str, name: str) -> None:

@@ -66,6 +66,8 @@ class Settings:
     version: str | None = None
     cleanup_timeout_ms: int | None = None
     is_strict: bool = False
+    #: If false, a function that has only asked questions gets no time for cleanup, so a cancellation stops it at once.
+    is_durable: bool = True
 
 
 @dataclass(frozen=True)

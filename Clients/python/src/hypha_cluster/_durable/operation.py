@@ -45,9 +45,7 @@ class Operation(Coroutine[Any, Any, T_co]):
     It receives its name when it is created, and starts when it is awaited.
     """
 
-    def __init__(
-        self, request: Request, label: str, key: Key | None, perform: Callable[[Pending], Awaitable[T_co]]
-    ) -> None:
+    def __init__(self, request: Request, label: str, key: Key | None, perform: Callable[[Pending], Awaitable[T_co]]) -> None:
         scope = require_scope(request.description)
         self._request, self._perform = request, perform
         self._name = scope.next_name(label, key)

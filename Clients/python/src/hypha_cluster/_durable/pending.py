@@ -73,6 +73,8 @@ class Pending:
             self.activity = Activity(self.engine.lock, scope.activity)
             self.engine.is_concurrent |= self.is_foreign or scope.names.is_foreign
             self.engine.sequencer.release(self._owner)
+            if self.engine.settings.is_durable or request.kind != "question":
+                self.engine.writer.request_cleanup(self.engine.settings.cleanup_timeout_ms)
             if isinstance(self._owner, asyncio.Task):
                 self.engine.tasks.add(self._owner)
             for region in scope.regions:
@@ -160,7 +162,7 @@ class Pending:
 
     def compare(self, record: Record) -> None:
         request, history = self.request, self.engine.history
-        kind, captured = record.metadata.get("kind", record.entry["kind"]), record.metadata.get("captured", {})
+        kind, captured = record.entry["kind"], record.metadata.get("captured", {})
         if kind != request.kind:
             problem = f"{self.name} is a {request.kind}, but was recorded as a {kind}"
             if not record.has_outcome:
@@ -168,7 +170,9 @@ class Pending:
         elif request.arguments is None:
             return
         elif record.entry.get("arguments", request.arguments) != request.arguments:
-            problem = f"{self.name} has other arguments than its record: {request.preview}, not {record.entry.get('preview')}"
+            problem = (
+                f"{self.name} has other arguments than its record: {request.preview}, not {record.entry.get('preview')}"
+            )
         elif changed := [name for name, it in request.captured.items() if captured.get(name, it) != it]:
             problem = f"{self.name} has other arguments than its record: it uses `{changed[0]}`, which has another value"
         else:
@@ -270,20 +274,14 @@ class Pending:
             **fields,
         )
 
-    def _stand_in(self, status: str, metadata: dict[str, Any], **fields: Any) -> Entry:
-        """An entry for an operation that may never have begun. The node takes a wait only as `open`, so a marker stands in."""
-        if self.request.kind not in WAITS:
-            return self.entry(status, metadata, **fields)
-        return self.entry(status, metadata | {"kind": self.request.kind}, **fields) | {"kind": "marker"}
-
     async def write(self, entry: Entry) -> None:
         """If the entry is refused, this records a failure in its place, so that a replay takes the same path."""
         if (refusal := await self._append(entry)) is None:
             return
         error = {"code": "limit", "message": truncate(f"the cluster refused a {self.request.kind}: {refusal}", 1000)}
         self.request.input = None
-        # A full journal still has room for cleanup.
-        if await self._append(self._stand_in("failed", {"refused": True}, error=error) | {"cleanup": True}):
+        # A full journal still has room for failures.
+        if await self._append(self.entry("failed", {"refused": True}, error=error)):
             raise self._refused(error)
 
     async def _append(self, entry: Entry) -> Exception | None:
@@ -346,7 +344,7 @@ class Pending:
             return deterministic(parse, substitute(plain, lambda it: it))
         except Exception as error:
             problem = f"the recorded value of {record.name} does not fit its type: {error}. Correct the type, and resume"
-        self.engine.stop(problem, record.name, "mismatch")
+            self.engine.stop(problem, record.name, "mismatch")
 
     def notice_loss(self) -> None:
         self._abandon_if_forfeited()
@@ -388,6 +386,6 @@ class Pending:
         metadata = {} if self.scope.is_lost else {"abandoned_after_ms": int((time.monotonic() - self._began) * 1000)}
         if (record := self.record) is not None:
             return self.entry("abandoned", record.metadata | metadata) | {"kind": record.entry["kind"]}
-        if self._last_write is None or self.engine.writer.withdraw(self._last_write):
-            return self._stand_in("abandoned", metadata)
+        if self._last_write is not None:
+            self.engine.writer.withdraw(self._last_write)
         return self.entry("abandoned", metadata)

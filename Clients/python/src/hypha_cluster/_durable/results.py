@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
-from .._values import _fields, adapter, dump, from_plain, substitute, to_plain, to_stable_plain
+from .._values import _fields, adapter, dump, from_plain, to_plain, to_stable_plain
 from ..errors import NonRetryableError
 
 T = TypeVar("T")

@@ -237,12 +237,14 @@ class _Options(TypedDict, total=False):
 @overload
 def step(function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Operation[T]: ...
 @overload
-def step(function: Callable[[Unpack[Ts]], Awaitable[T]], /, *args: Unpack[Ts], **options: Unpack[_Options]) -> Operation[T]: ...
+def step(
+    function: Callable[[Unpack[Ts]], Awaitable[T]], /, *args: Unpack[Ts], **options: Unpack[_Options]
+) -> Operation[T]: ...
 @overload
 def step(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Operation[T]: ...
 @overload
 def step(function: Callable[[Unpack[Ts]], T], /, *args: Unpack[Ts], **options: Unpack[_Options]) -> Operation[T]: ...
-def step(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Operation[Any]:
+def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:
     """Runs a plain or async function in this process, and records its result. A replay returns that without running it.
 
     The result is converted to the function's return type. Raises `StepFailed`. A step whose outcome was not recorded may
@@ -267,7 +269,9 @@ def step(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Operatio
         raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
     arguments, preview, captured = invocation.summary(name)
     request = Request("step", f"step({name})", arguments, preview, captured, invocation.stored_arguments())
-    return Operation(request, name, options.get("key"), lambda it: _Step(it, invocation, retry, options.get("timeout")).run())
+    return Operation(
+        request, name, options.get("key"), lambda it: _Step(it, invocation, retry, options.get("timeout")).run()
+    )
 
 
 def idempotency_key() -> str:

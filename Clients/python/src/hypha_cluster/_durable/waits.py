@@ -92,15 +92,19 @@ class _Call:
         )
         form = canonical(input)
         arguments = digest([verb, callee.name, form]) if options.get("compare", True) else None
-        self.request = Request("call", description, arguments, preview(callee.name, [form]), input=callee._encode_input(input))
+        self.request = Request(
+            "call", description, arguments, preview(callee.name, [form]), input=callee._encode_input(input)
+        )
         self.label, self.key = options.get("name") or callee.name, options.get("key")
 
     def _retry(self, retry: Retry | None, attempts: int | None) -> dict[str, Any] | None:
-        if attempts is None:
-            return None if retry is None else retry._for_request()
-        if retry is not None or self.callee._kind == "workflow" or not 1 <= attempts <= 1000:
-            raise ValueError("attempts: expected 1 to 1000, only for an agent, and not together with retry")
-        return {"attempts": attempts}
+        if retry is None and attempts is None:
+            return None
+        if self.callee._kind == "workflow":
+            raise ValueError("retry and attempts are only for an agent; a workflow retries its own operations")
+        if attempts is not None and (retry is not None or not 1 <= attempts <= 1000):
+            raise ValueError("attempts: expected 1 to 1000, and not together with retry")
+        return {"attempts": attempts} if retry is None else retry._for_request()
 
     async def run(self, pending: Pending) -> Any:
         pending.must_finish = pending.is_brief = True
@@ -290,7 +294,9 @@ def wait_for(
     return _listen(request, name, key, lambda it: Event.model_validate(it | {"cursor": None, "attempt": None}), steps=steps)
 
 
-def receive(topic: str = "", *, timeout: Duration | None = None, name: str = "receive", key: Key | None = None) -> Operation[Any]:
+def receive(
+    topic: str = "", *, timeout: Duration | None = None, name: str = "receive", key: Key | None = None
+) -> Operation[Any]:
     """Takes the oldest message with this topic that was sent to the execution, or waits for one. Raises TimeoutError."""
     description = f"receive({topic})"
     request = Request("receive", description, digest(topic), shorten(description))

@@ -77,13 +77,14 @@ class Writer:
             if self._deferred:
                 self.append(None)
 
-    def withdraw(self, write: Write) -> bool:
-        """Returns whether the entry will never be stored."""
-        for writes in (self._held, self._queue):
-            if write in writes:
-                writes.remove(write)
-                return True
-        return write.refusal is not None
+    def withdraw(self, write: Write) -> None:
+        """Removes a write, unless it has been sent."""
+        write.entry = None
+
+    def request_cleanup(self, timeout_ms: int | None) -> None:
+        """With the next request, tells the node to wake the function after a cancellation."""
+        if timeout_ms is not None and "timeout_ms" not in self._attempt:
+            self._attempt, self._has_begun = self._attempt | {"timeout_ms": timeout_ms}, False
 
     def barrier(self, signal: Signal) -> Write | None:
         """The write after which a step may begin; None if it may begin now."""
@@ -158,7 +159,11 @@ class Writer:
         except (Refused, Paused) as error:
             with self._lock:
                 self._should_collect |= collect
-                return self._hold(batch, error) if isinstance(error, Paused) else self._refuse(batch, error)
+                if isinstance(error, Paused):
+                    self._hold(batch)
+                else:
+                    self._refuse(batch, error)
+            return
         with self._lock:
             self._is_confirmed |= bool(entries or receipt.entries)
             self._should_collect |= receipt.has_more
@@ -166,10 +171,8 @@ class Writer:
             for write in batch:
                 self._finish(write)
 
-    def _hold(self, batch: list[Write], error: Paused) -> None:
+    def _hold(self, batch: list[Write]) -> None:
         calls = [write for write in batch if write.entry is not None and "steps" in write.entry]
-        if not calls:
-            raise error
         self._queue.extendleft(write for write in reversed(batch) if write not in calls)
         self._held += calls
         for write in calls:
