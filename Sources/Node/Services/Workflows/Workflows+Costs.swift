@@ -25,7 +25,7 @@ extension Workflows {
 
     package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> Response<[CallCost]> {
         let (last, slice) = (query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
-        let family = query.execution.map(index.family)
+        let family = query.execution.map { index.family(of: $0) }
         tx.meter.charge(steps: 4 * (family?.count ?? 0))
         func isWanted(_: Name, _ entry: ExecutionIndex.Entry) -> Bool {
             entry.hasUsage && entry.created <= last?.created ?? entry.created && query.matches(entry, tx)
