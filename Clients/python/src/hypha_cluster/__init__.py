@@ -3,14 +3,29 @@
 from ._agent import Agent, agent
 from ._client import AsyncClient
 from ._definition import Target, remote
+from ._durable.concurrency import gather, race
+from ._durable.control import branch, patched, restart, shield
+from ._durable.operation import Operation
+from ._durable.steps import Retry, idempotency_key, now, random, step, uuid
+from ._durable.waits import Decision, Handle, approve, ask, call, receive, sleep, start, wait_for
 from ._events import AsyncEventStream, EventStream, Subscription
 from ._file import File
 from ._process import run
 from ._sync import Client
 from ._task import AsyncTask, Task, current_task
 from ._worker import Worker
-from ._workflow import Decision, Workflow, approve, call, gather, now, sleep, wait_for, workflow
-from .errors import APIError, CallFailed, HyphaError, NonRetryableError, TaskCancelled
+from ._workflow import Workflow, workflow
+from .errors import (
+    APIError,
+    CallFailed,
+    Cancelled,
+    HyphaError,
+    NonRetryableError,
+    OperationFailed,
+    RetryAfter,
+    StepFailed,
+    TaskCancelled,
+)
 
 __version__ = "0.2.0.dev0"
 
@@ -21,12 +36,19 @@ __all__ = [
     "AsyncEventStream",
     "AsyncTask",
     "CallFailed",
+    "Cancelled",
     "Client",
     "Decision",
     "EventStream",
     "File",
+    "Handle",
     "HyphaError",
     "NonRetryableError",
+    "Operation",
+    "OperationFailed",
+    "Retry",
+    "RetryAfter",
+    "StepFailed",
     "Subscription",
     "Target",
     "Task",
@@ -35,13 +57,25 @@ __all__ = [
     "Workflow",
     "agent",
     "approve",
+    "ask",
+    "branch",
     "call",
     "current_task",
     "gather",
+    "idempotency_key",
     "now",
+    "patched",
+    "race",
+    "random",
+    "receive",
     "remote",
+    "restart",
     "run",
+    "shield",
     "sleep",
+    "start",
+    "step",
+    "uuid",
     "wait_for",
     "workflow",
 ]

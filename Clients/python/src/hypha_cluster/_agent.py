@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar, overload
 
-from ._definition import Definition, names_task
+from ._definition import Definition
 from ._task import AsyncTask, Task
 from ._values import Duration, milliseconds, present
 
@@ -24,20 +24,18 @@ class Agent(Definition[In, Out]):
         concurrency: int = 10,
         timeout: Duration | None = None,
         cluster_concurrency: int | None = None,
+        durable: bool = False,
+        version: str | None = None,
+        cleanup_timeout: Duration | None = None,
     ) -> None:
-        super().__init__("agent_id", function, name, concurrency)
+        super().__init__("agent_id", function, name, concurrency, version, cleanup_timeout)
+        self.is_durable = durable
         if isinstance(capabilities, str):
             raise TypeError(f"capabilities: expected a list, such as [{capabilities!r}]")
         if cluster_concurrency is not None and not 1 <= cluster_concurrency <= 100_000:
             raise ValueError(f"cluster_concurrency: expected 1 to 100,000, found {cluster_concurrency}")
         self.cluster_concurrency = cluster_concurrency
         self.capabilities, self.timeout_ms = list(capabilities), milliseconds(timeout)
-        if (
-            self._task_parameter
-            and names_task(self._task_parameter)
-            and ("AsyncTask" in str(self._task_parameter.annotation)) != self._is_async
-        ):
-            raise TypeError(f"{self.name}: an async function receives an AsyncTask, and a plain function a Task")
 
     def _step(self) -> dict[str, Any]:
         return super()._step() | present(timeout_ms=self.timeout_ms)
@@ -68,6 +66,9 @@ def agent(
     concurrency: int = ...,
     cluster_concurrency: int = ...,
     timeout: Duration = ...,
+    durable: bool = ...,
+    version: str = ...,
+    cleanup_timeout: Duration = ...,
 ) -> _Decorator: ...
 def agent(function: Any = None, /, **options: Any) -> Any:
     """Turns a plain or async function into an agent.
@@ -80,7 +81,11 @@ def agent(function: Any = None, /, **options: Any) -> Any:
         capabilities: Tasks that require one of these can go to this agent.
         concurrency: The most tasks that one worker does at a time.
         cluster_concurrency: The most tasks that all workers together do at a time.
-        timeout: The time limit of one attempt.
+        timeout: The time limit of one attempt, not counting its waits.
+        durable: Declares that the code outside its steps is deterministic, and may be replayed at any time. The agent
+            then waits without a worker, and `task.chat` is a step.
+        version: Identifies the code; by default a digest of the application's source files.
+        cleanup_timeout: How long its operations may continue after a cancellation; 5 minutes by default.
     """
     if function is None:
         return lambda function: Agent(function, **options)

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import Any
 
 from ._loading import Loader
 from ._loop import call_soon, io_loop
-from ._transport import Transport, logger
-from ._values import convert, files_expected_as_bytes, segment, substitute, truncate, weight
-from .errors import APIError, Conflict, HyphaError, NotFound
+from ._transport import Session, Transport, logger
+from ._values import convert, files_expected_as_bytes, present, segment, substitute, truncate, weight
+from .errors import APIError, Conflict, ExecutionPaused, HyphaError, NotFound
 from .models import TaskInfo
 
 MAX_LOG_BYTES = 256 << 10
@@ -23,31 +25,41 @@ MAX_UNSENT_OUTPUT_BYTES = 16 << 20
 #: A node accepts log messages of up to 64 KiB.
 _BATCH_BYTES = 60 << 10
 _HEARTBEAT_INTERVAL = 3.0
+#: A disconnected worker keeps its tasks for this long, whatever their leases. In seconds.
+_RECONNECTION_TIME = 10.0
 _CONFLICT_PAUSES = (0.05, 0.1, 0.2, 0.4, 0.8)
 
 
-def _heartbeat_pause(lease_expires_at: str) -> float:
-    """A quarter of the remaining lease. It is clamped, because this machine's clock may differ from the node's."""
-    remaining = datetime.fromisoformat(lease_expires_at.replace("Z", "+00:00")).timestamp() - time.time()
-    return min(max(remaining / 4, 0.2), _HEARTBEAT_INTERVAL)
-
-
 class Attempt:
-    """Its coroutines run on the I/O loop. The other methods are for any thread."""
+    """It lives on the I/O loop. `log`, `print`, `output`, `is_claimed` and `client_wait` are for any thread.
 
-    def __init__(self, transport: Transport, assignment: dict[str, Any]) -> None:
-        self.transport, self.assignment, self._is_strict = transport, assignment, assignment.get("strict", False)
+    A suspension does not count as an attempt, so a cached function keeps this object under its next claim.
+    """
+
+    def __init__(self, transport: Transport, session: Session, assignment: dict[str, Any]) -> None:
+        self.transport, self.session, self.assignment = transport, session, assignment
+        self.is_strict: bool = assignment.get("strict", False)
         self.id: str = assignment["id"]
+        #: Differs from that of a deleted task with the same id.
+        self.unique_id = f"{self.id}@{assignment['incarnation']}" if assignment.get("incarnation") else self.id
         self.path = f"/api/tasks/{segment(self.id)}"
         #: The fencing token. It rises when another node takes over the task.
         self.token: int = assignment["token"]
         self.cancelled = threading.Event()
         self.has_noticed_cancellation = False
         self.has_started_processes = False
-        #: The worker is shutting down, and waits for this attempt.
-        self.is_draining = False
-        #: While a workflow is replayed, it logs nothing.
-        self.is_muted = False
+        #: Set when anything happens to which the attempt's job has to react.
+        self.changed = asyncio.Event()
+        #: The cluster's request to clean up and end. In contrast, `cancelled` stops the function without cleanup.
+        self.cancellation: dict[str, Any] | None = assignment.get("cancellation")
+        #: How often a worker has disappeared with this task.
+        self.losses: int = assignment.get("losses", 0)
+        self.waiting_since = 0.0
+        #: The number of waits for other work through `task.client`.
+        self.client_waits = 0
+        #: None until the function has waited under this claim.
+        self._announced_waiting: bool | None = None
+        self._note_lease(assignment, time.time())
         #: Further fields for the report that ends the attempt.
         self.usage: list[dict[str, Any]] = []
         self.parts: list[dict[str, Any]] = []
@@ -58,10 +70,10 @@ class Attempt:
         self._outbox: collections.deque[tuple[str, dict[str, Any]]] = collections.deque()
         self._log_bytes = self._output_bytes = 0
         self._unfinished_line = ""
+        #: Counts of queued and of sent reports, and the former count after the latest output.
+        self._queued = self._sent = self._last_output = 0
+        self._has_sent = asyncio.Event()
         self._sender: asyncio.Future[None] | None = None
-        self._answers: asyncio.Queue[Any] = asyncio.Queue()
-        self._answer_ids: set[str] = set()
-        self._asking = asyncio.Lock()
         self._checkpointing = asyncio.Lock()
 
     async def load_assignment(self, input_type: Any) -> None:
@@ -75,6 +87,64 @@ class Attempt:
             )
         self.assignment = loaded
 
+    @functools.cached_property
+    def input_size(self) -> int:
+        return weight(self.assignment)
+
+    # Changes
+
+    def renew(self, assignment: dict[str, Any]) -> None:
+        """Takes the news from a repeated assignment."""
+        self.token = max(self.token, assignment["token"])
+        self._note_lease(assignment, time.time())
+
+    def resume(self, assignment: dict[str, Any]) -> None:
+        """Continues under a new claim after a suspension."""
+        self.token, self.losses = assignment["token"], assignment.get("losses", 0)
+        self._announced_waiting, self._log_bytes, self.waiting_since = None, 0, time.monotonic()
+        self._note_lease(assignment, time.time())
+
+    def restart(self) -> None:
+        """Forgets the state that a replay after the function's `restart` would not have."""
+        self.parts, self.result_metadata, self.answer, self._log_bytes = [], {}, {}, 0
+
+    def note_cancellation(self, cancellation: dict[str, Any]) -> None:
+        if self.cancellation is None:
+            self.cancellation = cancellation
+            self.changed.set()
+
+    def note_waiting(self, is_waiting: bool) -> None:
+        if is_waiting:
+            self.waiting_since = time.monotonic()
+        self.changed.set()
+
+    @contextlib.contextmanager
+    def client_wait(self) -> Iterator[None]:
+        def count(change: int) -> None:
+            self.client_waits += change
+            self.changed.set()
+
+        call_soon(io_loop(), lambda: count(1))
+        try:
+            yield
+        finally:
+            call_soon(io_loop(), lambda: count(-1))
+
+    async def wait_for_change(self, timeout: float = math.inf) -> None:
+        timer = asyncio.get_running_loop().call_later(timeout, self.changed.set) if timeout < math.inf else None
+        await self.changed.wait()
+        self.changed.clear()
+        if timer is not None:
+            timer.cancel()
+
+    # Reports
+
+    async def command(self, verb: str, fields: dict[str, Any]) -> dict[str, Any] | None:
+        """Tries a report on the WebSocket, which costs far less than HTTP. After None, send it with `report`."""
+        if self.transport.ack not in ("local", "peer"):
+            return None
+        return await self.session.request({"type": verb, "task": self.id, "token": self.token} | fields)
+
     async def report(self, verb: str, fields: dict[str, Any], **options: Any) -> Any:
         """Retries a conflict, because the node may not have replicated the claim yet, or a new token may be on its way."""
         pauses = list(_CONFLICT_PAUSES)
@@ -82,10 +152,10 @@ class Attempt:
             body = {"token": self.token} | fields
             try:
                 return (
-                    await self.transport.send("POST", f"{self.path}/{verb}", body, strict=self._is_strict, **options)
+                    await self.transport.send("POST", f"{self.path}/{verb}", body, strict=self.is_strict, **options)
                 ).json()
-            except (Conflict, NotFound):
-                if not pauses or self.cancelled.is_set():
+            except (Conflict, NotFound) as error:
+                if not pauses or isinstance(error, ExecutionPaused) or self.cancelled.is_set():
                     raise
                 await asyncio.sleep(pauses.pop(0))
 
@@ -98,29 +168,58 @@ class Attempt:
         """False if this attempt's task was deleted, and another one has its id."""
         return task.get("incarnation") == self.assignment.get("incarnation")
 
-    async def has_ended(self) -> bool:
-        """Whether the task is known to need no further work."""
-        with contextlib.suppress(HyphaError):
+    def is_continued_by(self, assignment: dict[str, Any]) -> bool:
+        return self.is_of(assignment) and assignment["attempt"] == self.assignment["attempt"]
+
+    async def has_ended(self, *, if_unknown: bool = False) -> bool:
+        """Whether the task is known to need no further work. An unknown task may be deleted, or not replicated yet."""
+        try:
             task = (await self.transport.send("GET", self.path)).json()
-            return not self.is_of(task) or TaskInfo.model_validate(task).has_ended
-        return False
+        except HyphaError as error:
+            return if_unknown and isinstance(error, NotFound)
+        return not self.is_of(task) or TaskInfo.model_validate(task).has_ended
+
+    # The lease
+
+    def is_claimed(self) -> bool:
+        # Unlike the monotonic clock, this one continues while the machine sleeps.
+        return time.time() < self._claimed_until
+
+    def _note_lease(self, grant: dict[str, Any], requested_at: float) -> None:
+        self._lease_end = datetime.fromisoformat(grant["lease_expires_at"].replace("Z", "+00:00")).timestamp()
+        self._claimed_until = min(self._lease_end, requested_at + _RECONNECTION_TIME)
+        if cancellation := grant.get("cancellation"):
+            self.note_cancellation(cancellation)
+
+    def _heartbeat_pause(self) -> float:
+        """A quarter of the remaining lease. It is clamped, because this machine's clock may differ from the node's."""
+        return min(max((self._lease_end - time.time()) / 4, 0.2), _HEARTBEAT_INTERVAL)
+
+    def announce_waiting(self, is_waiting: bool) -> None:
+        """Stops or continues the attempt's timeout in the cluster. Later heartbeats repeat this, in case it is lost."""
+        if is_waiting != bool(self._announced_waiting):
+            self._announced_waiting = is_waiting
+            self.session.post({"type": "heartbeat", "task": self.id, "token": self.token, "waiting": is_waiting})
 
     async def keep_lease(self, on_end: Callable[[], None]) -> None:
         """Sends heartbeats until it is cancelled. A task that takes less than a second needs none."""
-        pause = min(_heartbeat_pause(self.assignment["lease_expires_at"]), 1)
+        pause = min(self._heartbeat_pause(), 1)
         while True:
             await asyncio.sleep(pause)
+            sent_at = time.time()
             try:
                 response = await self.transport.send(
                     "POST",
                     f"{self.path}/heartbeat",
-                    {"token": self.token},
+                    present(token=self.token, waiting=self._announced_waiting),
                     headers={"Hypha-Ack": "local"},
                     timeout=_HEARTBEAT_INTERVAL,
                     retry_timeout=0,
                 )
-                pause = _heartbeat_pause(response.json()["lease_expires_at"])
+                self._note_lease(response.json(), sent_at)
+                pause = self._heartbeat_pause()
             except Conflict:
+                self._claimed_until = 0
                 # The claim has ended. Unless the task has too, this attempt's result may still be the first.
                 if await self.has_ended():
                     on_end()
@@ -131,31 +230,10 @@ class Attempt:
             except HyphaError:
                 pause = min(pause, 0.5)
 
-    # Questions
-
-    def receive(self, event: dict[str, Any]) -> None:
-        """Takes input for the task. A node sends it again after a reconnection."""
-        if event["id"] not in self._answer_ids and self._asking.locked():
-            self._answer_ids.add(event["id"])
-            self._answers.put_nowait(event.get("data"))
-
-    async def ask(self, question: Any, timeout: float | None) -> Any:
-        async with self._asking:
-            self._answers = asyncio.Queue()
-            await self.flush()
-            await self.report("ask", {"question": question})
-            try:
-                answer = await asyncio.wait_for(self._answers.get(), timeout)
-            except asyncio.TimeoutError:
-                raise TimeoutError(f"the question was not answered within {timeout} seconds") from None
-            data = await Loader(self.transport, required=True).value(answer)
-            self.answer = data if isinstance(data, dict) else {}
-            return self.answer.get("text", self.answer.get("data", data))
-
     # Log lines and output
 
     def log(self, message: str, level: str, *, is_limited: bool = True) -> None:
-        if self.is_muted or not message.strip():
+        if not message.strip():
             return
         message = truncate(message, _BATCH_BYTES)
         with self._lock:
@@ -174,21 +252,25 @@ class Attempt:
         self._unfinished_line = rest if len(rest) < _BATCH_BYTES // 4 else ""
         self.log(lines if self._unfinished_line == rest else f"{lines}\n{rest}", "info")
 
-    def output(self, piece: Any) -> None:
-        size = weight(piece)
+    def output(self, piece: Any, step: tuple[str, int] | None) -> None:
+        """`step` is the name and the try of the step that has produced the piece."""
+        size, origin = weight(piece), {"step": step[0], "try": step[1]} if step else {}
         with self._lock:
             if self._output_bytes > MAX_UNSENT_OUTPUT_BYTES:
                 raise HyphaError("16 MiB of output are waiting to be sent; produce it more slowly")
             self._output_bytes += size
             if not isinstance(piece, str):
-                self._enqueue("output", {"data": piece})
+                self._enqueue("output", {"data": piece, **origin})
                 return
             # A character has up to four bytes.
             for start in range(0, len(piece), _BATCH_BYTES // 4):
-                self._enqueue("output", {"text": piece[start : start + _BATCH_BYTES // 4]})
+                self._enqueue("output", {"text": piece[start : start + _BATCH_BYTES // 4], **origin})
 
     def _enqueue(self, verb: str, fields: dict[str, Any]) -> None:
         self._outbox.append((verb, fields))
+        self._queued += 1
+        if verb == "output":
+            self._last_output = self._queued
         if len(self._outbox) == 1:
             call_soon(io_loop(), self._start_sender)
 
@@ -202,6 +284,17 @@ class Attempt:
         if self._sender is not None:
             await asyncio.shield(self._sender)
 
+    @property
+    def has_unsent_output(self) -> bool:
+        return self._sent < self._last_output
+
+    async def flush_output(self) -> None:
+        """Waits for the output so far. Unlike `flush`, it returns while another step keeps streaming."""
+        count = self._last_output
+        while self._sent < count:
+            self._has_sent.clear()
+            await self._has_sent.wait()
+
     def _next_batch(self) -> tuple[str, dict[str, Any]] | None:
         """Takes the next report, joined with the texts of the same kind that follow it."""
         with self._lock:
@@ -213,7 +306,7 @@ class Attempt:
             texts, size = [fields.get(key, "")], len(fields.get(key, "").encode())
             while key in fields and self._outbox and key in (following := self._outbox[0][1]):
                 size += len(following[key].encode()) + 1
-                if size > _BATCH_BYTES or following.get("level") != fields.get("level"):
+                if size > _BATCH_BYTES or any(following.get(it) != fields.get(it) for it in ("level", "step", "try")):
                     break
                 texts.append(self._outbox.popleft()[1][key])
             batch = fields | {key: separator.join(texts)} if key in fields else fields
@@ -230,5 +323,8 @@ class Attempt:
             except APIError as error:
                 if not self.cancelled.is_set():
                     logger.warning("task %s: its %s was refused: %s", self.id, verb, error)
-            except HyphaError as error:
+            except (HyphaError, TypeError) as error:
                 logger.warning("task %s: a part of its %s may be lost: %s", self.id, verb, error)
+            with self._lock:
+                self._sent = self._queued - len(self._outbox)
+            self._has_sent.set()

@@ -9,6 +9,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
+from ._durable.scope import current_scope
 from ._task import BaseTask, current, current_task, models_only
 from ._transport import Nodes, Transport
 
@@ -24,7 +25,7 @@ class _TaskLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         task = current_task()
         try:
-            if task is not None and not record.name.startswith(_NETWORK_LOGGERS):
+            if task is not None and not task._is_muted and not record.name.startswith(_NETWORK_LOGGERS):
                 level = next(name for number, name in _LEVELS if record.levelno >= number)
                 task._attempt.log(self.format(record), level)
         except Exception:
@@ -42,7 +43,7 @@ class TaskStream:
 
     def write(self, text: str) -> int:
         if (task := current_task()) is not None:
-            if task._attempt.is_muted:
+            if task._is_muted:
                 return len(text)
             task._attempt.print(text)
         return self._stream.write(text)
@@ -100,12 +101,15 @@ def _with_current_task(submit: Any) -> Any:
         if (task := current_task()) is None:
             return submit(executor, function, *args, **kwargs)
 
+        scope = current_scope.get()
+
         def bound() -> Any:
-            token = current.set(task)
+            task_token, scope_token = current.set(task), current_scope.set(scope)
             try:
                 return function(*args, **kwargs)
             finally:
-                current.reset(token)
+                current_scope.reset(scope_token)
+                current.reset(task_token)
 
         return submit(executor, bound)
 
@@ -113,13 +117,17 @@ def _with_current_task(submit: Any) -> Any:
 
 
 @functools.cache
-def install() -> None:
-    """Adds a log handler, and instruments httpx and thread pools as tracing libraries do.
+def capture_logs() -> None:
+    logging.root.addHandler(_TaskLogHandler())
+
+
+@functools.cache
+def instrument() -> None:
+    """Patches httpx and thread pools as tracing libraries do.
 
     The client of a vendor's SDK usually lives longer than a task, so its key cannot name the task. Only requests with a
     model key for Hypha are changed. OpenAI's SDK uses httpx2 since its version 3.
     """
-    logging.root.addHandler(_TaskLogHandler())
     ThreadPoolExecutor.submit = _with_current_task(ThreadPoolExecutor.submit)  # type: ignore[method-assign]
     for name in ("httpx", "httpx2"):
         with contextlib.suppress(ImportError):

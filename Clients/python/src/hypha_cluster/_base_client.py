@@ -4,16 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
+import uuid
 import weakref
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
+from ._attempt import Attempt
 from ._events import AsyncEventStream, Subscription
 from ._file import File, is_reference
 from ._loop import in_thread
-from ._transport import Nodes, Transport
+from ._transport import POLL, Nodes, Transport
 from ._values import Duration, present, refuse_iterator, seconds
 from .errors import NotFound
+
+
+def random_id() -> str:
+    return str(uuid.uuid4())
+
+
+def polls(timeout: Duration | None) -> Iterator[int]:
+    """Divides a wait into long polls, and yields the `wait_ms` of each. There is at least one."""
+    deadline = time.monotonic() + (float("inf") if timeout is None else seconds(timeout))
+    while True:
+        yield int(max(0, min(POLL, deadline - time.monotonic())) * 1000)
+        if time.monotonic() >= deadline:
+            return
 
 
 class BaseClient:
@@ -43,7 +59,7 @@ class BaseClient:
         #: Whether this client runs on the I/O loop, where a handler must not block.
         self._isolates_handlers = False
         #: The task whose `client` this is.
-        self._assignment: Mapping[str, Any] = {}
+        self._attempt: Attempt | None = None
 
     async def _name(self, default: str | None = None) -> str:
         """The client's agent, or else the holder of its token."""
@@ -56,6 +72,10 @@ class BaseClient:
 
     async def _source(self) -> str:
         return await self._name("python")
+
+    def _waiting(self) -> contextlib.AbstractContextManager[None]:
+        """Tells the worker that this client's task waits for other work, which may need the same worker."""
+        return self._attempt.client_wait() if self._attempt else contextlib.nullcontext()
 
     async def aclose(self) -> None:
         """Ends the client's subscriptions and event streams, and closes its connections."""

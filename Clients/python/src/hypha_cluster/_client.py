@@ -2,64 +2,33 @@
 
 from __future__ import annotations
 
-import contextlib
-import re
-import time
-import uuid
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from datetime import datetime
-from typing import Any, Literal, TypeVar, overload
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Literal
 
 from ._attempt import Attempt
-from ._base_client import BaseClient
-from ._definition import Definition, Target
+from ._base_client import polls, random_id
 from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
 from ._loading import Loader
-from ._packing import LARGE_BYTES, MAX_VALUE_BYTES
-from ._transport import POLL, RESPONSE_TIMEOUT, Response, logger
-from ._values import Duration, convert, milliseconds, present, seconds, segment, to_stable_plain, truncate
-from .errors import ExecutionFailed, NonRetryableError, NotFound
+from ._packing import MAX_VALUE_BYTES
+from ._schedule_client import ScheduleClient
+from ._transport import POLL, RESPONSE_TIMEOUT, Response
+from ._values import Duration, milliseconds, present, seconds, segment
+from ._work_client import WorkClient
+from .errors import NotFound
 from .models import (
-    Approval,
     Chat,
     ChatMessage,
     ContextEntry,
     Event,
-    Execution,
-    ExecutionStatus,
-    LogLine,
     Manifest,
     Message,
-    Part,
     QueueGroup,
     Signal,
     Speaker,
-    TaskInfo,
-    TaskStatus,
 )
 
-In = TypeVar("In")
-Out = TypeVar("Out")
 
-
-def _new_id() -> str:
-    return str(uuid.uuid4())
-
-
-def _instant(time: datetime | None) -> int | None:
-    return None if time is None else int(time.timestamp() * 1000)
-
-
-def _polls(timeout: Duration | None) -> Iterator[int]:
-    """Divides a wait into long polls, and yields the `wait_ms` of each. There is at least one."""
-    deadline = time.monotonic() + (float("inf") if timeout is None else seconds(timeout))
-    while True:
-        yield int(max(0, min(POLL, deadline - time.monotonic())) * 1000)
-        if time.monotonic() >= deadline:
-            return
-
-
-class AsyncClient(BaseClient):
+class AsyncClient(WorkClient, ScheduleClient):
     """A client of a Hypha cluster. `Client` is its blocking form.
 
     It uses one node until that fails, and then the next. It reads its own writes at any node, and never repeats a
@@ -77,7 +46,7 @@ class AsyncClient(BaseClient):
     @staticmethod
     def _of(attempt: Attempt) -> AsyncClient:
         client = AsyncClient(attempt.transport.nodes.urls)
-        client._transport, client._assignment = attempt.transport, attempt.assignment
+        client._transport, client._attempt = attempt.transport, attempt
         return client
 
     async def __aenter__(self) -> AsyncClient:
@@ -89,7 +58,7 @@ class AsyncClient(BaseClient):
     # Events
 
     async def _event(self, topic: str, type: str, data: Any, id: str | None, correlation_id: str | None) -> dict[str, Any]:
-        event = {"id": id or _new_id(), "topic": topic, "type": type, "source": await self._source(), "data": data}
+        event = {"id": id or random_id(), "topic": topic, "type": type, "source": await self._source(), "data": data}
         return event | present(correlation_id=correlation_id)
 
     async def publish(
@@ -182,7 +151,7 @@ class AsyncClient(BaseClient):
         await self._reinforce("penalty", scope, pattern, value)
 
     async def _reinforce(self, type: str, scope: str, pattern: str, value: float) -> None:
-        id = _new_id()
+        id = random_id()
         event = {"id": id, "trace_id": id, "type": type, "scope": scope, "agent_id": await self._source()}
         await self._transport.json("POST", "/api/events", event | {"payload": {"pattern": pattern, "value": value}})
 
@@ -220,7 +189,7 @@ class AsyncClient(BaseClient):
         priority: int | None = None,
     ) -> Message:
         """Puts a message into an agent's mailbox, or with `to="broadcast"` into all mailboxes."""
-        message = {"id": _new_id(), "sender": await self._source(), "receiver": to, "content": content}
+        message = {"id": random_id(), "sender": await self._source(), "receiver": to, "content": content}
         message |= present(message_type=message_type, correlation_id=correlation_id, run_id=run_id, priority=priority)
         return Message.model_validate(await self._transport.json("POST", "/api/bus/messages", message))
 
@@ -231,7 +200,7 @@ class AsyncClient(BaseClient):
         If their large values cannot be loaded now, it raises too, and the next call returns these messages.
         """
         path = f"/api/bus/mailbox/{segment(await self._name())}/take"
-        for wait_ms in _polls(wait):
+        for wait_ms in polls(wait):
             if self._transport.taken_messages:
                 break
             response = await self._transport.send(
@@ -265,7 +234,7 @@ class AsyncClient(BaseClient):
         self, participants: Sequence[str] = (), *, id: str | None = None, topic: str | None = None, open: bool = False
     ) -> Chat:
         """Creates a group chat. Any agent may join one that is `open`."""
-        chat = {"id": id or _new_id(), "chat_type": "group", "participants": participants}
+        chat = {"id": id or random_id(), "chat_type": "group", "participants": participants}
         chat |= present(created_by=await self._name(), topic=topic, join="open" if open else "invite")
         return Chat.model_validate(await self._transport.json("POST", "/api/chats", chat))
 
@@ -286,7 +255,7 @@ class AsyncClient(BaseClient):
         self, chat: str, content: Any, *, private_to: str | None = None, turn: int | None = None
     ) -> ChatMessage:
         """Sends a message to a chat. With the token of a `turn`, it raises `Conflict` if that turn has ended."""
-        message = {"id": _new_id(), "from": await self._name(), "content": content}
+        message = {"id": random_id(), "from": await self._name(), "content": content}
         message |= present(to=private_to, is_private=private_to is not None, token=turn)
         return ChatMessage.model_validate(
             await self._transport.json("POST", f"/api/chats/{segment(chat)}/messages", message)
@@ -371,271 +340,3 @@ class AsyncClient(BaseClient):
         path = f"/api/context/{segment(namespace)}"
         async for entry in self._transport.pages(path, prefix=prefix or None, order=order, q=search):
             yield ContextEntry.model_validate(entry)
-
-    # Tasks
-
-    def _check_deadlock(self, id: str, key: str | None, reason: str | None) -> None:
-        """Refuses to wait for work that queues behind this client's task. Another owner's key may have the same name."""
-        if key is None or key != self._assignment.get("concurrency_key"):
-            return
-        holder = self._assignment.get("execution_id") or self._assignment["id"]
-        if re.search(rf"(task|execution) {re.escape(holder)}(?![\w-])", reason or ""):
-            raise NonRetryableError(
-                f"{id} cannot start before this task ends, because both have the concurrency key {key}; "
-                "give it another key, or do not wait for it"
-            )
-
-    async def _delete_finished(self, path: str, **filters: Any) -> int:
-        count, has_more = 0, True
-        while has_more:
-            page = await self._transport.json("DELETE", path, **filters)
-            count, has_more = count + page["deleted"], page["has_more"]
-        return count
-
-    async def post_task(
-        self,
-        description: str,
-        input: Any = None,
-        *,
-        to: str | None = None,
-        capability: str | None = None,
-        id: str | None = None,
-        parts: Sequence[Part] | None = None,
-        metadata: Mapping[str, Any] | None = None,
-        attempts: int | None = None,
-        timeout: Duration | None = None,
-        deadline: datetime | None = None,
-        priority: int | None = None,
-        strict: bool | None = None,
-        concurrency_key: str | None = None,
-    ) -> TaskInfo:
-        """Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`.
-
-        Tasks and executions with the same `concurrency_key` run one at a time, in order.
-        """
-        if input is None and len(description.encode()) > LARGE_BYTES:
-            input, description = description, truncate(description, 1000)
-        task = present(
-            id=id or _new_id(),
-            created_by=await self._source(),
-            description=description,
-            input=await convert(to_stable_plain, input),
-            assigned_to=to,
-            skills_required=None if capability is None else [capability],
-            parts=None if parts is None else [part._for_request() for part in parts],
-            metadata=metadata,
-            max_attempts=attempts,
-            timeout_ms=milliseconds(timeout),
-            deadline_at=_instant(deadline),
-            priority=priority,
-            strict=strict,
-            concurrency_key=concurrency_key,
-        )
-        response = await self._transport.send("POST", "/api/tasks", task, strict=bool(strict))
-        return TaskInfo.model_validate(await self._transport.load(response))
-
-    async def task(self, id: str) -> TaskInfo:
-        """Returns a posted task, or the step `EXECUTION:STEP`."""
-        return TaskInfo.model_validate(await self._transport.json("GET", f"/api/tasks/{segment(id)}"))
-
-    async def tasks(
-        self, *, status: TaskStatus | None = None, agent: str | None = None, concurrency_key: str | None = None
-    ) -> AsyncIterator[TaskInfo]:
-        """Yields the posted tasks, newest first. With a `concurrency_key`, only those that hold it or wait for it."""
-        async for task in self._transport.pages(
-            "/api/tasks", status=status, agent_id=agent, concurrency_key=concurrency_key
-        ):
-            yield TaskInfo.model_validate(task)
-
-    async def wait_for_task(self, id: str, *, timeout: Duration | None = None) -> TaskInfo:
-        """Returns a task when it has ended or its agent has a `question`. Raises TimeoutError, and the task continues."""
-        for wait_ms in _polls(timeout):
-            found = await self._transport.poll(f"/api/tasks/{segment(id)}", wait_ms)
-            task = TaskInfo.model_validate(found)
-            if task.has_ended or task.question is not None:
-                return TaskInfo.model_validate(await Loader(self._transport).resource(found))
-            self._check_deadlock(id, task.concurrency_key, task.waiting_for)
-        raise TimeoutError(f"task {id} is still {task.status}")
-
-    async def task_output(self, id: str) -> AsyncIterator[Any]:
-        """Yields the output of a task's attempts, from its beginning until the task ends. Adjacent texts may be joined."""
-        cursor, wait_ms = None, 0
-        while True:
-            page = await self._transport.poll(f"/api/tasks/{segment(id)}/events", wait_ms, cursor=cursor)
-            for chunk in (event["data"] for event in page["events"] if event["type"] == "chunk"):
-                for piece in [chunk["text"]] if "text" in chunk else chunk["data"]:
-                    yield await Loader(self._transport).value(piece)
-            if not page["more"] and TaskInfo.model_validate(page["task"]).has_ended:
-                return
-            # The end of a step is not among its events, so the polls are short.
-            cursor, wait_ms = page["cursor"], 1000
-
-    async def answer(self, task: str, answer: Any) -> None:
-        """Answers the question of a task's agent."""
-        body = {"text" if isinstance(answer, str) else "data": answer}
-        await self._transport.send("POST", f"/api/tasks/{segment(task)}/input", body, idempotent=False)
-
-    async def cancel_task(self, id: str) -> TaskInfo:
-        """Cancels a task, and interrupts its agent."""
-        return TaskInfo.model_validate(await self._transport.json("DELETE", f"/api/tasks/{segment(id)}"))
-
-    async def delete_task(self, id: str) -> None:
-        """Deletes a finished task, if it exists, and frees its id. Raises `Conflict` if it has not ended."""
-        with contextlib.suppress(NotFound):
-            await self._delete_finished("/api/tasks", id=id)
-
-    async def delete_tasks(self, *, before: datetime, status: TaskStatus | None = None, agent: str | None = None) -> int:
-        """Deletes the tasks that ended before a time, and returns their number."""
-        return await self._delete_finished("/api/tasks", end_at=_instant(before), status=status, agent_id=agent)
-
-    # Workflows
-
-    async def define_workflow(self, name: str, steps: Sequence[Mapping[str, Any]]) -> None:
-        """Stores a workflow of declarative steps (docs/reference/workflows.md)."""
-        await self._transport.json("PUT", f"/api/workflows/{segment(name)}", {"steps": steps})
-
-    async def start(
-        self,
-        target: Target[In, Any] | str,
-        input: In,
-        *,
-        id: str | None = None,
-        labels: Mapping[str, str] | None = None,
-        timeout: Duration | None = None,
-        concurrency_key: str | None = None,
-    ) -> Execution:
-        """Starts a workflow or an agent. A string names a stored workflow.
-
-        Starting the same `id` again returns the existing execution. After `timeout`, the execution fails.
-        Tasks and executions with the same `concurrency_key` run one at a time, in order.
-        """
-        target = Target("workflow", target) if isinstance(target, str) else target
-        body = {"id": id or _new_id(), "input": await convert(target._encode_input, input)} | present(
-            labels=labels, timeout_ms=milliseconds(timeout), concurrency_key=concurrency_key
-        )
-        # With its definition in the request, an execution can start before its worker has.
-        stored = target._stored_workflow() if isinstance(target, Definition) else None
-        if stored is not None:
-            path, body = "/api/executions", body | stored | {"name": target.name}
-        elif target._kind == "workflow":
-            path = f"/api/workflows/{segment(target.name)}/execute"
-        else:
-            path, body = "/api/executions", body | {"steps": [{"id": "run"} | target._step()]}
-        response = await self._transport.send("POST", path, body, {"wait_ms": 0}, strict=target._is_strict)
-        return Execution.model_validate(await self._transport.load(response))
-
-    async def execute(
-        self,
-        target: Target[In, Out] | str,
-        input: In,
-        *,
-        id: str | None = None,
-        labels: Mapping[str, str] | None = None,
-        timeout: Duration | None = None,
-        concurrency_key: str | None = None,
-    ) -> Out:
-        """Like `start`, and then waits for the output. Raises `ExecutionFailed`."""
-        execution = await self.start(target, input, id=id, labels=labels, timeout=timeout, concurrency_key=concurrency_key)
-        output: Out = await self.result(execution.id)
-        return output if isinstance(target, str) else await convert(target._output, output)
-
-    @overload
-    async def result(self, id: str, of: Target[Any, Out], *, timeout: Duration | None = None) -> Out: ...
-    @overload
-    async def result(self, id: str, *, timeout: Duration | None = None) -> Any: ...
-    async def result(self, id: str, of: Target[Any, Any] | None = None, *, timeout: Duration | None = None) -> Any:
-        """Waits for the output of an execution, and converts it to the return type `of` a workflow or agent.
-
-        Raises `ExecutionFailed`, or TimeoutError while the execution continues.
-        """
-        reasons = ""
-        for wait_ms in _polls(timeout):
-            found = await self._transport.poll(f"/api/executions/{segment(id)}", wait_ms)
-            execution = Execution.model_validate(found)
-            if execution.status == "completed":
-                output = await Loader(self._transport, required=True).value(execution.output)
-                return output if of is None else await convert(of._output, output)
-            if execution.has_ended:
-                raise ExecutionFailed(Execution.model_validate(await Loader(self._transport).resource(found)))
-            previous, reasons = reasons, "; ".join(wait.why for wait in execution.waiting)
-            self._check_deadlock(id, execution.concurrency_key, reasons)
-            if reasons != previous and "no agent" in reasons:
-                logger.warning("execution %s waits: %s", id, reasons)
-        raise TimeoutError(f"execution {id} is still {execution.status}: {reasons}")
-
-    async def execution(self, id: str) -> Execution:
-        """Returns an execution, with the reasons for which it is `waiting`."""
-        return Execution.model_validate(await self._transport.json("GET", f"/api/executions/{segment(id)}"))
-
-    async def executions(
-        self,
-        *,
-        workflow: str | None = None,
-        status: ExecutionStatus | None = None,
-        label: str | None = None,
-        parent: str | None = None,
-        concurrency_key: str | None = None,
-    ) -> AsyncIterator[Execution]:
-        """Yields executions, newest first. `label` is `KEY` or `KEY=VALUE`. With `parent`, these are its calls."""
-        query = {"workflow": workflow, "status": status, "label": label, "parent_id": parent}
-        async for execution in self._transport.pages("/api/executions", concurrency_key=concurrency_key, **query):
-            yield Execution.model_validate(execution)
-
-    async def _control(self, id: str, verb: str) -> Execution:
-        return Execution.model_validate(await self._transport.json("POST", f"/api/executions/{segment(id)}/{verb}"))
-
-    async def cancel(self, id: str) -> Execution:
-        """Cancels an execution and its running calls."""
-        return await self._control(id, "cancel")
-
-    async def pause(self, id: str) -> Execution:
-        """Lets an execution start no further steps or calls."""
-        return await self._control(id, "pause")
-
-    async def resume(self, id: str) -> Execution:
-        """Continues a paused execution."""
-        return await self._control(id, "resume")
-
-    async def delete_execution(self, id: str) -> None:
-        """Deletes a finished execution, if it exists, and frees its id. Raises `Conflict` if it has not ended."""
-        with contextlib.suppress(NotFound):
-            await self._transport.json("DELETE", f"/api/executions/{segment(id)}")
-
-    async def delete_executions(
-        self,
-        *,
-        before: datetime,
-        workflow: str | None = None,
-        status: ExecutionStatus | None = None,
-        label: str | None = None,
-    ) -> int:
-        """Deletes the executions that ended before a time, and returns their number."""
-        filters = {"workflow": workflow, "status": status, "label": label}
-        return await self._delete_finished("/api/executions", end_at=_instant(before), **filters)
-
-    async def logs(self, execution: str | None = None, *, agent: str | None = None) -> AsyncIterator[LogLine]:
-        """Yields the log lines of agents, newest first. Those of an execution include those of its calls."""
-        async for line in self._transport.pages("/api/logs", execution_id=execution, agent_id=agent):
-            yield LogLine.model_validate(line)
-
-    # Approvals
-
-    async def approvals(self, execution: str | None = None, *, workflow: str | None = None) -> AsyncIterator[Approval]:
-        """Yields the pending approvals, of all executions or of one."""
-        async for item in self._transport.stored_items("/api/approvals", workflow=workflow):
-            questions = item.pop("approvals")
-            if execution in (None, item["execution_id"], item.get("parent_id")):
-                for question in questions:
-                    yield Approval.model_validate(item | await Loader(self._transport).resource(question))
-
-    async def approve(self, approval: Approval, data: Any = None) -> None:
-        """Approves as the client's agent. The workflow receives `data`."""
-        await self._decide(approval, True, data)
-
-    async def reject(self, approval: Approval, data: Any = None) -> None:
-        """Rejects as the client's agent. The workflow receives `data`."""
-        await self._decide(approval, False, data)
-
-    async def _decide(self, approval: Approval, approved: bool, data: Any) -> None:
-        path = f"/api/executions/{segment(approval.execution_id)}/steps/{segment(approval.step)}/answer"
-        await self._transport.send("POST", path, {"approved": approved, "data": data})

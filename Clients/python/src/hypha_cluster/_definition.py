@@ -6,6 +6,7 @@ import collections.abc
 import contextlib
 import functools
 import inspect
+import re
 import typing
 import weakref
 from collections.abc import Callable, Sequence
@@ -17,11 +18,13 @@ from uuid import UUID
 
 import pydantic
 
-from ._values import adapter, check_round_trip, from_plain, present, to_plain, to_stable_plain
+from ._values import Duration, adapter, check_round_trip, from_plain, present, time_limit_ms, to_plain, to_stable_plain
 from .errors import NonRetryableError
 
 In = TypeVar("In")
 Out = TypeVar("Out")
+
+_CLEANUP_TIMEOUT = 300
 
 
 class Target(Generic[In, Out]):
@@ -33,7 +36,7 @@ class Target(Generic[In, Out]):
             raise ValueError(f"{name!r} is not a valid name")
         self.name = name
         self._kind, self._returns = kind, returns
-        self._is_strict = False
+        self._is_workflow, self._is_strict = kind == "workflow", False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
@@ -84,14 +87,14 @@ def _caller() -> tuple[str | None, dict[str, Any]]:
     return frame and frame.f_globals.get("__name__"), classes
 
 
-def _innermost(function: Any) -> Any:
+def innermost(function: Any) -> Any:
     """The function behind decorators, `functools.partial` and callable objects."""
     while isinstance(function := inspect.unwrap(function), functools.partial):
         function = function.func
     return function if inspect.isroutine(function) else type(function).__call__
 
 
-def names_task(parameter: inspect.Parameter) -> bool:
+def _names_task(parameter: inspect.Parameter) -> bool:
     annotation = parameter.annotation
     if isinstance(annotation, str):
         return annotation.rpartition(".")[2] in ("Task", "AsyncTask")
@@ -103,8 +106,16 @@ class Definition(Target[In, Out]):
 
     _instances: ClassVar[weakref.WeakSet[Definition[Any, Any]]] = weakref.WeakSet()
 
-    def __init__(self, kind: str, function: Callable[..., Any], name: str | None, concurrency: int) -> None:
-        code = _innermost(function)
+    def __init__(
+        self,
+        kind: str,
+        function: Callable[..., Any],
+        name: str | None,
+        concurrency: int,
+        version: str | None,
+        cleanup_timeout: Duration | None,
+    ) -> None:
+        code = innermost(function)
         if not (name := name or getattr(function, "__name__", None)):
             raise TypeError(f"{function!r} has no name; pass name=")
         super().__init__(kind, name)
@@ -112,6 +123,13 @@ class Definition(Target[In, Out]):
             raise TypeError(f"{self.name} must return its result; stream partial results with task.output()")
         if not 1 <= concurrency <= 1000:
             raise ValueError(f"concurrency: expected 1 to 1000, found {concurrency}")
+        if version is not None and not re.fullmatch("[!-~]{1,64}", version):
+            raise ValueError(f"version: expected 1 to 64 ASCII characters without spaces, found {version!r}")
+        #: Unless it is given, the first worker sets it to a digest of the application's code.
+        self.version = version
+        self.cleanup_timeout_ms = time_limit_ms(_CLEANUP_TIMEOUT if cleanup_timeout is None else cleanup_timeout)
+        #: Whether it may be evicted and replayed, and so waits without a worker.
+        self.is_durable = False
         #: The undecorated function, for unit tests.
         self.function = function
         self.concurrency = concurrency
@@ -125,14 +143,22 @@ class Definition(Target[In, Out]):
         self._module, self._local_classes = _caller()
         self._signature = inspect.signature(function)
         self._input_parameter, self._task_parameter = self._find_parameters()
+        if (
+            self._task_parameter
+            and _names_task(self._task_parameter)
+            and ("AsyncTask" in str(self._task_parameter.annotation)) != self._is_async
+        ):
+            raise TypeError(f"{self.name}: an async function receives an AsyncTask, and a plain function a Task")
         self._instances.add(self)
 
     def _find_parameters(self) -> tuple[inspect.Parameter | None, inspect.Parameter | None]:
         """The first parameter receives the input. The task goes to one that is annotated as such, or is a plain `task`."""
         others = list(self._signature.parameters.values())
-        input = others.pop(0) if others and others[0].kind < others[0].VAR_POSITIONAL and not names_task(others[0]) else None
+        input = (
+            others.pop(0) if others and others[0].kind < others[0].VAR_POSITIONAL and not _names_task(others[0]) else None
+        )
         task = next(
-            (it for it in others if names_task(it) or (it.name == "task" and it.annotation in (it.empty, "Any", Any))), None
+            (it for it in others if _names_task(it) or (it.name == "task" and it.annotation in (it.empty, "Any", Any))), None
         )
         for it in others:
             if it is not task and (it.default is it.empty and it.kind != it.VAR_KEYWORD):
@@ -151,7 +177,7 @@ class Definition(Target[In, Out]):
         )
         # Linters move imports that only annotations use under `if TYPE_CHECKING`.
         scope = {"Decimal": Decimal, "UUID": UUID, "datetime": datetime, "date": date, **vars(collections.abc)}
-        scope |= getattr(_innermost(self.function), "__globals__", {}) | self._local_classes
+        scope |= getattr(innermost(self.function), "__globals__", {}) | self._local_classes
         try:
             types = typing.get_type_hints(annotated, scope, include_extras=True)
             for it in types.values():
@@ -203,10 +229,6 @@ class Definition(Target[In, Out]):
         if parameter.kind == parameter.POSITIONAL_ONLY:
             return self.function(*arguments, task)
         return self.function(*arguments, **{parameter.name: task})
-
-    def _invoke(self, value: Any, task: Any) -> Any:
-        """Runs one attempt with a plain input."""
-        return self._apply(self._input(value), task)
 
     def _stored_workflow(self) -> dict[str, Any] | None:
         """The workflow that a worker stores under this name."""

@@ -86,3 +86,11 @@ async def wait_until_set(event: asyncio.Event, timeout: float) -> bool:
     finally:
         waiter.cancel()
     return event.is_set()
+
+
+def next_turn(loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
+    """A future of the current loop that is done once another loop has run a callback."""
+    turn = concurrent.futures.Future[None]()
+    turn.set_running_or_notify_cancel()
+    call_soon(loop, lambda: turn.set_result(None))
+    return asyncio.wrap_future(turn)

@@ -9,23 +9,38 @@ import signal
 import sys
 from typing import Any
 
+from ._agent_worker import Observer
 from ._attribution import TaskStream
 from ._client import AsyncClient
 from ._definition import Definition
 from ._sync import Client
+from ._transport import logger
 from ._values import Duration
 from ._worker import Worker
 
 
+class _ProcessOwner(Observer):
+    def blocked(self) -> None:
+        logger.critical("exiting, because a function that refuses to stop blocks the event loop")
+        os._exit(1)
+
+
 def run(
-    *definitions: Definition[Any, Any], client: Client | AsyncClient | None = None, drain_timeout: Duration = 30
+    *definitions: Definition[Any, Any],
+    client: Client | AsyncClient | None = None,
+    drain_timeout: Duration = 30,
+    cache_size: int = 1000,
+    instrument: bool | None = None,
 ) -> None:
     """Runs agents and workflows until SIGTERM or Ctrl-C. `hypha run` does that for all files of a folder.
 
     After the first signal, running tasks have `drain_timeout` to finish. After a second one, they go to other workers.
+    See `Worker` for the arguments.
     """
     configure_logging("%(asctime)s %(levelname)s %(message)s")
-    serve(Worker(*definitions, client=client, drain_timeout=drain_timeout))
+    worker = Worker(*definitions, client=client, drain_timeout=drain_timeout, cache_size=cache_size, instrument=instrument)
+    worker._observer = _ProcessOwner()
+    serve(worker)
 
 
 def configure_logging(format: str) -> None:

@@ -8,7 +8,6 @@ import json
 import os
 import re
 import sys
-import sysconfig
 import threading
 import time
 from pathlib import Path
@@ -17,11 +16,13 @@ from typing import Any
 
 from . import compat
 from ._agent import Agent
+from ._agent_worker import Observer
 from ._attempt import Attempt
 from ._definition import Definition, Target
 from ._process import configure_logging, serve
 from ._task import current_task
-from ._worker import Observer, Worker
+from ._version import imported_files
+from ._worker import Worker
 
 #: Powerhouse's interface has the outputs of earlier steps, messages, discovery and shared state.
 _POWERHOUSE_GRANTS = ["read task >", "read agent >", "write agent >", "read context >", "write context >"]
@@ -60,19 +61,6 @@ class _Runner(Observer):
         self.send(retired=agent)
 
 
-def _imported_files() -> list[str]:
-    """The source files of all loaded modules, except those of the standard library and installed packages."""
-    library = sysconfig.get_path("stdlib") + os.sep
-    # getattr would trigger the imports of lazy modules.
-    modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
-    paths = [vars(module).get("__file__") for module in modules]
-    return [
-        path
-        for path in paths
-        if isinstance(path, str) and path.endswith(".py") and not path.startswith(library) and "-packages/" not in path
-    ]
-
-
 def _note_subprocess(event: str, _: object) -> None:
     if event in ("subprocess.Popen", "os.fork", "os.posix_spawn") and (task := current_task()) is not None:
         task._attempt.has_started_processes = True
@@ -84,7 +72,7 @@ def _keep_reporting(runner: _Runner) -> None:
     while True:
         runner.send()
         if count != (count := len(sys.modules)):
-            runner.send(files=_imported_files())
+            runner.send(files=imported_files())
         time.sleep(1)
 
 
@@ -151,9 +139,9 @@ def main() -> None:
         definitions = _load(path)
     except BaseException:
         # A module whose import has failed is not listed as loaded.
-        runner.send(files=[*_imported_files(), *map(str, path.parent.glob("*.py"))])
+        runner.send(files=[*imported_files(), *map(str, path.parent.glob("*.py"))])
         raise
-    runner.send(files=_imported_files())
+    runner.send(files=imported_files())
     if not definitions:
         print("defines no agents or workflows", file=sys.stderr, flush=True)
         os._exit(0)

@@ -56,7 +56,7 @@ class Client:
     @staticmethod
     def _of(attempt: Attempt) -> Client:
         client = Client(attempt.transport.nodes.urls)
-        client._async._transport, client._async._assignment = attempt.transport, attempt.assignment
+        client._async._transport, client._async._attempt = attempt.transport, attempt
         return client
 
     close = _blocking(AsyncClient.aclose)
@@ -123,6 +123,9 @@ class Client:
     task_output = _iterating(AsyncClient.task_output)
     answer = _blocking(AsyncClient.answer)
     cancel_task = _blocking(AsyncClient.cancel_task)
+    retry_task = _blocking(AsyncClient.retry_task)
+    task_steps = _iterating(AsyncClient.task_steps)
+    send_task_message = _blocking(AsyncClient.send_task_message)
     delete_task = _blocking(AsyncClient.delete_task)
     delete_tasks = _blocking(AsyncClient.delete_tasks)
     define_workflow = _blocking(AsyncClient.define_workflow)
@@ -133,9 +136,21 @@ class Client:
     cancel = _blocking(AsyncClient.cancel)
     pause = _blocking(AsyncClient.pause)
     resume = _blocking(AsyncClient.resume)
+    resume_all = _blocking(AsyncClient.resume_all)
+    retry = _blocking(AsyncClient.retry)
+    fork = _blocking(AsyncClient.fork)
+    steps = _iterating(AsyncClient.steps)
+    send_message = _blocking(AsyncClient.send_message)
     delete_execution = _blocking(AsyncClient.delete_execution)
     delete_executions = _blocking(AsyncClient.delete_executions)
     logs = _iterating(AsyncClient.logs)
     approvals = _iterating(AsyncClient.approvals)
     approve = _blocking(AsyncClient.approve)
     reject = _blocking(AsyncClient.reject)
+    set_schedule = _blocking(AsyncClient.set_schedule)
+    schedule = _blocking(AsyncClient.schedule)
+    schedules = _iterating(AsyncClient.schedules)
+    schedule_times = _blocking(AsyncClient.schedule_times)
+    pause_schedule = _blocking(AsyncClient.pause_schedule)
+    resume_schedule = _blocking(AsyncClient.resume_schedule)
+    delete_schedule = _blocking(AsyncClient.delete_schedule)

@@ -17,10 +17,14 @@ import httpx
 
 from ._attempt import Attempt
 from ._client import AsyncClient
+from ._durable import waits
+from ._durable.operation import Operation
+from ._durable.scope import current_step, is_replaying
+from ._durable.steps import step
 from ._loop import block, submit
 from ._sync import Client
 from ._transport import BodyReader, unreachable
-from ._values import Duration, encode, present, seconds, to_plain
+from ._values import Duration, encode, present, to_plain
 from .errors import ModelError, TaskCancelled
 from .models import Part
 
@@ -50,11 +54,15 @@ def models_only(token: str | None) -> str | None:
     return parts[1] + mac.hex()
 
 
+async def _on_io_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+    return await asyncio.wrap_future(submit(coroutine))
+
+
 class BaseTask:
     """The members that `Task` and `AsyncTask` share. None of them blocks."""
 
-    def __init__(self, attempt: Attempt) -> None:
-        self._attempt = attempt
+    def __init__(self, attempt: Attempt, is_durable: bool) -> None:
+        self._attempt, self._is_durable = attempt, is_durable
         given = attempt.assignment
         #: The same in all attempts, so it can serve as an idempotency key.
         self.id: str = given["id"]
@@ -81,8 +89,13 @@ class BaseTask:
 
         Once this has been true, the function's return value is discarded.
         """
-        self._attempt.has_noticed_cancellation = self._attempt.cancelled.is_set()
+        self._attempt.has_noticed_cancellation = self._attempt.cancelled.is_set() or self._attempt.cancellation is not None
         return self._attempt.has_noticed_cancellation
+
+    @property
+    def _is_muted(self) -> bool:
+        """The calling code has run before, and has published its logs, output and usage then."""
+        return is_replaying()
 
     @property
     def answer_parts(self) -> list[Part]:
@@ -98,16 +111,20 @@ class BaseTask:
         """Adds a line to the task's log. So does the `logging` module."""
         if level not in ("debug", "info", "warn", "error"):
             raise ValueError(f"level: expected debug, info, warn or error, found {level!r}")
-        self._attempt.log(str(message), level)
+        if not self._is_muted:
+            self._attempt.log(str(message), level)
 
     def output(self, piece: Any) -> None:
         """Streams a text or other partial result to the clients that follow the task. It is not part of the result."""
         if piece is None:
             raise ValueError("output must not be None")
-        self._attempt.output(to_plain(piece))
+        if not self._is_muted:
+            self._attempt.output(to_plain(piece), current_step())
 
     def attach(self, part: Part) -> None:
         """Adds a file or another part to the result."""
+        if current_step() is not None:
+            raise RuntimeError("a replay would lose a part that a step has attached; return it, and attach it afterwards")
         self._attempt.parts.append(to_plain(part._for_request()))
 
     def record_usage(self, model: str, prompt_tokens: int, completion_tokens: int) -> None:
@@ -117,6 +134,9 @@ class BaseTask:
             operator.index(prompt_tokens),
             operator.index(completion_tokens),
         )
+        # An ordinary agent really repeats the calls outside its steps.
+        if self._is_durable and self._is_muted:
+            return
         for call in self._attempt.usage:
             if call["model"] == model:
                 call["prompt_tokens"] += prompt_tokens
@@ -172,6 +192,14 @@ class BaseTask:
         text: str = (await self._completion(prompt, model, system, parameters))["choices"][0]["message"]["content"]
         return text
 
+    def _chat_step(
+        self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], name: str, key: str | None
+    ) -> Operation[str]:
+        async def chat(prompt: Prompt) -> str:
+            return await _on_io_loop(self._chat(prompt, model, system, parameters))
+
+        return step(chat, prompt, name=name, key=key, compare=False)
+
     async def _stream_chat(
         self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], on_text: Callable[[str], None]
     ) -> None:
@@ -203,8 +231,11 @@ class BaseTask:
         self.last_checkpoint = to_plain(value)
         return self._attempt.checkpoint(self.last_checkpoint)
 
-    def _ask(self, question: Any, timeout: Duration | None) -> Coroutine[Any, Any, Any]:
-        return self._attempt.ask(to_plain(question), None if timeout is None else seconds(timeout))
+    def _ask(self, question: Any, timeout: Duration | None, name: str | None, key: str | None) -> Operation[Any]:
+        def keep(answer: dict[str, Any]) -> None:
+            self._attempt.answer = answer
+
+        return waits.question(question, timeout, on_answer=keep, name=name, key=key)
 
 
 class AsyncTask(BaseTask):
@@ -217,18 +248,34 @@ class AsyncTask(BaseTask):
 
     async def checkpoint(self, value: Any) -> None:
         """Saves progress. The next attempt finds it in `last_checkpoint`."""
-        await asyncio.wrap_future(submit(self._checkpoint(value)))
+        await _on_io_loop(self._checkpoint(value))
 
-    async def ask(self, question: Any, *, timeout: Duration | None = None) -> Any:
+    def ask(
+        self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: str | None = None
+    ) -> Operation[Any]:
         """Asks the task's poster or another person, and returns the answer. The question is a text or an object.
 
-        The wait counts toward the attempt's timeout. For longer waits, use `approve` in a workflow.
+        This is the operation `ask`: later attempts receive the same answer, and the wait counts toward no timeout.
         """
-        return await asyncio.wrap_future(submit(self._ask(question, timeout)))
+        return self._ask(question, timeout, name, key)
 
-    async def chat(self, prompt: Prompt, *, model: str = "default", system: str | None = None, **parameters: Any) -> str:
-        """Sends a prompt or a list of messages to a model, and returns the reply. Raises `ModelError`."""
-        return await asyncio.wrap_future(submit(self._chat(prompt, model, system, parameters)))
+    def chat(
+        self,
+        prompt: Prompt,
+        *,
+        model: str = "default",
+        system: str | None = None,
+        name: str = "chat",
+        key: str | None = None,
+        **parameters: Any,
+    ) -> Coroutine[Any, Any, str]:
+        """Sends a prompt or a list of messages to a model, and returns the reply. Raises `ModelError`.
+
+        In a durable function it is a step with this `name` and `key`, whose recorded reply outlasts a change of the prompt.
+        """
+        if self._is_durable:
+            return self._chat_step(prompt, model, system, parameters, name, key)
+        return _on_io_loop(self._chat(prompt, model, system, parameters))
 
     async def model_options(self) -> dict[str, Any]:
         """The `base_url` and `api_key` with which any client for OpenAI's API makes model calls for this task."""
@@ -250,10 +297,21 @@ class Task(BaseTask):
     def checkpoint(self, value: Any) -> None:
         self._block(self._checkpoint(value))
 
-    def ask(self, question: Any, *, timeout: Duration | None = None) -> Any:
-        return self._block(self._ask(question, timeout))
+    def ask(self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: str | None = None) -> Any:
+        return self._ask(question, timeout, name, key).result()
 
-    def chat(self, prompt: Prompt, *, model: str = "default", system: str | None = None, **parameters: Any) -> str:
+    def chat(
+        self,
+        prompt: Prompt,
+        *,
+        model: str = "default",
+        system: str | None = None,
+        name: str = "chat",
+        key: str | None = None,
+        **parameters: Any,
+    ) -> str:
+        if self._is_durable:
+            return self._chat_step(prompt, model, system, parameters, name, key).result()
         return self._block(self._chat(prompt, model, system, parameters))
 
     def model_options(self) -> dict[str, Any]:
@@ -261,7 +319,9 @@ class Task(BaseTask):
 
     def _block(self, coroutine: Coroutine[Any, Any, T]) -> T:
         def check() -> None:
-            if self.cancelled:
+            # After the cluster's request to clean up, the function may still use its task.
+            if self._attempt.cancelled.is_set():
+                self._attempt.has_noticed_cancellation = True
                 raise TaskCancelled
 
         return block(coroutine, check)

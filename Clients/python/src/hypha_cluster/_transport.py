@@ -6,6 +6,7 @@ import asyncio
 import collections
 import contextlib
 import functools
+import itertools
 import json
 import logging
 import random
@@ -24,8 +25,8 @@ from websockets.exceptions import InvalidStatus, WebSocketException
 
 from ._file import File
 from ._loading import Loader
-from ._packing import PackedBody
-from ._values import convert, encode
+from ._packing import LARGE_BYTES, PackedBody
+from ._values import convert, dump, encode
 from .errors import (
     AckTimeout,
     APIError,
@@ -52,6 +53,8 @@ _MAX_IDLE_CONNECTIONS = 64
 _REMEMBERED_BLOBS = 4096
 #: A node may copy a blob to or from a peer before it responds. It is given a second for this many bytes, up to a limit.
 _COPY_RATE, _MAX_COPY_TIME = 5e6, 600.0
+#: After this time, a command is repeated over HTTP.
+_COMMAND_TIMEOUT = 3.0
 #: Half of a node's limit for the Hypha-Clock header.
 _MAX_CLOCK_BYTES = 4096
 #: With these codes, a node has not executed the request.
@@ -146,6 +149,10 @@ class Nodes:
     def clocks(self) -> list[str]:
         with self._lock:
             return list(self._clocks)
+
+    def has_clocks_of_others(self, node: str | None) -> bool:
+        with self._lock:
+            return any(issuer != node for issuer in self._clocks.values())
 
     def observe(self, response: httpx.Response, node: str, sent: list[str], is_read: bool) -> None:
         """Keeps the token of a response. That of a read covers all sent ones, and that of a write those of its node."""
@@ -436,6 +443,11 @@ class Session:
         self._socket: ClientConnection | None = None
         self._is_closed = False
         self._received: collections.deque[dict[str, Any]] = collections.deque()
+        #: The node of the connection, once that is ready.
+        self.node: str | None = None
+        self._refs = itertools.count()
+        self._replies: dict[int, asyncio.Future[dict[str, Any] | None]] = {}
+        self._posts: set[asyncio.Future[None]] = set()
 
     async def open(self, retry_timeout: float | None = None) -> dict[str, Any]:
         """Connects, and returns the confirmation. `receive` returns that too."""
@@ -460,7 +472,9 @@ class Session:
                 ping_timeout=5,
                 close_timeout=1,
             )
-            return await asyncio.wait_for(self._shake_hands(self._socket, commands), RESPONSE_TIMEOUT)
+            confirmation = await asyncio.wait_for(self._shake_hands(self._socket, commands), RESPONSE_TIMEOUT)
+            self.node = node
+            return confirmation
         except InvalidStatus as error:
             raise _error(error.response.status_code, bytes(error.response.body)) from None
         except BaseException as error:
@@ -494,24 +508,63 @@ class Session:
                 await self.open(retry_timeout=float("inf"))
                 continue
             try:
-                self._received.append(json.loads(await self._socket.recv()))
+                message = json.loads(await self._socket.recv())
+                if message.get("ref") in self._replies:
+                    self._resolve(message["ref"], None if message["type"] == "error" else message)
+                else:
+                    self._received.append(message)
             except WebSocketException as error:
                 logger.info("the connection to the cluster was lost (%s); reconnecting", error)
-                self._socket = None
+                await self._disconnect()
                 await asyncio.sleep(0.05)
         return self._received.popleft()
 
-    async def send(self, message: dict[str, Any]) -> None:
+    def post(self, message: dict[str, Any]) -> None:
         """Sends a message if there is a connection. Anything that must survive one belongs in the handshake."""
-        if self._socket is not None:
+        self._posts.add(sending := asyncio.ensure_future(self._send(dump(message))))
+        sending.add_done_callback(self._posts.discard)
+
+    async def request(self, command: dict[str, Any]) -> dict[str, Any] | None:
+        """Sends an idempotent command, and returns its reply. Another task must be calling `receive`.
+
+        None means that the caller has to use HTTP: the command needs blobs, has failed, or has received no reply.
+        """
+        ref, loop = next(self._refs), asyncio.get_running_loop()
+        try:
+            frame = dump(command | {"ref": ref})
+        except (TypeError, ValueError):
+            return None
+        if self.node is None or len(frame) > LARGE_BYTES:
+            return None
+        reply = self._replies[ref] = loop.create_future()
+        timer = loop.call_later(_COMMAND_TIMEOUT, self._resolve, ref, None)
+        try:
+            await self._send(frame)
+            return await reply
+        finally:
+            timer.cancel()
+            del self._replies[ref]
+
+    def may_lack_writes(self) -> bool:
+        """Whether the caller has used other nodes, whose writes the node of this connection may not have yet."""
+        return self._transport.nodes.has_clocks_of_others(self.node)
+
+    def _resolve(self, ref: int, reply: dict[str, Any] | None) -> None:
+        if not self._replies[ref].done():
+            self._replies[ref].set_result(reply)
+
+    async def _send(self, frame: bytes) -> None:
+        if self._socket is not None and self.node is not None:
             with contextlib.suppress(WebSocketException):
-                await self._socket.send(encode(message).decode())
+                await self._socket.send(frame, text=True)
 
     async def aclose(self) -> None:
         self._is_closed = True
         await self._disconnect()
 
     async def _disconnect(self) -> None:
-        socket, self._socket = self._socket, None
+        socket, self._socket, self.node = self._socket, None, None
+        for ref in self._replies:
+            self._resolve(ref, None)
         if socket is not None:
             await socket.close()

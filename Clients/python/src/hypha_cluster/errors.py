@@ -48,6 +48,8 @@ class ExecutionFailed(HyphaError):
     def __init__(self, execution: Execution) -> None:
         super().__init__(f"execution {execution.id} of {execution.workflow} is {execution.status}: {execution.error}")
         self.execution = execution
+        #: The code, the failed step, and the type and fields of the exception.
+        self.failure = execution.failure
 
 
 class Cancelled(BaseException):
@@ -195,6 +197,24 @@ class Conflict(APIError):
     """The request contradicts the current state."""
 
     code = "conflict"
+
+
+class JournalChanged(Conflict):
+    """The task's journal has another head than the request names."""
+
+    code = "journal_changed"
+
+
+class ClaimLost(Conflict):
+    """The agent no longer holds the task."""
+
+    code = "claim_lost"
+
+
+class ExecutionPaused(Conflict):
+    """The execution is paused, and begins no calls."""
+
+    code = "paused"
 
 
 class Gone(APIError):

@@ -171,6 +171,45 @@ class Attempt(_Model):
     cost: float | None = None
 
 
+class Failure(_Model):
+    """Why an operation, a task or an execution has failed, or why an execution has paused."""
+
+    #: `failed`, `timeout`, `cancelled`, `deadline`, `deleted`, `limit`, `mismatch` or `bug`.
+    code: str
+    message: str
+    step: str | None = None
+    #: The name of the exception's class.
+    type: str | None = None
+    fields: _Metadata = Field(default_factory=dict)
+    traceback: str | None = None
+
+
+class Cleanup(_Model):
+    """The progress of a function's cleanup after a cancellation or a deadline."""
+
+    status: Literal["pending", "running", "completed", "failed", "timed_out", "skipped"]
+    error: Failure | None = None
+
+
+class Step(_Model):
+    """An operation in the journal of a task."""
+
+    name: str
+    #: `step`, `call`, `sleep`, `receive`, `question` or `marker`.
+    kind: str
+    status: Literal["open", "completed", "failed", "cancelled", "abandoned"]
+    #: The beginning of its arguments.
+    preview: str | None = None
+    value: Any = None
+    error: Failure | None = None
+    #: The child execution of a call.
+    execution_id: str | None = None
+    started_at: datetime
+    recorded_at: datetime
+    #: It ran on the losing side of a partition.
+    superseded: bool = False
+
+
 class TaskInfo(_Model):
     """The state of a posted task or of a workflow's step."""
 
@@ -182,6 +221,8 @@ class TaskInfo(_Model):
     result_parts: list[Part] = Field(default_factory=list)
     #: Why its last attempt has failed.
     reason: str | None
+    failure: Failure | None = None
+    cleanup: Cleanup | None = None
     #: The question that its agent waits on.
     question: Any
     attempts: list[Attempt]
@@ -208,6 +249,8 @@ class Execution(_Model):
     input: Any = None
     output: Any
     error: Annotated[str | None, BeforeValidator(lambda it: it["message"] if isinstance(it, dict) else it)]
+    failure: Failure | None = None
+    cleanup: Cleanup | None = None
     parent_id: str | None = None
     concurrency_key: str | None = None
     labels: dict[str, str] = Field(default_factory=dict)
@@ -222,16 +265,34 @@ class Execution(_Model):
 
 
 class Approval(_Model):
-    """A question that waits for a person. For a workflow as code, `parent_id` is the execution that asks."""
+    """An approval or a question that waits for a person. In a call, `parent_id` is the calling execution."""
 
-    execution_id: str
+    kind: Literal["approval", "question"]
+    #: None for the question of a posted task.
+    execution_id: str | None
     parent_id: str | None = None
-    workflow: str
+    task_id: str | None = None
+    workflow: str | None
     step: str
     question: Any
     by: list[str]
     asked_at: datetime
     deadline_at: datetime | None
+
+
+class Schedule(_Model):
+    name: str
+    workflow: str
+    input: Any = None
+    cron: str | None = None
+    timezone: str | None = None
+    every_ms: int | None = None
+    overlap: Literal["skip", "allow"]
+    missed: Literal["last", "none", "all"]
+    next_at: datetime | None
+    paused: bool
+    #: The reason why it no longer runs, such as the deletion of its workflow.
+    stopped: str | None
 
 
 class LogLine(_Model):
