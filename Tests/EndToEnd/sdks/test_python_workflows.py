@@ -11,6 +11,7 @@ import threading
 import pydantic
 import pytest
 from hypha_cluster import CallFailed, NonRetryableError, Task, agent, approve, call, errors, gather, now, remote, sleep, wait_for, workflow
+from hypha_cluster import _cache
 from hypha_cluster._attempt import Attempt
 from hypha_cluster.testing import LocalCluster, eventually
 
@@ -26,7 +27,7 @@ def double(number: int) -> int:
 
 def wait_until_suspended(client, execution: str):
     eventually(lambda: client.task(f"{execution}:run").status == "open"
-               and any("(" in wait.why for wait in client.execution(execution).waiting), "it is suspended")
+               and any(step.status == "open" for step in client.steps(execution)), "it is suspended")
 
 
 def failure(cluster, target, input=None) -> str:
@@ -133,26 +134,19 @@ def test_each_wait_receives_another_event(hypha_node):
     assert client.result("e") == [1, 2, 3, 4, False]
 
 
-CHANGES = {
-    "input": "awaits call(double) with another input at",
-    "target": "awaits call(other) at",
-    "order": "awaits call(double) with another input at",
-    "removed": "has returned, but it has awaited call(double)",
-    "gathered": "awaits call(double)",
-}
-
-
-@pytest.mark.parametrize("change", CHANGES)
-def test_a_divergent_replay_fails_before_it_makes_a_call(hypha_node, change):
+@pytest.mark.parametrize("change", ["input", "target", "order", "removed", "gathered"])
+def test_a_divergent_replay_pauses_before_it_makes_a_call(hypha_node, change):
     version = [None]
 
-    @workflow
+    async def twice(number):
+        await call(double, number)
+
     async def changing(_: None) -> None:
         try:
             if version[0] == "removed":
                 return
             if version[0] == "gathered":
-                await gather(call(double, 1), call(double, 2))
+                await gather(twice(1), twice(2))
             for number in [2, 1] if version[0] == "order" else [1, 2]:
                 await call("other" if version[0] == "target" else double, 9 if version[0] == "input" else number)
             await approve("?")
@@ -160,17 +154,21 @@ def test_a_divergent_replay_fails_before_it_makes_a_call(hypha_node, change):
             await call(double, 100)
 
     doubler = hypha_node.stub(double, 0)
-    hypha_node.serve(changing)
+    old = hypha_node.serve(workflow(version="old")(changing))
     approval = hypha_node.wait_for_approval(hypha_node.client.start(changing, None, id="e").id)
     wait_until_suspended(hypha_node.client, "e")
     version[0] = change
+    old.stop()
+    eventually(lambda: old._agents[0].is_closing, "the old version has stopped")
+    hypha_node.serve(workflow(version="new")(changing))
     hypha_node.client.approve(approval)
-    with pytest.raises(errors.ExecutionFailed, match="ReplayDiverged") as failed:
-        hypha_node.client.result("e")
-    assert CHANGES[change] in str(failed.value) and doubler.inputs == [1, 2]
+    paused = eventually(lambda: hypha_node.client.execution("e").failure, "it has paused")
+    assert paused.code == "mismatch" and "double#1" in f"{paused.step} {paused.message}" and doubler.inputs == [1, 2]
 
 
-def test_branches_that_share_a_variable_are_replayed_in_their_order(hypha_node):
+def test_branches_that_share_a_variable_are_replayed_in_their_order(hypha_node, monkeypatch):
+    monkeypatch.setattr(_cache, "MAX_BYTES", 0)
+
     @workflow
     async def racing(_: None) -> list[str]:
         order = []
@@ -194,32 +192,31 @@ def test_branches_that_share_a_variable_are_replayed_in_their_order(hypha_node):
     assert client.result("e") == ["c", "a", "b"] and len(echo.inputs) == 3
 
 
-def test_io_in_a_workflow_is_refused(hypha_node):
+def test_a_workflow_may_use_asyncio_and_its_mistakes_are_reported(hypha_node):
     @workflow
-    async def impure(kind: str) -> None:
+    async def impure(kind: str) -> str:
         match kind:
             case "sleep":
-                await asyncio.sleep(1)
-            case "yield":
-                await asyncio.sleep(0)
+                await asyncio.sleep(0.01)
             case "timeout":
-                await asyncio.wait_for(approve("?"), 1)
-            case "task":
-                asyncio.create_task(call(double, 1))
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(approve("?"), 0.2)
             case "forgotten":
                 call(double, 1)
             case "cancelled":
                 raise asyncio.CancelledError
             case "invalid":
                 await wait_for("a.>.b")
+        return kind
 
     hypha_node.serve(impure)
-    for kind, problem in {
-        "sleep": "cannot use asyncio", "timeout": "cannot use asyncio", "task": "cannot use asyncio", "cancelled": "CancelledError",
-        "yield": f"awaits something else at {__file__}, line", "forgotten": "without awaiting call(double)",
-        "invalid": "the cluster refused a call",
-    }.items():
-        assert problem in failure(hypha_node, impure, kind)
+    client = hypha_node.client
+    assert [client.execute(impure, kind, timeout=30) for kind in ("sleep", "timeout")] == ["sleep", "timeout"]
+    for kind, status, problem in [("forgotten", "paused", "without awaiting call(double)"), ("cancelled", "paused", "CancelledError"),
+                                  ("invalid", "failed", "OperationRefused")]:
+        client.start(impure, kind, id=kind)
+        assert problem in eventually(lambda: client.execution(kind).failure, "it has stopped").message
+        assert client.execution(kind).status == status
     with pytest.raises(RuntimeError, match="only the function of a @workflow"):
         call(double, 1)
 
@@ -399,7 +396,7 @@ def test_after_a_partition_the_workflow_follows_the_majority(hypha_cluster, stri
         client = node.client()
         client.publish("go", "t")
         if node is other or not strict:
-            eventually(lambda: "wait_for(end)" in str(client.execution("e").waiting), "this side has continued", timeout=60)
+            eventually(lambda: "wait_for(end)" in [step.preview for step in client.steps("e")], "this side has continued", timeout=60)
         majority_paid.set()
     hypha_cluster.heal()
     for node in hypha_cluster.nodes:

@@ -6,7 +6,8 @@ from ._definition import Target, remote
 from ._durable.concurrency import gather, race
 from ._durable.control import branch, patched, restart, shield
 from ._durable.operation import Operation
-from ._durable.steps import Retry, idempotency_key, now, random, step, uuid
+from ._durable.retry import Retry
+from ._durable.steps import idempotency_key, now, random, step, uuid
 from ._durable.waits import Decision, Handle, approve, ask, call, receive, sleep, start, wait_for
 from ._events import AsyncEventStream, EventStream, Subscription
 from ._file import File

@@ -98,10 +98,8 @@ def _with_task_key(send: Any) -> Any:
 def _with_current_task(submit: Any) -> Any:
     @functools.wraps(submit)
     def wrapper(executor: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if (task := current_task()) is None:
+        if (task := current_task()) is None or (scope := current_scope.get(None)) is None:
             return submit(executor, function, *args, **kwargs)
-
-        scope = current_scope.get()
 
         def bound() -> Any:
             task_token, scope_token = current.set(task), current_scope.set(scope)

@@ -100,9 +100,11 @@ def _visible_values(module: ModuleType) -> list[Any]:
     return list(seen.values())
 
 
-def _workflow_grants(module: ModuleType) -> list[str]:
-    """A workflow may store itself, and call the agents and workflows that its file defines, imports or names."""
-    grants = {"define task {me}", "manage task {me}"}
+def _grants(definition: Definition[Any, Any], module: ModuleType) -> list[str]:
+    """A durable function may call the targets that its file defines, imports or names. A workflow may store itself."""
+    if not definition.is_durable:
+        return []
+    grants = {"define task {me}", "manage task {me}"} if definition._is_workflow else set()
     for target in _visible_values(module):
         # isinstance would trigger lazy objects. A name must not be taken for a pattern.
         if not issubclass(type(target), Target) or not all(re.fullmatch(r"[^ *>]+", it) for it in target.name.split(".")):
@@ -128,7 +130,7 @@ def _load(path: Path) -> dict[Definition[Any, Any], list[str]]:
     definitions = sorted((it for it in Definition._instances if it._module == name), key=lambda it: it.name)
     if not definitions:
         return dict.fromkeys(compat._agents_of(module, os.environ["HYPHA_AGENT"]), _POWERHOUSE_GRANTS)
-    return {it: [] if isinstance(it, Agent) else _workflow_grants(module) for it in definitions}
+    return {it: _grants(it, module) for it in definitions}
 
 
 def main() -> None:

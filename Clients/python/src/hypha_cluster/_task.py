@@ -19,7 +19,7 @@ from ._attempt import Attempt
 from ._client import AsyncClient
 from ._durable import waits
 from ._durable.operation import Operation
-from ._durable.scope import current_step, is_replaying
+from ._durable.scope import Key, current_step, is_replaying
 from ._durable.steps import step
 from ._loop import block, submit
 from ._sync import Client
@@ -193,7 +193,7 @@ class BaseTask:
         return text
 
     def _chat_step(
-        self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], name: str, key: str | None
+        self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], name: str, key: Key | None
     ) -> Operation[str]:
         async def chat(prompt: Prompt) -> str:
             return await _on_io_loop(self._chat(prompt, model, system, parameters))
@@ -231,11 +231,11 @@ class BaseTask:
         self.last_checkpoint = to_plain(value)
         return self._attempt.checkpoint(self.last_checkpoint)
 
-    def _ask(self, question: Any, timeout: Duration | None, name: str | None, key: str | None) -> Operation[Any]:
+    def _ask(self, question: Any, timeout: Duration | None, name: str | None, key: Key | None, compare: bool) -> Operation[Any]:
         def keep(answer: dict[str, Any]) -> None:
             self._attempt.answer = answer
 
-        return waits.question(question, timeout, on_answer=keep, name=name, key=key)
+        return waits.question(question, timeout, on_answer=keep, name=name, key=key, compare=compare)
 
 
 class AsyncTask(BaseTask):
@@ -251,13 +251,13 @@ class AsyncTask(BaseTask):
         await _on_io_loop(self._checkpoint(value))
 
     def ask(
-        self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: str | None = None
+        self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: Key | None = None, compare: bool = True
     ) -> Operation[Any]:
         """Asks the task's poster or another person, and returns the answer. The question is a text or an object.
 
         This is the operation `ask`: later attempts receive the same answer, and the wait counts toward no timeout.
         """
-        return self._ask(question, timeout, name, key)
+        return self._ask(question, timeout, name, key, compare)
 
     def chat(
         self,
@@ -266,7 +266,7 @@ class AsyncTask(BaseTask):
         model: str = "default",
         system: str | None = None,
         name: str = "chat",
-        key: str | None = None,
+        key: Key | None = None,
         **parameters: Any,
     ) -> Coroutine[Any, Any, str]:
         """Sends a prompt or a list of messages to a model, and returns the reply. Raises `ModelError`.
@@ -297,8 +297,8 @@ class Task(BaseTask):
     def checkpoint(self, value: Any) -> None:
         self._block(self._checkpoint(value))
 
-    def ask(self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: str | None = None) -> Any:
-        return self._ask(question, timeout, name, key).result()
+    def ask(self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: Key | None = None, compare: bool = True) -> Any:
+        return self._ask(question, timeout, name, key, compare).result()
 
     def chat(
         self,
@@ -307,7 +307,7 @@ class Task(BaseTask):
         model: str = "default",
         system: str | None = None,
         name: str = "chat",
-        key: str | None = None,
+        key: Key | None = None,
         **parameters: Any,
     ) -> str:
         if self._is_durable:
