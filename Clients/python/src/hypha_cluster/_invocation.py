@@ -78,7 +78,7 @@ class Invocation:
             current.set(task := AsyncTask(self.attempt, self.definition.is_durable))
             return await self._encoded(self.definition._apply(self._input(), task))
 
-        self._finish(Evicted() if self.attempt.cancelled.is_set() else await self.run.execute(call))
+        self._finish(await self.run.execute(call))
 
     def _run_thread(self) -> None:
         def call() -> Any:
@@ -104,7 +104,6 @@ class Invocation:
             self.attempt.has_noticed_cancellation = True
         self.run.evict()
         if not (await asyncio.wait([self.ending], timeout=_NOTICE_TIME))[0]:
-            self.journal.close()
             with self._lock:
                 if self._thread is not None:
                     self.attempt.has_noticed_cancellation = True

@@ -13,8 +13,6 @@ from ._loading import Loader
 from ._values import segment, weight
 from .errors import APIError, BlobError, ClaimLost, ClusterUnreachable, Conflict, ExecutionPaused, NotFound
 
-T = TypeVar("T")
-
 _RETRY_PAUSE = 1.0
 
 
@@ -30,8 +28,6 @@ class RemoteJournal:
         self.head: str | None = None
         #: Roughly the bytes of the values that the function has received.
         self.size = 0
-        self._requests: set[asyncio.Future[Any]] = set()
-        self._is_closed = False
 
     async def read(self) -> list[Entry]:
         entries: list[Entry] = []
@@ -49,16 +45,16 @@ class RemoteJournal:
         request = {"after": self.head, "entries": entries, "collect": collect}
         # Output must not be lost with a step that is recorded, nor appear after the question that follows it.
         if self._attempt.has_unsent_output:
-            await self._until_closed(self._attempt.flush_output())
+            await self._attempt.flush_output()
         # A child must see the function's earlier writes, and only HTTP can name those at other nodes.
         needs_clock = any(it["kind"] == "call" for it in entries) and self._attempt.session.may_lack_writes()
         reply = None if needs_clock else await self._attempt.command("journal", request)
-        response = reply["data"] if reply else await self._until_closed(self._post(request))
+        response = reply["data"] if reply else await self._post(request)
         self.head = response.get("head")
         self.size += sum(weight(it.get("value")) for it in entries)
         if cancellation := response.get("cancellation"):
             self._attempt.note_cancellation(cancellation)
-        outcomes = await self._until_closed(self._load(response["entries"])) if response.get("entries") else []
+        outcomes = await self._load(response["entries"])
         return Receipt(outcomes, response.get("has_more", False), cancellation)
 
     async def _post(self, request: dict[str, Any]) -> Any:
@@ -90,25 +86,7 @@ class RemoteJournal:
     async def cancel_call(self, execution_id: str) -> None:
         path = f"/api/executions/{segment(execution_id)}/cancel"
         with contextlib.suppress(Conflict, NotFound):
-            await self._until_closed(self._attempt.transport.send("POST", path))
+            await self._attempt.transport.send("POST", path)
 
     def is_claimed(self) -> bool:
         return self._attempt.is_claimed()
-
-    def close(self) -> None:
-        """Gives up the requests that wait for the cluster, so that an evicted function can end."""
-        self._is_closed = True
-        for request in self._requests:
-            request.cancel()
-
-    async def _until_closed(self, work: Coroutine[Any, Any, T]) -> T:
-        self._requests.add(request := asyncio.ensure_future(work))
-        try:
-            if not self._is_closed:
-                await asyncio.wait([request])
-            if self._is_closed:
-                raise ClaimLost(f"the worker has given up task {self._attempt.id}")
-            return request.result()
-        finally:
-            request.cancel()
-            self._requests.remove(request)
