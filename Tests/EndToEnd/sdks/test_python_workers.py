@@ -6,9 +6,7 @@ import sys
 import threading
 
 import pytest
-from hypha_cluster import (
-    AsyncTask, Client, NonRetryableError, Task, _cache, agent, approve, call, errors, receive, restart, sleep, step, wait_for, workflow,
-)
+from hypha_cluster import AsyncTask, Client, NonRetryableError, Task, _cache, agent, approve, call, errors, receive, restart, sleep, step, wait_for, workflow
 from hypha_cluster._isolation import Isolation
 from hypha_cluster._transport import Session
 from hypha_cluster.testing import LocalCluster, eventually
@@ -139,6 +137,25 @@ def test_waiting_does_not_count_toward_the_timeout(hypha_node):
 
     hypha_node.serve(patient)
     assert hypha_node.client.execute(patient, None) == 1
+
+
+def test_an_ordinary_agent_never_receives_the_answer_to_another_question(hypha_node):
+    @agent
+    def clerk(_, task: Task) -> list[str]:
+        if task.last_checkpoint is None:
+            task.checkpoint(task.ask("Next?"))
+            raise OSError("the disk is full")
+        answers = [task.last_checkpoint, task.ask("Next?"), task.ask(f"Draft {task.attempt}?")]
+        assert task.attempt == 3
+        return answers
+
+    client = hypha_node.client
+    hypha_node.serve(clerk)
+    id = client.post_task("work", to="clerk").id
+    for question, answer in zip(["Next?", "Next?", "Draft 2?", "Draft 3?"], "abcd", strict=True):
+        assert client.wait_for_task(id, timeout=30).question == question
+        client.answer(id, answer)
+    assert client.wait_for_task(id, timeout=30).result == ["a", "b", "d"]
 
 
 def test_a_posted_task_receives_messages_across_restarts(hypha_node):

@@ -10,8 +10,7 @@ import threading
 
 import pydantic
 import pytest
-from hypha_cluster import CallFailed, NonRetryableError, Task, agent, approve, call, errors, gather, now, remote, sleep, wait_for, workflow
-from hypha_cluster import _cache
+from hypha_cluster import CallFailed, NonRetryableError, Task, _cache, agent, approve, call, errors, gather, now, remote, sleep, wait_for, workflow
 from hypha_cluster._attempt import Attempt
 from hypha_cluster.testing import LocalCluster, eventually
 

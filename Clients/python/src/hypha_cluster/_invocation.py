@@ -36,7 +36,13 @@ class Invocation:
         user_loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.definition, self.attempt, self.journal = definition, attempt, journal
-        settings = Settings(attempt.unique_id, definition.version, definition.cleanup_timeout_ms, attempt.is_strict)
+        settings = Settings(
+            attempt.unique_id,
+            definition.version,
+            definition.cleanup_timeout_ms,
+            attempt.is_strict,
+            is_durable=definition.is_durable,
+        )
         self.run = Run(journal, entries, settings, cancellation=attempt.cancellation, on_waiting=attempt.note_waiting)
         self.ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
         self._has_run_before = any(entry["kind"] == "attempt" for entry in entries)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Sequence
+from typing import Any
 
 from ._attempt import Attempt
 from ._durable.interface import Entry, Paused, Receipt, Refused
 from ._loading import Loader
 from ._values import segment, weight
-from .errors import APIError, BlobError, ClaimLost, ClusterUnreachable, Conflict, ExecutionPaused, NotFound
+from .errors import APIError, BlobError, ClusterUnreachable, Conflict, ExecutionPaused, NotFound
 
 _RETRY_PAUSE = 1.0
 

@@ -18,6 +18,7 @@ import httpx
 from ._attempt import Attempt
 from ._client import AsyncClient
 from ._durable import waits
+from ._durable.arguments import canonical, digest
 from ._durable.operation import Operation
 from ._durable.scope import Key, current_step, is_replaying
 from ._durable.steps import step
@@ -228,13 +229,20 @@ class BaseTask:
         await self._call_model(prompt, model, system, parameters | {"stream": True}, read)
 
     def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:
+        if self._is_durable and current_step() is None:
+            raise RuntimeError("a replay would take another path after a checkpoint; use step(), or save it inside a step")
         self.last_checkpoint = to_plain(value)
         return self._attempt.checkpoint(self.last_checkpoint)
 
-    def _ask(self, question: Any, timeout: Duration | None, name: str | None, key: Key | None, compare: bool) -> Operation[Any]:
+    def _ask(
+        self, question: Any, timeout: Duration | None, name: str | None, key: Key | None, compare: bool
+    ) -> Operation[Any]:
         def keep(answer: dict[str, Any]) -> None:
             self._attempt.answer = answer
 
+        # An attempt that begins at a checkpoint skips the questions before it, so their count begins again there.
+        if name is None and not self._is_durable and self.last_checkpoint is not None:
+            name = f"ask@{digest(canonical(self.last_checkpoint))}"
         return waits.question(question, timeout, on_answer=keep, name=name, key=key, compare=compare)
 
 
@@ -251,7 +259,13 @@ class AsyncTask(BaseTask):
         await _on_io_loop(self._checkpoint(value))
 
     def ask(
-        self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: Key | None = None, compare: bool = True
+        self,
+        question: Any,
+        *,
+        timeout: Duration | None = None,
+        name: str | None = None,
+        key: Key | None = None,
+        compare: bool = True,
     ) -> Operation[Any]:
         """Asks the task's poster or another person, and returns the answer. The question is a text or an object.
 
@@ -297,7 +311,15 @@ class Task(BaseTask):
     def checkpoint(self, value: Any) -> None:
         self._block(self._checkpoint(value))
 
-    def ask(self, question: Any, *, timeout: Duration | None = None, name: str | None = None, key: Key | None = None, compare: bool = True) -> Any:
+    def ask(
+        self,
+        question: Any,
+        *,
+        timeout: Duration | None = None,
+        name: str | None = None,
+        key: Key | None = None,
+        compare: bool = True,
+    ) -> Any:
         return self._ask(question, timeout, name, key, compare).result()
 
     def chat(

@@ -536,7 +536,7 @@ class Session:
             return None
         if self.node is None or len(frame) > LARGE_BYTES:
             return None
-        reply = self._replies[ref] = loop.create_future()
+        reply = self._replies[ref] = asyncio.Future[dict[str, Any] | None]()
         timer = loop.call_later(_COMMAND_TIMEOUT, self._resolve, ref, None)
         try:
             await self._send(frame)

@@ -143,7 +143,7 @@ class WorkClient(BaseClient):
         if isinstance(task, Approval):
             if task.kind != "question" or task.task_id is None:
                 raise ValueError(f"{task.step} is an approval; use approve() or reject()")
-            task, step = task.task_id, task.step
+            step, task = task.step, task.task_id
         body = {"text" if isinstance(answer, str) else "data": answer} | present(step=step)
         # Without a step, a repetition could answer the next question.
         await self._transport.send("POST", f"/api/tasks/{segment(task)}/input", body, idempotent=step is not None)
@@ -313,7 +313,7 @@ class WorkClient(BaseClient):
         count, cursor = 0, None
         while True:
             page = await self.request("POST", path, present(accept=accept, cursor=cursor), idempotent=not accept)
-            count, cursor = count + page["resumed"], page["cursor"]
+            count, cursor = count + int(page["resumed"]), page["cursor"]
             if cursor is None:
                 return count
 

@@ -248,7 +248,18 @@ def question(
     form = canonical(content)
     arguments = digest(form) if compare else None
     request = Request("question", "ask()", arguments, preview("ask", [form]), input=to_stable_plain(content))
-    return _listen(request, name or "ask", key, parse, timeout_ms=time_limit_ms(timeout))
+
+    async def perform(pending: Pending) -> Any:
+        engine, metadata = pending.engine, _LISTENS
+        # An ordinary agent need not be deterministic, and asking again does no harm. So it may skip or change a question.
+        if not engine.settings.is_durable:
+            metadata = metadata | {"optional": True}
+            with engine.lock:
+                if (old := pending.record) and old.entry["kind"] == "question" and old.entry.get("arguments") != arguments:
+                    engine.forget(old)
+        return _value(pending, await pending.perform_wait(metadata, **present(timeout_ms=time_limit_ms(timeout))), parse)
+
+    return Operation(request, name or "ask", key, perform)
 
 
 def ask(
