@@ -12,6 +12,7 @@ from ._attempt import Attempt
 from ._cache import Cache
 from ._definition import Definition
 from ._durable.interface import Ending
+from ._durable.run import RunFactory
 from ._invocation import Invocation
 from ._isolation import Isolation
 from ._job import Job
@@ -61,10 +62,12 @@ class AgentWorker:
         observer: Observer,
         isolation: Isolation,
         cache_size: int,
+        create_run: RunFactory,
         on_stuck: Callable[[], None],
     ) -> None:
         self.definition, self.user_loop, self.isolation = definition, user_loop, isolation
         self._transport, self._observer, self._on_stuck = transport, observer, on_stuck
+        self.create_run = create_run
         self._session = Session(transport, self._handshake)
         #: Lets the cluster tell this worker from others of the same agent when it reconnects.
         self._instance = secrets.token_hex(8)

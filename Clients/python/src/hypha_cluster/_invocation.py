@@ -14,7 +14,7 @@ from ._attempt import Attempt
 from ._definition import Definition
 from ._durable.interface import Ending, Entry, Evicted, Settings
 from ._durable.results import deterministic
-from ._durable.run import Run
+from ._durable.run import RunFactory
 from ._journal import RemoteJournal
 from ._loop import call_soon
 from ._task import AsyncTask, Task, current
@@ -34,6 +34,7 @@ class Invocation:
         journal: RemoteJournal,
         entries: Sequence[Entry],
         user_loop: asyncio.AbstractEventLoop,
+        create_run: RunFactory,
     ) -> None:
         self.definition, self.attempt, self.journal = definition, attempt, journal
         settings = Settings(
@@ -43,7 +44,7 @@ class Invocation:
             attempt.is_strict,
             is_durable=definition.is_durable,
         )
-        self.run = Run(journal, entries, settings, cancellation=attempt.cancellation, on_waiting=attempt.note_waiting)
+        self.run = create_run(journal, entries, settings, attempt.cancellation, attempt.note_waiting)
         self.ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
         self._has_run_before = any(entry["kind"] == "attempt" for entry in entries)
         self._task: asyncio.Future[None] | None = None

@@ -14,6 +14,7 @@ from ._cache import Cache
 from ._definition import Definition
 from ._durable.failures import describe
 from ._durable.interface import Bug, Completed, Ending, Entry, Evicted, Failed, Restarted
+from ._durable.run import RunFactory
 from ._invocation import Invocation
 from ._isolation import SUSPECT_LOSSES, Isolation
 from ._journal import RemoteJournal
@@ -35,6 +36,7 @@ class Host(Protocol):
 
     definition: Definition[Any, Any]
     user_loop: asyncio.AbstractEventLoop
+    create_run: RunFactory
     cache: Cache
     isolation: Isolation
     is_draining: bool
@@ -125,7 +127,9 @@ class Job:
         return await self._journal.read() if "journal" in self.attempt.assignment else []
 
     def _invoke(self, entries: list[Entry]) -> Invocation:
-        self._invocation = Invocation(self._definition, self.attempt, self._journal, entries, self._host.user_loop)
+        self._invocation = Invocation(
+            self._definition, self.attempt, self._journal, entries, self._host.user_loop, self._host.create_run
+        )
         return self._invocation
 
     async def _follow(self, invocation: Invocation) -> None:

@@ -22,11 +22,23 @@ def hypha_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
+def _clusters(item: pytest.Item) -> list[LocalCluster]:
+    return [value for value in getattr(item, "funcargs", {}).values() if isinstance(value, LocalCluster)]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Fails a test whose planned crash has not happened."""
+    yield
+    for cluster in _clusters(item):
+        cluster._crashes.verify()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Adds the ends of the nodes' logs to the report of a failed test."""
     report = yield
-    for value in getattr(item, "funcargs", {}).values() if report.failed else ():
-        for node in value.nodes if isinstance(value, LocalCluster) else ():
+    for cluster in _clusters(item) if report.failed else ():
+        for node in cluster.nodes:
             report.sections.append((f"Hypha {node.name}", node.log.read_text()[-2000:]))
     return report

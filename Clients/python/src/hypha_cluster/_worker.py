@@ -12,6 +12,7 @@ from . import _attribution
 from ._agent_worker import ARRIVAL_TIME, AgentWorker, Observer
 from ._client import AsyncClient
 from ._definition import Definition, innermost
+from ._durable.run import Run, RunFactory
 from ._isolation import Isolation
 from ._loop import call_soon, io_loop, next_turn, submit, wait_until_set
 from ._sync import Client
@@ -57,6 +58,7 @@ class Worker:
         self._transport = (client._async if isinstance(client, Client) else client or AsyncClient())._transport
         self._tokens: Mapping[str, str] = {}
         self._observer = Observer()
+        self._create_run: RunFactory = Run
         self._cache_size = cache_size
         self._instruments = os.environ.get("HYPHA_INSTRUMENT") != "0" if instrument is None else instrument
         self._agents: list[AgentWorker] = []
@@ -102,6 +104,7 @@ class Worker:
                 self._observer,
                 isolation,
                 self._cache_size,
+                self._create_run,
                 lambda: self._suspect_loop(user_loop),
             )
             for it in self._definitions

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import http.server
 import json
+import math
 import os
 import random
 import shutil
@@ -23,11 +25,32 @@ import httpx
 
 from ._agent import Agent
 from ._definition import Definition, Target
+from ._loop import block
 from ._sync import Client
 from ._task import Task
+from ._testing.clock import Clock
+from ._testing.controlled import ControlledRun
+from ._testing.crashes import Crash, Crashes, Moment
+from ._testing.replay import Recording, Replay, ReplayFailed, replay
+from ._values import Duration, seconds
 from ._worker import Worker
 from .errors import ExecutionFailed, HyphaError
 from .models import Approval
+
+__all__ = [
+    "Crash",
+    "LocalCluster",
+    "Node",
+    "Recording",
+    "Replay",
+    "ReplayFailed",
+    "Stub",
+    "eventually",
+    "find_binary",
+    "model_server",
+    "replay",
+    "serving",
+]
 
 In = TypeVar("In")
 Out = TypeVar("Out")
@@ -57,10 +80,14 @@ def eventually(condition: Callable[[], T | None], description: str, timeout: flo
     raise TimeoutError(f"waited {timeout:g} seconds until {description}{problem}")
 
 
-@contextlib.contextmanager
-def serving(*definitions: Definition[Any, Any], client: Client) -> Iterator[Worker]:
+def serving(*definitions: Definition[Any, Any], client: Client) -> contextlib.AbstractContextManager[Worker]:
     """Runs a worker in a thread, for any cluster. It takes tasks when the `with` block begins."""
-    worker, started, errors = Worker(*definitions, client=client), threading.Event(), list[Exception]()
+    return _running(Worker(*definitions, client=client))
+
+
+@contextlib.contextmanager
+def _running(worker: Worker) -> Iterator[Worker]:
+    started, errors = threading.Event(), list[Exception]()
 
     async def main() -> None:
         ready = asyncio.ensure_future(worker.ready())
@@ -228,6 +255,7 @@ class LocalCluster:
         self.nodes = [Node(self, f"node-{number + 1}") for number in range(size)]
         #: A client that fails over between all nodes.
         self.client = self._client(self.nodes, None, _DEFAULT_TIMEOUT)
+        self._clock, self._crashes = Clock(self.client._async), Crashes()
 
     def __enter__(self) -> LocalCluster:
         with contextlib.ExitStack() as on_failure:
@@ -239,8 +267,11 @@ class LocalCluster:
             on_failure.pop_all()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._cleanup.close()
+    def __exit__(self, error_type: object, *_: object) -> None:
+        with self._cleanup:
+            block(self._clock.close())
+        if error_type is None:
+            self._crashes.verify()
 
     @property
     def urls(self) -> list[str]:
@@ -273,9 +304,41 @@ class LocalCluster:
     def serve(self, *definitions: Definition[Any, Any], at: Node | None = None) -> Worker:
         """Runs agents and workflows until the test ends, or until the worker's `stop`. With `at`, only at that node."""
         client = self._client([at] if at else self.nodes, None, _DEFAULT_TIMEOUT)
-        worker = self._cleanup.enter_context(serving(*definitions, client=client))
+        worker = Worker(*definitions, client=client)
+        worker._create_run = functools.partial(ControlledRun, self._clock, self._crashes)
+        self._cleanup.enter_context(_running(worker))
         self._served.update(definition.name for definition in definitions)
         return worker
+
+    def skip_time(self, duration: Duration = math.inf) -> None:
+        """Lets the functions of `serve` skip this much more time; by default any amount. It returns at once.
+
+        Whenever all of them wait, their clock jumps to the next sleep, timeout of a wait, or delay. The first call has to
+        come before a function waits, so use `skip_time(0)` there if time should pass only later.
+        """
+        if not seconds(duration) >= 0:
+            raise ValueError(f"duration: expected at least 0, found {duration}")
+        block(self._clock.allow(seconds(duration)))
+
+    def crash(self, *, before: str | None = None, before_record: str | None = None, after: str | None = None) -> Crash:
+        """Crashes the next function of `serve` that reaches an operation, such as `pay` or `pay#2`. It is then replayed.
+
+        The test fails if the crash never happens. Give one of the three arguments.
+
+        Args:
+            before: The step, call or wait has not begun.
+            before_record: The step has had its effect, but its outcome is lost, so it runs again.
+            after: The outcome is recorded, and the function has not received it.
+        """
+        points: dict[Moment, str | None] = {"before": before, "before_record": before_record, "after": after}
+        given = [(moment, name) for moment, name in points.items() if name is not None]
+        if len(given) != 1 or not isinstance(given[0][1], str):
+            raise TypeError("crash() takes the name of an operation as exactly one of before, before_record and after")
+        return self._crashes.plan(*given[0])
+
+    def replay(self, function: Definition[Any, Out], id: str) -> Replay[Out]:
+        """Applies `replay` to an execution or a task of this cluster."""
+        return replay(function, Recording.fetch(self.client, id))
 
     def stub(self, target: Target[In, Out] | str, result: Out | BaseException | Callable[[In], Out]) -> Stub[In]:
         """Runs a replacement for an agent. It returns `result`, raises it, or calls it with the input."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -66,6 +67,10 @@ class Settings:
     version: str | None = None
     cleanup_timeout_ms: int | None = None
     is_strict: bool = False
+    #: The source of `now()`, in seconds since the Unix epoch.
+    clock: Callable[[], float] = time.time
+    #: False to check code against a journal. A step without an outcome then waits forever.
+    runs_steps: bool = True
     #: If false, a function that has only asked questions gets no time for cleanup, so a cancellation stops it at once.
     is_durable: bool = True
 

@@ -213,3 +213,7 @@ class Run:
         if write.refusal is not None:
             return Failed(write.refusal, describe(write.refusal, "limit"))
         return Restarted([engine.history.restart or {}])
+
+
+#: Creates the runs of a worker. Tests replace it.
+RunFactory = Callable[[Journal, Sequence[Entry], Settings, Cancellation | None, Callable[[bool], None]], Run]

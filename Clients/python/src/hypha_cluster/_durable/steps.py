@@ -72,6 +72,9 @@ class _Step:
         has_begun = pending.name in self._engine.history.parents
         if not has_begun:
             await pending.admit()
+        if not self._engine.settings.runs_steps:
+            await pending.idle_until(lambda: pending.scope.is_lost)
+            pending.interrupt()
         await pending.confirm_claim()
         if not has_begun:
             await pending.require_wanted()
@@ -284,7 +287,7 @@ def idempotency_key() -> str:
 
 
 def _now() -> datetime:
-    return datetime.now(timezone.utc)
+    return datetime.fromtimestamp(require_scope("now()").engine.settings.clock(), timezone.utc)
 
 
 def _uuid() -> UUID:

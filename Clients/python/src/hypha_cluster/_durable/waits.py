@@ -228,7 +228,16 @@ def approve(
     arguments = digest([approvers and sorted(approvers), form]) if compare else None
     request = Request("call", "approve()", arguments, preview("approve", [form]), input=to_stable_plain(question))
     steps = [{"id": "call", "approve": settings, "on_fail": "continue"}]
-    return _listen(request, name, key, lambda it: Decision(it["approved"], it["by"], it.get("data")), steps=steps)
+
+    async def perform(pending: Pending) -> Decision:
+        record = await pending.perform_wait(_LISTENS, steps=steps)
+        try:
+            return _value(pending, record, lambda it: Decision(it["approved"], it["by"], it.get("data")))
+        except WaitTimedOut:
+            # A test has skipped the time. The node itself records a timeout as a rejection.
+            return Decision(False, None)
+
+    return Operation(request, name, key, perform)
 
 
 def question(

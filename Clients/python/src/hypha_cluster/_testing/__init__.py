@@ -1,0 +1,1 @@
+"""The parts of `hypha_cluster.testing` that control durable functions."""
