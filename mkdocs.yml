@@ -138,6 +138,7 @@ nav:
           - reference/tasks.md
           - reference/journal.md
           - reference/python.md
+          - reference/durable-functions.md
           - reference/runner.md
           - reference/models.md
       - Nodes:

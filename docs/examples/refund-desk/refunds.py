@@ -1,7 +1,7 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
-from hypha_cluster import approve, call, gather, workflow
+from hypha_cluster import Retry, approve, call, gather, step, workflow
 
 from steps import Brief, count_refunds, order_amount, pay, review, triage, write
 
@@ -38,4 +38,5 @@ async def refund(ticket: Ticket) -> Outcome:
         if not await approve(question, by=["ann"], timeout=timedelta(days=3)):
             return Outcome("We are sorry, but we cannot refund this order.")
 
-    return Outcome(draft.text, await call(pay, Brief(ticket.order, amount)))
+    payment = await step(pay, ticket.order, amount, retry=Retry(attempts=5))
+    return Outcome(draft.text, payment)

@@ -1,9 +1,10 @@
 from dataclasses import dataclass
 
-from hypha_cluster import AsyncTask, NonRetryableError, Task, agent
+from hypha_cluster import AsyncTask, NonRetryableError, Task, agent, idempotency_key
 
 ORDERS = {"A17": 40.0, "B42": 250.0}
 EARLIER_REFUNDS = {"kim": 3}
+PAYMENTS: dict[str, float] = {}
 
 
 @dataclass
@@ -53,8 +54,7 @@ def review(draft: Draft) -> str:
     return f"You must mention {' and '.join(missing)}." if missing else ""
 
 
-@agent
-def pay(brief: Brief, task: Task) -> str:
-    # A real agent calls the payment provider here, with the order as its idempotency key.
-    task.client.set_context(brief.order, brief.amount, namespace="payments")
-    return f"refund-{brief.order}"
+def pay(order: str, amount: float) -> str:
+    # Like a real payment provider, this ignores a second request with the same key.
+    PAYMENTS.setdefault(idempotency_key(), amount)
+    return f"refund-{order}"

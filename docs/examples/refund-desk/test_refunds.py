@@ -4,18 +4,29 @@ from hypha_cluster.testing import LocalCluster
 
 from _model import reply
 from refunds import Ticket, refund
-from steps import count_refunds, order_amount, pay, review, triage, write
+from steps import PAYMENTS, count_refunds, order_amount, review, triage, write
 
 AGENTS = (refund, triage, order_amount, count_refunds, write, review)
 
 
-def test_a_small_refund_needs_no_approval(hypha_node: LocalCluster) -> None:
+def setup_function() -> None:
+    PAYMENTS.clear()
+
+
+def test_a_crash_during_the_payment_pays_once(hypha_node: LocalCluster) -> None:
     hypha_node.stub_model(reply)
-    payments = hypha_node.stub(pay, "paid")
     hypha_node.serve(*AGENTS)
+    hypha_node.crash(before_record="pay")
     outcome = hypha_node.client.execute(refund, Ticket("lee", "A17", "It is broken."))
-    assert outcome.payment == "paid" and "$40.00" in outcome.reply
-    assert [payment.amount for payment in payments.inputs] == [40]
+    assert outcome.payment == "refund-A17" and "$40.00" in outcome.reply
+    assert list(PAYMENTS.values()) == [40]
+
+
+def test_three_days_without_an_answer_are_a_rejection(hypha_node: LocalCluster) -> None:
+    hypha_node.stub_model(reply)
+    hypha_node.serve(*AGENTS)
+    hypha_node.skip_time()
+    assert hypha_node.client.execute(refund, Ticket("lee", "B42", "It is broken.")).payment is None
 
 
 def test_an_unknown_order_fails(hypha_node: LocalCluster) -> None:
@@ -27,7 +38,6 @@ def test_an_unknown_order_fails(hypha_node: LocalCluster) -> None:
 
 def test_a_rejection_on_one_side_of_a_partition_pays_nothing(hypha_cluster: LocalCluster) -> None:
     hypha_cluster.stub_model(reply)
-    payments = hypha_cluster.stub(pay, "paid")
     hypha_cluster.serve(*AGENTS)
     execution = hypha_cluster.client.start(refund, Ticket("lee", "B42", "It is broken."))
     approval = hypha_cluster.wait_for_approval(execution.id)
@@ -38,4 +48,4 @@ def test_a_rejection_on_one_side_of_a_partition_pays_nothing(hypha_cluster: Loca
     hypha_cluster.heal()
 
     assert hypha_cluster.client.result(execution.id, refund).payment is None
-    assert payments.inputs == []
+    assert not PAYMENTS
