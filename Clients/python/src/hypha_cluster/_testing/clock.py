@@ -187,7 +187,7 @@ class Clock:
         workers = [
             it
             async for it in self._client.agents()
-            if it.online_status == "online" and task["assigned_to"] in (None, it.agent_id)
+            if it.online_status == "online" and it.agent_id in task.get("assigned_to", [it.agent_id])
             if set(task["skills_required"]) <= set(it.capabilities)
         ]
         return task["status"] == "open" and bool(task.get("waiting_for") or not workers)
