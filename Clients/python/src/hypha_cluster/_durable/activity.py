@@ -42,7 +42,9 @@ class Activity:
         with self._lock:
             if (before := self.state) is state:
                 return
-            self._busy_seconds, self._changed_at, self.state = self.busy_seconds, time.monotonic(), state
+            now = time.monotonic()
+            self._busy_seconds += now - self._changed_at if before is State.BUSY else 0
+            self._changed_at, self.state = now, state
             if self._parent is not None:
                 self._parent._child_changed(before, state)
             if self.on_change is not None:

@@ -14,7 +14,7 @@ import hashlib
 import inspect
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from types import CodeType
 from typing import Any
 
@@ -129,6 +129,10 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     return signature
 
 
+def _takes_exactly(code: CodeType, count: int) -> bool:
+    return code.co_argcount == count and not code.co_kwonlyargcount
+
+
 class Invocation:
     """A step's function with its arguments. Raises TypeError if they do not fit, before the step has a record."""
 
@@ -144,14 +148,15 @@ class Invocation:
         self._function, self._args, self._kwargs, self._options = function, args, kwargs, options
         name = getattr(function, "__name__", None)
         self.name: str | None = None if name == "<lambda>" else name
-        code = function if inspect.isroutine(function) else type(function).__call__
+        code = function if inspect.isfunction(function) or inspect.isroutine(function) else type(function).__call__
         flags = getattr(getattr(code, "__code__", None), "co_flags", 0)
         if flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
             raise TypeError(f"the step {name} must return its result; stream partial results with task.output()")
         self.is_async = bool(flags & inspect.CO_COROUTINE)
         self.returns = return_type(code)
         self._is_compared: bool = options.get("compare", True)
-        if (signature := _signature(function)) is not None:
+        is_exact = inspect.isfunction(function) and not kwargs and _takes_exactly(function.__code__, len(args))
+        if not is_exact and (signature := _signature(function)) is not None:
             self._bind(signature)
         self._caller = caller
 
@@ -200,7 +205,7 @@ class Invocation:
         if not self._is_compared:
             return None, preview(name, [canonical(it, False) for it in self._args]), {}
         for value in (*self._args, *self._kwargs.values()):
-            if inspect.isgenerator(value) or (isinstance(value, Iterator) and not hasattr(value, "close")):
+            if hasattr(type(value), "__next__") and (inspect.isgenerator(value) or not hasattr(value, "close")):
                 raise TypeError(f"step({name}): a replay cannot compare an iterator; pass a list")
         forms = self._forms()
         return (

@@ -9,17 +9,8 @@ from typing import Any, NoReturn
 from .._values import to_stable_plain
 from .operation import Operation
 from .pending import Pending, Request
-from .scope import Key, Names, Scope, current_scope, require_scope
+from .scope import Key, Names, entering, require_scope
 from .signals import current_owner
-
-
-@contextlib.contextmanager
-def entering(scope: Scope) -> Iterator[None]:
-    token = current_scope.set(scope)
-    try:
-        yield
-    finally:
-        current_scope.reset(token)
 
 
 @contextlib.contextmanager

@@ -95,6 +95,8 @@ class Engine:
         self.region = Region()
         #: By the name of a record, the operations that wait for its outcome.
         self.watchers: dict[str, list[Started]] = {}
+        #: By name, the started operations, each with the position of its outcome once it has one.
+        self.turns: dict[str, int | None] = {}
         #: The tasks that an eviction cancels.
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
         #: Wakes the code that ends the run.
@@ -121,9 +123,16 @@ class Engine:
     def committed(self, entries: Sequence[Entry], receipt: Receipt) -> None:
         for entry in (*entries, *receipt.entries):
             self.history.apply(entry)
+            self._reserve_turn(entry["name"])
             for operation in self.watchers.get(entry["name"], ()):
                 operation.wake()
         self.cancel(receipt.cancellation)
+
+    def _reserve_turn(self, name: str) -> None:
+        record = self.history.records.get(name)
+        if name in self.turns and self.turns[name] is None and record is not None and record.is_deliverable:
+            self.turns[name] = record.position
+            self.sequencer.expect(record.position)
 
     def broken(self, error: BaseException) -> None:
         # The function has acted on a decision already, so it cannot be told of that refusal.

@@ -43,6 +43,11 @@ class Record:
     def has_outcome(self) -> bool:
         return self.status not in ("open", "abandoned")
 
+    @property
+    def is_deliverable(self) -> bool:
+        """The winner of a race is the function's own decision, so it is not delivered."""
+        return "winner" not in self.metadata if self.has_outcome else self.status == "open" and "detached" in self.entry
+
 
 def lineage(name: str) -> Iterator[tuple[str, str]]:
     """Yields an operation and those around it, from the outermost, each with the path of its scope."""
@@ -131,13 +136,7 @@ class History:
         return record.version != self.version
 
     def outcome_positions(self) -> list[int]:
-        """The winner of a race is a decision of the function, so it is not delivered."""
-        return [
-            record.position
-            for record in self.unreplayed.values()
-            if (record.has_outcome and "winner" not in record.metadata)
-            or (record.entry.get("detached") and record.status == "open")
-        ]
+        return [record.position for record in self.unreplayed.values() if record.is_deliverable]
 
     def reach(self, path: str, name: str) -> None:
         if (names := self.unreached.get(path)) is not None:

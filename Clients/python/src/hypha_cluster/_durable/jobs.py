@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
-import ctypes
 import inspect
-import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
-from ..errors import TaskCancelled
 from .activity import Activity, State
 from .pending import Pending
 from .scope import Scope, current_scope
 from .signals import Signal, current_owner
+from .threads import PooledThread
 
 #: Lost code that reaches no operation for this many seconds is cancelled where it is.
 _IDLE_TIME = 0.05
@@ -28,8 +27,7 @@ class Job:
 
     value: Any = None
     error: BaseException | None = None
-    #: The thread while it runs a plain function.
-    _thread: threading.Thread | None = None
+    _thread: PooledThread | None = None
     #: When it was first seen without an operation, and the number of its operations until then.
     _idle_since: tuple[float, int] | None = None
 
@@ -52,7 +50,10 @@ class Job:
         if self._task.cancelled():
             self.discard()
         on_end(self)
-        self.scope.engine.sequencer.release(self.scope.names.owner)
+        if (thread := self._thread) is not None:
+            self._thread = None
+            self.scope.engine.sequencer.release(thread)
+            thread.release()
 
     async def _run(self) -> None:
         scope, value = self.scope, self._work
@@ -76,40 +77,30 @@ class Job:
             self.error = error
 
     async def _run_in_thread(self, function: Callable[[], Any]) -> Any:
-        engine, signal = self.scope.engine, Signal()
-        # A thread is busy whenever it is outside an operation.
-        activity = Activity(engine.lock, self.scope.activity, engine.review)
-        context = contextvars.copy_context()
-        context.run(current_scope.set, self.scope._replace(activity=activity))
-        ends: list[tuple[Any, BaseException | None]] = []
-
-        def run() -> None:
-            try:
-                try:
-                    ends.append((context.run(function), None))
-                finally:
-                    with engine.lock:
-                        self._thread = None
-            except BaseException as error:
-                ends.append((None, error))
-            signal.set()
-
-        thread = self._thread = self.scope.names.owner = threading.Thread(target=run, name="hypha-step", daemon=True)
-        if not self._is_step:
-            engine.sequencer.threads.add(thread)
-        try:
-            thread.start()
-            while not ends:
+        signal, context = Signal(), contextvars.copy_context()
+        thread = self._thread = self.scope.names.owner = PooledThread.acquire()
+        with contextlib.nullcontext() if self._is_step else self._as_branch(thread, context):
+            thread.submit(lambda: context.run(function), signal.set)
+            while thread.outcome is None:
                 await self._wait_for_thread(signal)
-        finally:
-            engine.sequencer.threads.discard(thread)
-            with engine.lock:
-                activity.set(State.ABSENT)
-                engine.review()
-        value, error = ends[0]
+        value, error = thread.outcome
         if error is not None:
             raise error
         return value
+
+    @contextlib.contextmanager
+    def _as_branch(self, thread: PooledThread, context: contextvars.Context) -> Iterator[None]:
+        """The thread of a branch is busy whenever it is outside an operation."""
+        engine = self.scope.engine
+        with engine.lock:
+            activity = Activity(engine.lock, self.scope.activity, engine.review)
+            engine.sequencer.threads.add(thread)
+        context.run(current_scope.set, self.scope._replace(activity=activity))
+        try:
+            yield
+        finally:
+            engine.sequencer.threads.discard(thread)
+            activity.set(State.ABSENT)
 
     async def _wait_for_thread(self, signal: Signal) -> None:
         try:
@@ -120,10 +111,8 @@ class Job:
             asyncio.get_running_loop().call_later(_NOTICE_TIME, self._interrupt_thread)
 
     def _interrupt_thread(self) -> None:
-        """The exception is raised at the next bytecode, so a blocking call has to return first."""
-        with self.scope.engine.lock:
-            if self._thread is not None and (ident := self._thread.ident) is not None:
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(TaskCancelled))
+        if self._thread is not None:
+            self._thread.interrupt()
 
     def nudge(self) -> None:
         """Cancels lost code that waits for something other than an operation, such as a socket."""
@@ -138,10 +127,11 @@ class Job:
             is_simple_step = self._is_step and not region.starts
             if not is_simple_step and time.monotonic() < self._idle_since[0] + _IDLE_TIME:
                 return
-            if self._thread is not None and region.starts:
+            is_in_thread = self.scope.names.owner is self._thread
+            if is_in_thread and region.starts:
                 # It may have cleanup to do, and notices its loss at its next operation.
                 return
-            region.has_noticed, region.is_detached = True, self._thread is not None
+            region.has_noticed, region.is_detached = True, is_in_thread
         self._task.cancel()
 
 

@@ -71,6 +71,7 @@ class Pending:
         self._is_idle = False
         with self.engine.lock:
             self.activity = Activity(self.engine.lock, scope.activity)
+            self.engine.turns[name] = record.position if (record := self.record) and record.is_deliverable else None
             self.engine.is_concurrent |= self.is_foreign or scope.names.is_foreign
             self.engine.sequencer.release(self._owner)
             if self.engine.settings.is_durable or request.kind != "question":
@@ -90,11 +91,13 @@ class Pending:
                 engine.watchers[self._watched].remove(self)
                 if not engine.watchers[self._watched]:
                     del engine.watchers[self._watched]
-            if (record := engine.history.unreplayed.pop(self.name, None)) is not None:
-                engine.sequencer.skip(record.position)
+            engine.history.unreplayed.pop(self.name, None)
+            if (position := engine.turns.pop(self.name, None)) is not None:
+                engine.sequencer.skip(position)
             self.activity.set(State.ABSENT)
             self.scope.frame.signal.set()
-            engine.review()
+            if engine.ending is not None:
+                engine.review()
 
     @property
     def record(self) -> Record | None:
@@ -114,8 +117,8 @@ class Pending:
             self.engine.watchers.setdefault(name, []).append(self)
 
     async def wait(self, timeout: float | None = None) -> None:
-        await self.require_running()
-        await self.signal.wait(timeout)
+        if self.engine.ending is None:
+            await self.signal.wait(timeout)
         await self.require_running()
 
     async def idle_until(self, condition: Callable[[], object], state: State = State.WAITING) -> None:
@@ -209,7 +212,7 @@ class Pending:
         """Returns if an operation without a record may begin."""
         await self.require_wanted()
         history = self.engine.history
-        if history.unreached or self.engine.sequencer.is_replaying:
+        if history.unreached or self.engine.sequencer.expects_before(history.inherited):
             self.require_in_order()
             # Another branch may still find a mismatch.
             await self.engine.sequencer.turn(history.inherited, self._owner, self.signal, self.wait)
@@ -288,9 +291,8 @@ class Pending:
         with self.engine.lock:
             if self._is_abandoned:
                 self.interrupt()
-            write = self._last_write = self.engine.writer.append(entry, self.signal)
-            if entry["kind"] in WAITS:
-                self.engine.writer.collect()
+            write = self._last_write = self.engine.writer.prepare(entry, self.signal, collect=entry["kind"] in WAITS)
+        self.engine.writer.start()
         while not write.is_done and not self._is_abandoned:
             if write.is_held:
                 await self.idle_until(lambda: write.is_done or self._is_abandoned)
@@ -326,13 +328,18 @@ class Pending:
     async def deliver(self) -> Record:
         if (record := self.record) is None or self._is_abandoned:
             self.interrupt()
-        await self.engine.sequencer.turn(record.position, self._owner, self.signal, self.wait)
+        with self.engine.lock:
+            # A long replay takes the slow way, which lets other functions on the event loop run.
+            is_new = record.position >= self.engine.history.inherited
+            has_turn = is_new and self.engine.sequencer.take_turn(record.position, self._owner)
+        if not has_turn:
+            await self.engine.sequencer.turn(record.position, self._owner, self.signal, self.wait)
         await self.require_running()
         with self.engine.lock:
             if self._is_abandoned:
                 self.interrupt()
             self.is_wait = False
-            if record.position >= self.engine.history.inherited:
+            if is_new:
                 self.engine.history.unreplayed.clear()
         if record.metadata.get("refused"):
             raise self._refused(record.entry["error"])

@@ -10,11 +10,11 @@ from typing import Any
 
 from .._values import present
 from ..errors import BlobError, Cancelled, NonRetryableError, OperationFailed, ReplayDiverged, TaskCancelled
-from .control import Restart, entering
+from .control import Restart
 from .engine import Engine
 from .failures import describe, members
 from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
-from .scope import Frame, Names, Scope, current_scope
+from .scope import Frame, Names, Scope, current_scope, entering
 from .signals import current_owner, drive
 
 #: The most operations that a `fail` request may name.

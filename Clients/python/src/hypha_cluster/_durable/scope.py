@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import functools
 import hashlib
 import sys
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ _MAX_LABEL_BYTES = 80
 _HANDLED_IN = "_hypha_handled_in"
 
 
+@functools.lru_cache(maxsize=1024)
 def _escape(text: str) -> str:
     escaped = text.translate(_ESCAPES)
     if truncate(escaped, _MAX_LABEL_BYTES) == escaped:
@@ -118,7 +120,7 @@ class Scope(NamedTuple):
 
     @property
     def is_detached(self) -> bool:
-        return any(region.is_detached for region in self.regions)
+        return len(self.regions) > 1 and any(region.is_detached for region in self.regions)
 
     def shielded(self) -> Scope:
         return self._replace(shielded_regions=len(self.regions))
@@ -192,6 +194,19 @@ class Scope(NamedTuple):
 
 
 current_scope: contextvars.ContextVar[Scope] = contextvars.ContextVar("hypha_cluster.scope")
+
+
+class entering:
+    """Makes a scope the current one inside a `with` block."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+
+    def __enter__(self) -> None:
+        self._token = current_scope.set(self._scope)
+
+    def __exit__(self, *_: object) -> None:
+        current_scope.reset(self._token)
 
 
 def require_scope(description: str) -> Scope:

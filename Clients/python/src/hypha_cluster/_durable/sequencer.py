@@ -7,6 +7,7 @@ that order. So when a recorded outcome is not requested in time, it is safe to g
 from __future__ import annotations
 
 import bisect
+import collections
 import itertools
 import threading
 import time
@@ -22,9 +23,9 @@ PATIENCE, PATIENCE_SLICES = 1.0, 20
 class Sequencer:
     def __init__(self, lock: threading.RLock, positions: Iterable[int]) -> None:
         self._lock = lock
-        #: The positions of the outcomes that are still to be replayed. The list is descending, and may have others too.
+        #: The positions of the outcomes that are still to be delivered. The deque may have delivered ones too.
         self._expected = set(positions)
-        self._descending = sorted(self._expected, reverse=True)
+        self._ascending = collections.deque(sorted(self._expected))
         self._queue: list[tuple[int, int, Signal]] = []
         self._arrivals = itertools.count()
         self._last_owner: object = None
@@ -34,9 +35,22 @@ class Sequencer:
         self.threads: set[object] = set()
         self.deliveries = 0
 
-    @property
-    def is_replaying(self) -> bool:
-        return bool(self._expected)
+    def expect(self, position: int) -> None:
+        """Reserves the turn of a new outcome, however slowly its receiver wakes up."""
+        self._expected.add(position)
+        self._ascending.append(position)
+
+    def take_turn(self, position: int, owner: object) -> bool:
+        """The shortcut for sequential code. If it returns false, use `turn`."""
+        if self._queue or owner is not self._last_owner or self.expects_before(position):
+            return False
+        self._deliver(owner)
+        self._expected.discard(position)
+        return True
+
+    def _deliver(self, owner: object) -> None:
+        self.deliveries += 1
+        self._last_owner, self._holder = owner, owner if owner in self.threads else None
 
     async def turn(
         self, position: int, owner: object, signal: Signal, wait: Callable[[float | None], Awaitable[None]]
@@ -52,9 +66,7 @@ class Sequencer:
                 await settle(1 if owner is self._last_owner else SETTLING_ITERATIONS)
                 with self._lock:
                     if self._queue[0] is place and deliveries == self.deliveries:
-                        self.deliveries += 1
-                        self._last_owner, self._holder = owner, owner if owner in self.threads else None
-                        return
+                        return self._deliver(owner)
         finally:
             with self._lock:
                 self._queue.remove(place)
@@ -70,16 +82,17 @@ class Sequencer:
                 if is_first and slices >= PATIENCE_SLICES:
                     self._holder = None
                     self._expected = {it for it in self._expected if it >= place[0]}
-                if is_first and self._holder is None and not self._expects_before(place[0]):
+                if is_first and self._holder is None and not self.expects_before(place[0]):
                     return
             began, length = time.monotonic(), PATIENCE / PATIENCE_SLICES
             await wait(length if is_first else None)
             slices += is_first and time.monotonic() - began >= length / 2
 
-    def _expects_before(self, position: int) -> bool:
-        while self._descending and self._descending[-1] not in self._expected:
-            self._descending.pop()
-        return bool(self._descending) and self._descending[-1] < position
+    def expects_before(self, position: int) -> bool:
+        with self._lock:
+            while self._ascending and self._ascending[0] not in self._expected:
+                self._ascending.popleft()
+            return bool(self._ascending) and self._ascending[0] < position
 
     def skip(self, position: int) -> None:
         with self._lock:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timezone
 from random import SystemRandom
@@ -21,7 +19,6 @@ from ..errors import NonRetryableError, OperationFailed, RetryAfter
 from . import failures, results
 from .activity import State
 from .arguments import Invocation
-from .control import entering
 from .engine import Region
 from .history import Record
 from .interface import Bug, Entry, Failed
@@ -29,7 +26,7 @@ from .jobs import Group, Job
 from .operation import Operation
 from .pending import Pending, Request
 from .retry import Retry
-from .scope import Frame, Key, Names, Scope, require_scope
+from .scope import Frame, Key, Names, Scope, entering, require_scope
 from .signals import on_loop, running_loop
 
 P = ParamSpec("P")
@@ -43,6 +40,10 @@ _MAX_CAUSE_BYTES = 1500
 
 class _Timeout(TimeoutError):
     pass
+
+
+def _is_awaitable(value: object) -> bool:
+    return hasattr(type(value), "__await__")
 
 
 class _Step:
@@ -101,11 +102,10 @@ class _Step:
         pending, outer = self._pending, self._pending.scope
         frame = Frame((pending.name, number), outer.frame, Region(), pending.signal)
         names = Names(f"{pending.name}/", outer.names, pending.is_foreign)
-        scope = outer._replace(
-            names=names, frame=frame, activity=pending.activity, unawaited={}, regions=(*outer.regions, frame.region)
-        )
+        regions = (*outer.regions, frame.region)
+        scope = Scope(self._engine, names, frame, pending.activity, {}, regions, outer.shielded_regions, outer.is_cleanup)
         pending.activity.on_change = self._activity_changed
-        started_at = datetime.fromtimestamp(time.time(), timezone.utc).isoformat(timespec="milliseconds")[:-6] + "Z"
+        started_at = _now().isoformat(timespec="milliseconds")[:-6] + "Z"
         before, deliveries = self._invocation.mutable_state(), self._engine.sequencer.deliveries
         try:
             value = await self._run_frame(scope)
@@ -144,15 +144,15 @@ class _Step:
         """The body runs in its caller's task or thread, unless it would block a loop or may have to be given up."""
         invocation = self._invocation
         has_loop = running_loop() is not None
-        regions = scope.exposed_regions
-        is_exposed = len(scope.regions) > 2 if has_loop else any(region.is_racing for region in regions)
+        # A step at the top has two regions: the function's and its own.
+        is_exposed = len(scope.regions) > 2 and (has_loop or any(region.is_racing for region in scope.exposed_regions))
         if self._timeout is not None or is_exposed or invocation.is_async != has_loop:
             return await on_loop(self._run_job(Job(scope, invocation.call, invocation.is_async)))
         with entering(scope):
             value = invocation.call()
-            while has_loop and inspect.isawaitable(value):
+            while has_loop and _is_awaitable(value):
                 value = await value
-        return await on_loop(self._run_job(Job(scope, value, True))) if inspect.isawaitable(value) else value
+        return await on_loop(self._run_job(Job(scope, value, True))) if _is_awaitable(value) else value
 
     async def _run_job(self, job: Job) -> Any:
         group, activity = Group(self._pending, [job]), self._pending.activity
@@ -247,7 +247,7 @@ def step(
 def step(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Operation[T]: ...
 @overload
 def step(function: Callable[[Unpack[Ts]], T], /, *args: Unpack[Ts], **options: Unpack[_Options]) -> Operation[T]: ...
-def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:
+def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type: ignore[misc]
     """Runs a plain or async function in this process, and records its result. A replay returns that without running it.
 
     The result is converted to the function's return type. Raises `StepFailed`. A step whose outcome was not recorded may

@@ -60,10 +60,15 @@ class Writer:
         return bool(self._held)
 
     def append(self, entry: Entry | None, signal: Signal | None = None) -> Write:
-        self._enqueue_deferred()
-        write = self._enqueue(entry, signal)
-        self._start()
+        write = self.prepare(entry, signal)
+        self.start()
         return write
+
+    def prepare(self, entry: Entry | None, signal: Signal | None, collect: bool = False) -> Write:
+        """Like `append`, for a caller that calls `start` without the lock. The woken thread then need not wait for it."""
+        self._enqueue_deferred()
+        self._should_collect |= collect
+        return self._enqueue(entry, signal)
 
     def defer(self, decision: Entry) -> None:
         """Adds a decision to the next request. It is dropped if the run ends without one."""
@@ -98,7 +103,7 @@ class Writer:
     def collect(self) -> None:
         self._enqueue_deferred()
         self._should_collect = True
-        self._start()
+        self.start()
 
     def retry_held(self) -> None:
         self._queue.extendleft(reversed(self._held))
@@ -122,10 +127,12 @@ class Writer:
             self._enqueue(entry, None)
         self._has_begun, self._deferred = True, []
 
-    def _start(self) -> None:
-        if not (self.is_busy or self.is_suspended or self._is_closed):
+    def start(self) -> None:
+        with self._lock:
+            if self.is_busy or self.is_suspended or self._is_closed:
+                return
             self.is_busy = True
-            call_soon(self.loop, self._start_sender)
+        call_soon(self.loop, self._start_sender)
 
     def _start_sender(self) -> None:
         self._sender = self.loop.create_task(self._send_all())
@@ -195,4 +202,5 @@ class Writer:
         if write.signal is None:
             self._decisions -= 1
         else:
-            write.signal.set()
+            # Without the lock, and when this thread has nothing else to do.
+            self.loop.call_soon(write.signal.set)
