@@ -190,6 +190,11 @@ def test_a_client_as_an_argument_and_a_new_optional_field_are_no_mismatch():
     assert execution.value(lambda: function(("note", str, "")), version="2") == "receipt"
 
 
+def test_the_attributes_of_an_object_stay_out_of_the_journal():
+    (execution := Execution()).value(lambda: step(receipt, Row("hunter2"), store_arguments=True).result())
+    assert "<Row " in execution.entries[-1]["input"][0] and "hunter2" not in str(execution.entries)
+
+
 def test_a_random_choice_does_not_pay_both_ways():
     ways = ["card", "transfer"]
     execution = Execution().crash(function := lambda: do(ways.pop()).result(), after="transfer#1")

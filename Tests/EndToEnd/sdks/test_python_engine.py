@@ -145,7 +145,7 @@ def test_a_renamed_wait_takes_the_message_after_an_acceptance():
 @pytest.mark.parametrize("branches", [("mail", "pay"), ("pay",)])
 def test_swapped_or_removed_branches_start_nothing(branches):
     def both(*names):
-        return lambda: gather(*(sequence(name)() for name in names)).result()
+        return lambda: gather(*(sequence(name) for name in names)).result()
 
     (execution := Execution()).value(both("pay", "mail"))
     assert "has not reached" in execution.bug(both(*branches), version="2") and len(execution.begun) == 2

@@ -102,16 +102,21 @@ def _canonical_object(value: Any, inner: Callable[..., Any]) -> Any:
         return inner(value.__array__().tolist())
     if isinstance(value, type({}.values())):
         return inner(list(value))
+    # The attributes of a client may be credentials, which must not reach the preview.
+    return f"<{kind.__name__} {digest(inner(_state(value), opens_objects=False))[:12]}>"
+
+
+def _state(value: Any) -> Any:
+    kind = type(value)
     slots = (name for base in kind.__mro__ for name, it in vars(base).items() if inspect.ismemberdescriptor(it))
     attributes = {name: getattr(value, name, None) for name in slots} if hasattr(kind, "__slots__") else {}
     attributes |= getattr(value, "__dict__", {})
     if public := {name: it for name, it in attributes.items() if not name.startswith("_")}:
-        return {f"<{kind.__name__}>": inner(public, opens_objects=False)}
+        return public
     # By convention, a repr in angle brackets does not describe a value.
     if not (text := repr(value)).startswith("<"):
         return _ADDRESS.sub("", text)
-    exposed = {name: it for name, it in attributes.items() if isinstance(getattr(kind, name[1:], None), property)}
-    return {f"<{kind.__name__}>": inner(exposed, opens_objects=False)}
+    return {name: it for name, it in attributes.items() if isinstance(getattr(kind, name[1:], None), property)}
 
 
 _signatures: dict[tuple[CodeType, bool], inspect.Signature] = {}

@@ -144,15 +144,11 @@ class _Race:
     def _end(self, job: Job) -> None:
         pending, engine, index = self._pending, self._pending.engine, self._jobs.index(job)
         with engine.lock:
-            is_interrupted = job.scope.is_lost and isinstance(job.error, asyncio.CancelledError)
-            if (
-                self._winner is None
-                and engine.ending is None
-                and not is_interrupted
-                and not isinstance(job.error, Cancelled)
-            ):
-                self._winner = index
-                engine.writer.defer(pending.entry("completed", {"winner": index}, value=index))
+            is_lost = job.scope.is_lost and isinstance(job.error, asyncio.CancelledError)
+            is_open = self._winner is None and pending.record is None and engine.ending is None
+            if is_open and not is_lost and not isinstance(job.error, Cancelled):
+                self._winner = pending.decision["winner"] = index
+                engine.writer.defer(pending.entry("completed", pending.decision, value=index))
             if self._winner == index:
                 self._group.lose()
                 # The winner and the waits that it ends share one commit.

@@ -21,6 +21,8 @@ from .sequencer import Sequencer
 from .signals import Signal, schedule
 from .writer import Writer
 
+#: After a bug, a task is cancelled again if it has not unwound in this many seconds.
+_UNWIND_TIME = 1.0
 _ADVICE = (
     "Restore the code, pin names with name=, guard the change with patched(), or keep the recorded outcomes with "
     "`hypha execution resume --accept`"
@@ -177,7 +179,10 @@ class Engine:
 
     def _cancel_task(self, task: asyncio.Task[Any]) -> None:
         if task in self.tasks:
-            task.cancel()
+            is_running = task.cancel()
+            if is_running and isinstance(self.ending, Bug):
+                # The worker has not asked for this eviction, so it would not notice a function that swallows it.
+                task.get_loop().call_later(_UNWIND_TIME, self._cancel_task, task)
 
     def stop(self, reason: str, step: str | None = None, code: str = "bug") -> NoReturn:
         """Ends the run with a bug, whether or not the function catches the exception."""

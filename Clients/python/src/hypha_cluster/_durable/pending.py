@@ -68,6 +68,8 @@ class Pending:
         self.must_finish = scope.is_shielded or scope.is_cleanup
         self._owner, self._began = current_owner(), time.monotonic()
         self.is_foreign = self._owner is not scope.names.owner
+        #: Metadata that is on its way to the journal, and that an abandonment has to keep.
+        self.decision: dict[str, Any] = {}
         self._is_idle = False
         with self.engine.lock:
             self.activity = Activity(self.engine.lock, scope.activity)
@@ -391,6 +393,7 @@ class Pending:
 
     def _abandonment(self) -> Entry:
         metadata = {} if self.scope.is_lost else {"abandoned_after_ms": int((time.monotonic() - self._began) * 1000)}
+        metadata |= self.decision
         if (record := self.record) is not None:
             return self.entry("abandoned", record.metadata | metadata) | {"kind": record.entry["kind"]}
         if self._last_write is not None:

@@ -79,7 +79,7 @@ class Frame:
 
     def note_cleanup(self, error: BaseException) -> None:
         for cause in causes(error, self.outer_exception):
-            vars(cause).setdefault(_HANDLED_IN, set()).add(self._identity)
+            vars(cause).setdefault(_HANDLED_IN, set()).update(frame._identity for frame in self.outwards())
 
     def has_cleaned_up(self, error: BaseException) -> bool:
         """Whether an operation may have undone earlier ones because of this exception."""

@@ -206,7 +206,7 @@ class _Step:
         return self._pending.entry("failed", metadata | failures.blueprint(error), error=described)
 
     async def _result(self, record: Record) -> Any:
-        pending, history = self._pending, self._engine.history
+        pending = self._pending
         if record.status == "cancelled":
             raise pending.cancelled()
         if record.status == "failed":
@@ -216,7 +216,7 @@ class _Step:
                 await pending.require_running()
             raise failures.step_failure(record.name, error, record.metadata)
         changed = record.metadata.get("changed")
-        if changed and pending.request.arguments and not history.is_of_other_code(record) and not pending.is_accepted():
+        if changed and pending.request.arguments and not pending.is_accepted():
             self._engine.stop(
                 f"{record.name} has changed {changed}, which a replay would not do; return the new value instead, or pass "
                 "a copy. If the function does not depend on the change, pass compare=False",
