@@ -14,7 +14,29 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
-from hypha_cluster import CallFailed, Cancelled, NonRetryableError, Retry, RetryAfter, StepFailed, branch, call, gather, idempotency_key, now, patched, race, random, receive, restart, shield, sleep, start, step, uuid
+from hypha_cluster import (
+    CallFailed,
+    Cancelled,
+    NonRetryableError,
+    Retry,
+    RetryAfter,
+    StepFailed,
+    branch,
+    call,
+    gather,
+    idempotency_key,
+    now,
+    patched,
+    race,
+    random,
+    receive,
+    restart,
+    shield,
+    sleep,
+    start,
+    step,
+    uuid,
+)
 from hypha_cluster._durable.interface import Evicted, Failed, Paused, Refused, Restarted
 from hypha_cluster._durable.scope import current_step, is_replaying
 from hypha_cluster.errors import OperationRefused

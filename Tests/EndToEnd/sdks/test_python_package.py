@@ -45,6 +45,23 @@ async def main(client: AsyncClient) -> None:
     reveal_type(next(Client().approvals()).step)
     Client().publish(1, "t")  # wrong
     Client().execute(both, 1)  # wrong
+
+from hypha_cluster import Retry, race, sleep, start, step
+
+async def load(order: int) -> str:
+    return ""
+
+def pay(order: str, cents: int = 0) -> float:
+    return 0
+
+async def operations() -> float:
+    order = await step(load, 1, retry=Retry(), timeout=5)
+    await step(load, order)  # wrong
+    await step(pay, 1, name="pay")  # wrong
+    await step(pay, order, cent=1)  # wrong
+    len(await (await start(count, order)).result())  # wrong
+    len((await race(step(load, 1), sleep(1)))[1])  # wrong
+    return await step(pay, order, cents=1) + step(pay, order, key=1).result()
 """
 
 
