@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from support.cluster import poll
-from support.journal import Holder, step
+from support.journal import Holder, begin, step
 
 
 def insist(holder: Holder, *entries: dict):
@@ -71,3 +71,13 @@ def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, m
         return {(found["subject"], found["detail"]) for report in reports for found in report["conflicts"]}
 
     poll(lambda: {(task.id, "pay"), (run.execution, "run:pay")} <= conflicts(), 60, "both conflicts are reported")
+
+
+@pytest.mark.parametrize("start", [Holder.of_task, Holder.of_step])
+def test_a_forwarded_call_has_the_rights_of_its_agent(three, start):
+    holder = start(three[0])
+    for node in three:
+        holder.node, callee = node, Holder(node, f"{holder.agent}-callee")
+        insist(holder, begin("call", node.name, steps=[{"id": "call", "agent_id": callee.agent}]))
+        callee.take().complete(node.name)
+        assert poll(holder.collect, 30, "the call has ended")[0]["value"] == node.name

@@ -42,6 +42,10 @@ package protocol WorkSource: Sendable {
     /// Like `reserve(_:for:_:)`, for a commit of a journal. Even a small one may be refused.
     func reserve(commitOf bytes: Int, for task: Name, _ tx: borrowing Transaction) throws(NodeError)
 
+    /// The stored form of the caller as the author of calls. Only the node that has received a request can provide it,
+    /// because the credential is not forwarded to the coordinator.
+    func author(_ tx: borrowing Transaction) -> JSONValue
+
     /// Called at the coordinator, together with the write of the decision. For `Offer.isDispatched`, the source sends
     /// the work to its agent when the task is claimed. An error then fails the task.
     func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError)

@@ -224,6 +224,8 @@ struct StepSource: WorkSource {
         return hasFailed ? .failure(data["error"]?.plain ?? "failed") : .result(data["result"] ?? data)
     }
 
+    func author(_ tx: borrowing Transaction) -> JSONValue { Author(tx.caller, tx).json }
+
     func checkCall(
         _ entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
         _ tx: borrowing Transaction

@@ -22,7 +22,7 @@ extension Workflows {
         throws(NodeError) -> (id: Name, terms: ExecutionTerms, workflow: Workflow)
     {
         let workflow = try Workflow(WorkflowDefinition(steps: Self.steps(of: request)))
-        var terms = try inheritedTerms(from: state, tx)
+        var terms = try inheritedTerms(from: state, agent: Author(json: request.author), tx)
         let link = CallLink(
             name: entry.name, restarts: state.record.line.restarts, isDetached: entry.isDetached,
             hasKey: request.concurrencyKey != nil, postedTask: state.offer == nil ? state.id : nil)
@@ -64,10 +64,10 @@ extension Workflows {
     ///
     /// A posted task stores no credential of its poster. Its children therefore have the rights of the calling agent
     /// alone, and are charged to it. The task's id takes the place of the workflow, so the same grants protect both.
-    private mutating func inheritedTerms(from state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
+    private mutating func inheritedTerms(from state: TaskState, agent: Author, _ tx: borrowing Transaction)
+        throws(NodeError)
         -> ExecutionTerms
     {
-        let agent = Author(tx.caller, tx)
         guard let (id, name) = state.id.executionAndPart else {
             return ExecutionTerms(
                 workflow: state.id, by: state.poster, author: agent, definers: [agent], trace: state.record.trace,

@@ -6,6 +6,8 @@ package struct CallRequest: Equatable, JSONRecord {
     package var steps: [JSONValue]?
     package var delayMs: UInt64?
     package var concurrencyKey: Name?
+    /// The calling agent, from `WorkSource.author`. The node sets it, so it is not among the fields.
+    package internal(set) var author = JSONValue.null
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("steps", \.steps, .list(of: .object), "The steps of a call's child, as in a workflow."),

@@ -43,7 +43,7 @@ extension Tasks {
     // MARK: - Appending
 
     /// A forwarded request cannot wait, so it does that first, at the node that has received it. From then on it has an
-    /// attachment.
+    /// attachment, which also carries the author of its calls.
     private static func isForCoordinator(_ tx: borrowing Transaction) -> Bool { tx.call.attachment is JSONValue }
 
     private mutating func coordinator(ofAppend request: JournalAppend, _ tx: inout Transaction) throws -> Coordinator? {
@@ -51,7 +51,8 @@ extension Tasks {
         if !Self.isForCoordinator(tx), try wait(before: request, &tx) != nil { return nil }
         var coordinator = try coordinator(of: request.task, needing: [.work], tx)
         coordinator.isStrict = try find(request.task, tx)?.terms.strict ?? false
-        coordinator.attachment = .bool(true)
+        let hasCalls = request.body.entries.contains { $0.entry.kind == .call }
+        coordinator.attachment = .members(["author": hasCalls ? source?.author(tx) : nil])
         return coordinator
     }
 

@@ -29,10 +29,13 @@ extension Tasks {
         // A wait that is cancelled from the start has no effect.
         let begun = draft.beginnings.filter { state.cancellation == nil || draft.entries[$0].isShielded }
         let calls = begun.filter { draft.entries[$0].kind == .call }
+        let author = (tx.call.attachment as? JSONValue)?["author"] ?? .null
         func forEntry(_ at: Int, _ work: (any WorkSource, JournalEntry, CallRequest) throws -> Void) throws(NodeError) {
             do {
                 guard let source else { throw NodeError.invalid("this node has no workflows, and so no calls") }
-                try work(source, request.body.entries[at].entry, request.body.entries[at].call)
+                var call = request.body.entries[at].call
+                call.author = author
+                try work(source, request.body.entries[at].entry, call)
             } catch {
                 let error = NodeError(error)
                 throw error.status == 503 || error.code == .paused ? error : error.located(at: "entries[\(at)]")
