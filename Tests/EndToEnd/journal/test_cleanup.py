@@ -19,7 +19,7 @@ both_kinds = pytest.mark.parametrize("hold", [Holder.of_task, Holder.of_step], i
 
 @pytest.fixture
 def node(one):
-    return one[0]
+    return one
 
 
 def new_agent(node) -> Holder:
@@ -105,11 +105,43 @@ def test_a_paused_step_is_woken_and_its_failed_cleanup_is_shown(node):
 
 
 @both_kinds
-def test_cleanup_has_a_time_limit(node, hold):
-    holder = rent(hold(node), cleanup_ms=100)
+def test_a_task_that_does_not_stop_is_offered_once_more_and_then_times_out(node, hold):
+    holder = rent(hold(node), cleanup_ms=1_000)
     cancel(holder)
+    assert holder.take().task["cancellation"]["code"] == "cancelled"
     assert ending(holder) == ("cancelled", "timed_out")
     assert holder.try_append(step("release#1")).status_code == 409
+
+
+@both_kinds
+def test_an_outage_of_the_workers_does_not_use_up_the_time_limit(node, hold):
+    holder, releaser = rent(hold(node), cleanup_ms=2_000), new_agent(node)
+    cancel(holder)
+    notice(holder)
+    holder.append(call_of(releaser, "release#1", shielded=True))
+    holder.suspend()
+    poll(lambda: holder.view()["cleanup"] == {"status": "pending"}, 20, "the limit has passed")
+    releaser.take().complete("released")
+    assert [entry["value"] for entry in holder.take().collect()] == ["released"]
+    holder.fail(error=CANCELLED)
+    assert ending(holder) == ("cancelled", "completed")
+
+
+@pytest.mark.parametrize("hold", [
+    lambda node: Holder.of_task(node, max_attempts=1), lambda node: Holder.of_step(node, retry={"attempts": 1}),
+], ids=["task", "step"])
+def test_the_timeout_of_the_last_attempt_leads_to_cleanup(node, hold):
+    holder = rent(hold(node))
+    for cleanup in [], [step("release#1", cleanup=True)]:
+        if cleanup:
+            assert "cancellation" not in holder.take().task
+        holder.fail(error={"code": "timeout", "message": "too slow"})
+        assert holder.take().task["cancellation"]["code"] == "deadline"
+        holder.append(attempt(timeout_ms=HOUR), *cleanup)
+        holder.fail(error=CANCELLED | {"code": "deadline"})
+        assert ending(holder) == ("failed", "completed")
+        assert call(node, "GET", path(holder))["failure"]["code"] == "timeout"
+        assert node.post(f"{path(holder)}/retry", {}).status_code in ((409,) if cleanup else (200, 202))
 
 
 @both_kinds
@@ -140,8 +172,9 @@ def test_a_child_that_is_no_longer_needed_cleans_up(node, give_up):
     assert ending(child) == ("cancelled", "completed")
 
 
-def test_force_skips_the_cleanup_of_a_whole_tree(node):
-    parent, child = rent(Holder.of_step(node)), new_agent(node)
+@both_kinds
+def test_force_skips_the_cleanup_of_a_whole_tree(node, hold):
+    parent, child = rent(hold(node)), new_agent(node)
     parent.append(call_of(child, "train#1"))
     rent(child.take())
     cancel(parent)
@@ -200,9 +233,10 @@ def test_a_websocket_is_told_to_clean_up_and_then_to_stop(node):
         assert next_push()["type"] == "cancel"
 
 
-def test_an_execution_that_was_cancelled_across_a_partition_cleans_up_even_without_its_coordinator(world):
+@both_kinds
+def test_work_that_was_cancelled_across_a_partition_cleans_up_even_without_its_coordinator(world, hold):
     ada, bob, cyd = world.launch("ada bob cyd")
-    holder = Holder.of_step(ada)
+    holder = hold(ada)
     settle([ada, bob, cyd])
     world.cut([ada, bob], [cyd])
     rent(holder).suspend()

@@ -450,7 +450,22 @@ struct TaskCleanupTests {
         #expect(desk.claim("y") == nil)
         #expect(desk.state.dueMs == 2_005_000)
         desk.wait()
+        #expect(desk.state.isCancellationUnseen && desk.state.isAvailable)
+        #expect(desk.claim("y") == nil)
+        desk.wait()
         #expect(desk.state.status == .expired && desk.state.cleanup?.status == .timedOut)
+    }
+
+    @Test("The timeout of the last attempt leads to cleanup, and is stored only once an agent has the task")
+    func finalTimeout() throws {
+        var (desk, _) = try running(#""timeout_ms":2000,"max_attempts":1"#)
+        desk.wait()
+        #expect(desk.state.isCancellationUnseen && desk.state.record.latestCancellation == nil)
+        #expect(desk.claim("y") == nil)
+        let token = try #require(desk.token)
+        desk.feed(.fail("y", token, FailureReport(error: WorkFailure(.deadline, "stopped"))))
+        #expect(desk.state.status == .failed && desk.state.failure?.code == .timeout)
+        #expect(desk.state.cleanup?.status == .completed && !desk.state.record.hasCleanedUp)
     }
 
     @Test("The report that ends a cleanup can be repeated, and can rule out a retry", arguments: [false, true])

@@ -32,10 +32,15 @@ package struct StoredCancellation: Equatable, JSONRecord {
     var round = 0
     /// When it was first stored, in milliseconds since the Unix epoch.
     var atMs: UInt64?
+    /// Whether the last attempt has timed out, so that the task fails after its cleanup.
+    package internal(set) var isTimeout = false
+    /// Whether the time limit has passed once.
+    var isExtended = false
 
     package static let fields: [JSONField<Self>] = [
         .inline(\.notice), .ifSet("by", \.by, .anyName), .ifSet("at", \.atMs, .count),
-        .field("round", \.round, .count).omitting(json: "0"),
+        .field("round", \.round, .count).omitting(json: "0"), .flag("timeout", \.isTimeout),
+        .flag("extended", \.isExtended),
     ]
 
     package init() {}
@@ -74,6 +79,17 @@ extension TaskRecord {
     /// Whether the task is unfinished, and has to clean up if it is cancelled.
     package var needsCleanup: Bool { (cancellation != nil || cleanupLimitMs != nil) && result == nil && failure == nil }
 
+    /// Set while the task is open for the cleanup after its last attempt's timeout. It is stored only once an agent has
+    /// the task, because until then a merge may overrule that timeout.
+    var finalTimeout: StoredCancellation? {
+        guard claims.contains(where: { $0.code == .timeout }), let decision, decision.state == .open,
+            decision.code == .timeout
+        else { return nil }
+        var derived = StoredCancellation(Cancellation(.deadline, decision.reason ?? TaskDecider.timedOut))
+        (derived.round, derived.atMs, derived.isTimeout) = (round, decision.atMs, true)
+        return derived
+    }
+
     /// Nil unless the task has asked for cleanup and was cancelled.
     ///
     /// - Parameters:
@@ -99,5 +115,17 @@ extension TaskState {
     var cleanup: Cleanup? { record.cleanup(under: cancellation, isWithdrawn: isCancelledBySource) }
 
     /// In milliseconds since the Unix epoch. The time limit of cleanup replaces the deadline in the terms.
-    var deadlineMs: UInt64? { if let cancellation { cancellation.expiresMs } else { terms.deadlineMs } }
+    var deadlineMs: UInt64? {
+        guard let cancellation else { return terms.deadlineMs }
+        // Another agent may follow, so a strict claim keeps the lease that it had before the limit began.
+        return cancellation.expiresMs.map { max($0, terms.strict ? claimed?.lease.untilMs ?? 0 : 0) }
+    }
+
+    /// Set if a posted task was ended by a side of a partition that did not have its request for cleanup.
+    var missedCancellation: Cancellation? {
+        guard offer == nil, record.cleanupLimitMs != nil, let ending = record.failure, ending.state != .failed,
+            !claims.contains(where: { $0.round == ending.round && ($0.cleanup != nil || $0.isForced) })
+        else { return nil }
+        return Cancellation(ending.state == .expired ? .deadline : .cancelled, ending.failure.message)
+    }
 }

@@ -23,38 +23,82 @@ extension TaskDecider {
         write(stored, into: &effects)
     }
 
-    /// The first cancellation counts.
-    mutating func beginCleanup(after notice: Cancellation, by: Name? = nil, into effects: inout [Effect]) {
-        if state.cancellation == nil { write(StoredCancellation(notice, by: by), into: &effects) }
+    /// Whether the end of the last attempt has interrupted a function that has asked for cleanup. An agent that reports
+    /// the timeout of a recorded operation has unwound its function, and rules out another attempt.
+    func interruptsFunction(_ code: WorkFailure.Code, _ report: FailureReport?) -> Bool {
+        let isTimeout = report.map { $0.error?.code == .timeout && $0.mayRetry && !$0.cleanedUp } ?? (code == .timeout)
+        return isTimeout && state.record.needsCleanup
     }
 
-    /// Ends the task as cancelled or expired. `error` is the one with which its function has ended.
+    /// Call this before the decision from which `TaskRecord.finalTimeout` follows is replaced.
+    mutating func storeFinalTimeout(into effects: inout [Effect]) {
+        if state.record.finalTimeout != nil, let stored = state.record.cancellation { write(stored, into: &effects) }
+    }
+
+    /// Only a new round outranks a final decision.
+    mutating func reopenForCleanup(into effects: inout [Effect]) throws(NodeError) {
+        guard let notice = state.missedCancellation else { return }
+        try checkMajority()
+        var retry = state.record.retry ?? TaskRetry()
+        retry.round += 1
+        reopen("it has to clean up", into: &effects) { $0.retry = retry }
+        write(StoredCancellation(notice), into: &effects)
+    }
+
+    /// The first cancellation counts, unless a merge may still overrule it.
+    mutating func beginCleanup(after notice: Cancellation, by: Name? = nil, into effects: inout [Effect]) {
+        guard state.cancellation == nil || state.record.finalTimeout != nil else { return }
+        write(StoredCancellation(notice, by: by), into: &effects)
+    }
+
+    /// Ends the task as cancelled, expired or timed out. `error` is the one with which its function has ended.
     mutating func endCleanup(with error: WorkFailure, report: FailureReport? = nil, into effects: inout [Effect]) {
         let isCancellation = error.code == .cancelled || error.code == .deadline
         endCleanup(
             isCancellation ? Cleanup(.completed) : Cleanup(.failed, error.scrubbed), report: report, into: &effects)
     }
 
+    /// A step that was running already, or an agent that has died unnoticed, may have used up the time before the cleanup
+    /// could begin. The node sees neither, so it offers the task once more.
     mutating func timeOutCleanup(into effects: inout [Effect]) {
+        // A cancelled child has its own limit.
+        if state.status == .open, !state.isSuspended || !state.record.line.awaitsOnlyShielded {
+            return resetCleanupTime(into: &effects)
+        }
+        if var stored = state.record.cancellation, !stored.isExtended {
+            (stored.isExtended, stored.notice.expiresMs) = (true, nil)
+            write(stored, into: &effects)
+            guard state.claimed != nil else { return }
+            return reopen("it has not stopped in time after its cancellation", into: &effects) { $0.attempt -= 1 }
+        }
         let message = "it did not end within its time limit of \(state.record.cleanupLimitMs ?? 0) ms"
         endCleanup(Cleanup(.timedOut, WorkFailure(.timeout, message)), into: &effects)
     }
 
-    mutating func endCleanup(_ cleanup: Cleanup, report: FailureReport? = nil, into effects: inout [Effect]) {
+    mutating func endCleanup(
+        _ cleanup: Cleanup, report: FailureReport? = nil, isForced: Bool = false, into effects: inout [Effect]
+    ) {
         guard let notice = state.cancellation else { return }
         if state.record.cancellation == nil { write(StoredCancellation(notice), into: &effects) }
-        let isExpired = notice.cause == .deadline
-        var claim = decision(isExpired ? .expired : .cancelled)
+        storeFinalTimeout(into: &effects)
+        let isTimeout = state.record.cancellation?.isTimeout == true
+        let (ending, kind): (TaskClaim.State, TaskEvent.Kind) =
+            switch notice.cause {
+            case .cancelled: (.cancelled, .cancelled)
+            case .deadline: isTimeout ? (.failed, .failed) : (.expired, .expired)
+            }
+        var claim = decision(ending)
+        if isTimeout { (claim.code, claim.isReported) = (.timeout, report != nil) }
         claim.reason = Self.storedReason(
             notice.message + (cleanup.error.map { "; its cleanup has failed: \($0.message)" } ?? ""))
-        (claim.cleanup, claim.journal) = (cleanup, state.record.line.head)
+        (claim.cleanup, claim.journal, claim.isForced) = (cleanup, state.record.line.head, isForced)
         // A retry needs the rest of the report. Its error is in `cleanup`.
         var rest = report ?? FailureReport()
         rest.error = nil
         claim.report = ReportedFailure(rest, about: state)
         write(claim, into: &effects)
         let event = TaskEvent(
-            kind: isExpired ? .expired : .cancelled, agent: claim.namedAgent, by: state.record.cancellation?.by,
+            kind: kind, agent: claim.namedAgent, by: state.record.cancellation?.by,
             attempt: claim.attempt, reason: claim.reason, isFinal: true)
         effects.append(.publish(event))
     }

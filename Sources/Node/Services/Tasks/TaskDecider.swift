@@ -38,6 +38,8 @@ struct TaskDecider: Sendable {
         case reject(String, WorkFailure.Code = .failed)
         /// Begins a new round (`TaskRetry`).
         case retry
+        /// See `TaskState.missedCancellation`.
+        case reopenForCleanup
         /// A forced cancellation skips the cleanup.
         case cancel(by: Name, isForced: Bool = false)
         /// 1 for good, -1 for bad. The worker rates the poster; any other caller rates the work.
@@ -80,6 +82,7 @@ struct TaskDecider: Sendable {
         case .heartbeat(let agent, let token, let isWaiting): try heartbeat(agent, token, isWaiting, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
         case .retry: try retry(into: &effects)
+        case .reopenForCleanup: try reopenForCleanup(into: &effects)
         case .adopt: try adopt(into: &effects)
         case .complete(let agent, let token, let output, let head):
             try complete(agent, token, output, at: head, into: &effects)
@@ -126,6 +129,7 @@ struct TaskDecider: Sendable {
         try checkMajority()
         // A gateway may claim a step on behalf of its agent.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
+        storeFinalTimeout(into: &effects)
         let token = state.offer?.unambiguous(nextToken, for: agent) ?? nextToken
         var claim = TaskClaim(
             node: cluster.me, agent: agent, token: token, lease: Lease(untilMs: cluster.nowMs), state: .claimed,
@@ -143,12 +147,13 @@ struct TaskDecider: Sendable {
 
     private var settings: AttemptSettings { state.terms.settings }
 
-    /// A lease that begins now. It never outlasts the timeout of the attempt.
+    /// A lease that begins now. It never outlasts the timeout of the attempt, or the time for a strict cleanup.
     private func lease(for claim: TaskClaim, ms: UInt64?) -> Lease {
         var (settings, timeoutMs) = (self.settings, state.timeoutMs(of: claim))
         if timeoutMs == nil { settings.timeoutMs = nil }
         let length = ms ?? settings.leaseMs(hasHeartbeats: claim.hasHeartbeats)
-        return Lease(untilMs: min(cluster.nowMs + length, timeoutMs ?? .max))
+        let cleanupEndMs = state.terms.strict ? state.cancellation?.expiresMs : nil
+        return Lease(untilMs: min(cluster.nowMs + length, timeoutMs ?? cleanupEndMs ?? .max))
     }
 
     mutating func renew(
@@ -363,9 +368,9 @@ struct TaskDecider: Sendable {
         guard isForced || !state.record.needsCleanup else {
             return beginCleanup(after: Cancellation(.cancelled, reason), by: by, into: &effects)
         }
-        guard state.cancellation == nil else { return endCleanup(Cleanup(.skipped), into: &effects) }
+        guard state.cancellation == nil else { return endCleanup(Cleanup(.skipped), isForced: true, into: &effects) }
         var claim = decision(.cancelled)
-        claim.reason = reason
+        (claim.reason, claim.isForced) = (reason, isForced)
         write(claim, into: &effects)
         effects.append(.publish(TaskEvent(kind: .cancelled, agent: claim.namedAgent, by: by, isFinal: true)))
     }
@@ -535,6 +540,11 @@ struct TaskDecider: Sendable {
         let isLast =
             report?.cleanedUp == true || report?.mayRetry == false
             || state.attemptInRound(claimed) >= state.terms.maxAttempts
+        let isAgentAtFault = report != nil || isLapseCertain
+        if isLast, interruptsFunction(code, report) {
+            if isAgentAtFault { effects.append(.count(.failed, claimed.agent)) }
+            return reopen(reason, into: &effects) { ($0.attempt, $0.code) = ($0.attempt - 1, .timeout) }
+        }
         var claim = decision(isLast ? .failed : .waiting)
         (claim.reason, claim.isReported) = (reason, report != nil)
         if report != nil { claim.journal = state.record.line.head }
@@ -543,7 +553,7 @@ struct TaskDecider: Sendable {
             untilMs: cluster.nowMs
                 + (isLast ? 0 : report?.retryMs ?? state.terms.pauseMs(after: state.attemptInRound(claimed))))
         write(claim, into: &effects)
-        if report != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
+        if isAgentAtFault { effects.append(.count(.failed, claimed.agent)) }
         publish(
             .failed, claimed, by: report == nil ? nil : claimed.agent, untilMs: isLast ? nil : claim.lease.untilMs,
             reason: reason, isFinal: isLast, into: &effects)

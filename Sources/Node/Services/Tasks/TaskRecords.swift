@@ -114,12 +114,14 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var waiting = WaitingTime()
     /// Set if this decision has ended the cleanup after a cancellation.
     package internal(set) var cleanup: Cleanup?
+    /// Whether a client has cancelled the task with `force`.
+    package internal(set) var isForced = false
     /// Whether the source has dispatched this attempt under a correlation id that differs from those of void work.
     package internal(set) var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
     package internal(set) var isReported = false
     package internal(set) var report: ReportedFailure?
-    /// The kind of a failure that the node has decided. See `failure`.
+    /// The kind of a failure that the node has decided. See `failure` and `TaskRecord.finalTimeout`.
     var code = WorkFailure.Code.failed
     package var seen = SeenTokens()
     var connection = GrantConnection()
@@ -183,7 +185,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("waiting", \.waiting, .record).omitting(json: "{}"), .ifSet("cleanup", \.cleanup, .record),
         .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
         .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),
-        .flag("reported", \.isReported), .flag("suspended", \.isSuspension),
+        .flag("reported", \.isReported), .flag("suspended", \.isSuspension), .flag("forced", \.isForced),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .ifSet("version", \.version, .text), .ifSet("report", \.report, .record),

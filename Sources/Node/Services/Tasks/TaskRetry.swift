@@ -12,15 +12,17 @@ struct TaskRetry: Comparable, JSONRecord {
     var round = 0
     /// The attempts of earlier rounds. The numbers continue, because responses to request events are matched by them.
     var spentAttempts = 0
-    /// The node that has accepted it, and holds the new reward.
-    var node = ReplicaID(0)
+    /// The node that has accepted it, and holds the new reward. Nil if there is none besides the first one.
+    var node: ReplicaID?
 
     static let fields: [JSONField<Self>] = [
         .required("round", \.round, .count), .field("spent", \.spentAttempts, .count),
-        .required("node", \.node, .replica),
+        .ifSet("node", \.node, .replica),
     ]
 
-    static func < (a: Self, b: Self) -> Bool { (a.round, a.spentAttempts, a.node) < (b.round, b.spentAttempts, b.node) }
+    static func < (a: Self, b: Self) -> Bool {
+        (a.round, a.spentAttempts, a.node ?? ReplicaID(0)) < (b.round, b.spentAttempts, b.node ?? ReplicaID(0))
+    }
 }
 
 extension TaskClaim {
@@ -35,7 +37,9 @@ extension TaskRecord {
     /// 0 before the first retry.
     package var round: Int { retry?.round ?? 0 }
     /// Nil again after a retry.
-    package var cancellation: StoredCancellation? { latestCancellation.flatMap { $0.round >= round ? $0 : nil } }
+    package var cancellation: StoredCancellation? {
+        latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalTimeout
+    }
 
     /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier
     /// operations, whose recorded outcomes would then be false.

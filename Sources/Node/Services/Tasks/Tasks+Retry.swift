@@ -81,6 +81,15 @@ extension Tasks {
         try beginRound(&decider, &tx)
     }
 
+    /// Reopens a posted task that has missed its cleanup. It waits for its concurrency key again.
+    mutating func reopenForCleanup(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError) {
+        guard decider.state.missedCancellation != nil else { return }
+        try apply(.reopenForCleanup, to: &decider, &tx)
+        let (terms, document) = (decider.state.terms, decider.state.address.document)
+        guard let key = terms.concurrencyKey else { return }
+        try Permits.request(key: key, for: .task(terms.id), in: document, isStrict: terms.strict, &tx)
+    }
+
     /// Reopens a task and resets its failed operations, at its coordinator.
     @discardableResult
     private mutating func beginRound(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError)

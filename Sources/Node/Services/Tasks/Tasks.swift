@@ -521,7 +521,10 @@ package struct Tasks: Service {
         var decider = Self.decider(of: state, decides: decides, &tx)
         var superviseMs: UInt64?
         do throws(NodeError) {
-            if decides { try followRetry(&decider, &tx) }
+            if decides {
+                try followRetry(&decider, &tx)
+                try reopenForCleanup(&decider, &tx)
+            }
             try settleClaims(&decider, dueMs: timerMs, &tx)
             if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
         } catch {

@@ -67,5 +67,5 @@ extension Execution.Reversal {
 
 extension TaskRecord {
     /// For a step: whether its cleanup follows from its execution, so that its end is no failure of the step.
-    var isCancelledByExecution: Bool { cancellation.map { $0.by == nil } ?? false }
+    var isCancelledByExecution: Bool { cancellation.map { $0.by == nil && !$0.isTimeout } ?? false }
 }

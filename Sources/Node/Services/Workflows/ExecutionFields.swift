@@ -134,8 +134,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// Refuses a child that would be nested too deeply.
     func checkDepth() throws(NodeError) {
         guard depth >= Workflows.maximumDepth else { return }
-        throw .conflict(
-            "the limit of \(Workflows.maximumDepth) levels of nested workflows is reached; use fewer levels")
+        throw NodeError(
+            .tooLarge, "the limit of \(Workflows.maximumDepth) levels of nested workflows is reached; use fewer levels")
     }
 
     /// The author is the only definer unless others are stored.

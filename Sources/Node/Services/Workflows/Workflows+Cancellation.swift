@@ -49,10 +49,18 @@ extension Workflows {
     /// Forces an orphan whose parent was forced. Returns whether it wrote anything.
     mutating func inheritForce(_ execution: Execution, _ tx: inout Transaction) throws(NodeError) -> Bool {
         guard execution.isOrphan, execution.end == nil, !execution.skipsCleanup, let link = execution.parent,
-            let parent = try findUnlessMoved(link.id, tx), parent.skipsCleanup
+            try isForced(link, tx)
         else { return false }
         try Self.force(execution, by: "its parent", &tx)
         return true
+    }
+
+    private mutating func isForced(_ link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction) throws(NodeError)
+        -> Bool
+    {
+        if let id = link.execution, try findUnlessMoved(id, tx)?.skipsCleanup == true { return true }
+        guard link.call != nil else { return false }
+        return try callingTaskUnlessMoved(link.task, tx)?.isForced == true
     }
 
     /// The wish has a field of its own, so that an earlier cancellation or deadline keeps its stamp and its reason.

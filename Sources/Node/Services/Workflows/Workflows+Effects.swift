@@ -143,7 +143,8 @@ extension Workflows {
         let siblings = execution.steps[part.step].items?.count ?? 1
         let share = parent.descendants / max(1, execution.workflow.childSteps) / max(1, siblings)
         guard share > 0 else {
-            throw .conflict(
+            throw NodeError(
+                .tooLarge,
                 "a tree may have at most \(Self.maximumDescendants) executions, and this branch has "
                     + "\(parent.descendants) left; use fewer levels or shorter lists")
         }
