@@ -70,6 +70,8 @@ tests:
       - {series: 'hypha_resume_gaps_total{job="hypha", instance="a"}', values: '0x30'}
       - {series: 'hypha_group_dead_letters_total{job="hypha", instance="a"}', values: '0+1x30'}
       - {series: 'hypha_executions_failed_total{job="hypha", instance="a"}', values: '0+1x30'}
+      - {series: 'hypha_executions_paused_total{job="hypha", instance="a"}', values: '0x5 1x25'}
+      - {series: 'hypha_executions{job="hypha", instance="a", status="paused"}', values: '0x5 1x25'}
       - {series: 'hypha_steps_waiting_since_seconds{job="hypha", instance="a"}', values: '60x30'}
       - {series: 'hypha_agents_gone{job="hypha", instance="a"}', values: '2x30'}
       - {series: 'hypha_agents_gone{job="hypha", instance="b"}', values: '1x30'}
@@ -105,6 +107,7 @@ tests:
           - {labels: '{alertname="HyphaReadersLose"}', value: 1}
           - {labels: '{alertname="HyphaDeadLetters"}', value: 1}
           - {labels: '{alertname="HyphaExecutionsFail"}', value: 1}
+          - {labels: '{alertname="HyphaExecutionsPaused"}', value: 1}
           - {labels: '{alertname="HyphaExecutionsStuck"}', value: 1}
           - {labels: '{alertname="HyphaAgentGone"}', value: 1}
           - {labels: '{alertname="HyphaReportThis"}', value: 1}

@@ -150,6 +150,14 @@ groups:
         annotations:
           summary: "{{ $value }} executions have failed"
           description: "`GET /api/executions?status=failed` gives the reasons."
+      - alert: HyphaExecutionsPaused
+        # The gauge alone would include the pauses that clients have requested.
+        expr: max by (job) (hypha_executions{status="paused"}) > 0 and sum by (job) (increase(hypha_executions_paused_total[1d])) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Executions have paused on a bug"
+          description: "`GET /api/executions?status=paused` lists them, and the `failure` of each has the traceback."
       - alert: HyphaExecutionsStuck
         expr: time() - (hypha_steps_waiting_since_seconds > 0) > 900 or time() - (hypha_executions_idle_since_seconds > 0) > 86400
         labels: {severity: ticket}

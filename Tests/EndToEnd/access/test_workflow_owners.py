@@ -159,6 +159,19 @@ def test_a_starter_controls_its_execution_only_as_a_whole(shared):
     starter.ok("POST", f"/api/executions/{execution}/cancel")
 
 
+def test_only_the_definer_accepts_a_mismatch(shared, mallory):
+    olga, payer, starter = shared.client("olga"), shared.client(secret()), shared.client("shop", role="agent")
+    execution = start(starter, name := define(olga, payment(payer.name)))
+    resume, resume_all = f"/api/executions/{execution}/resume", f"/api/workflows/{name}/resume"
+    for resumer, accept in (starter, False), (olga, True):
+        [task] = claim(payer)
+        payer.ok("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"], "pause": True})
+        mallory.denied("POST", resume)
+        starter.denied("POST", resume, {"accept": True})
+        assert mallory.ok("POST", resume_all)["resumed"] == starter.ok("POST", resume_all, {"accept": True})["resumed"] == 0
+        assert resumer.ok("POST", resume_all, {"accept": accept})["resumed"] == 1
+
+
 def test_a_deleted_name_stays_with_its_owner_while_code_calls_it(shared, mallory):
     olga, worker = shared.client("olga"), shared.client(secret())
     child, code = define(olga, PAUSE), define(worker, payment(worker.name))

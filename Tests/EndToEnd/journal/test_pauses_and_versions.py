@@ -82,6 +82,18 @@ def test_resume_all_at_any_node(three, accept):
     assert nodes[0].post("/api/workflows/misspelt/resume", {}).status_code == 404
 
 
+@pytest.mark.soak
+def test_the_cursor_of_resume_all_gets_past_executions_that_stay_paused(one):
+    start(one, name := define(one))
+    pause(one, name, "a")
+    for _ in range(1_000):
+        call(one, "POST", f"/api/executions/{start(one, name)}/pause")
+    pages = [call(one, "POST", f"/api/workflows/{name}/resume")]
+    while pages[-1]["cursor"] and len(pages) < 100:
+        pages.append(call(one, "POST", f"/api/workflows/{name}/resume", {"cursor": pages[-1]["cursor"]}))
+    assert pages[0]["resumed"] == 0 and pages[-1] == {"resumed": 1, "cursor": None}
+
+
 def test_resuming_a_parent_resumes_its_child_once(one):
     name = define(one)
     parent = call(one, "POST", "/api/executions?wait_ms=0", {"steps": [{"id": "child", "workflow": name}]})["id"]

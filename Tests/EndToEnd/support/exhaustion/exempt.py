@@ -83,6 +83,7 @@ exempt(REQUEST, "expressions of a workflow", "work of an execution's conditions;
 exempt(RUN, "workflows within workflows", "the [journal](journal.md#append) of a task; entries in one request", "executions in one tree",
        "data of one execution")
 exempt(PACING, "output of a task")
+exempt(RUN, "message of a failure; its traceback; its `fields`", "versions that have paused at one point of a journal")
 exempt(RUN, "unread [messages](journal.md#messages) of a task or execution", "an answer or a message to a task; answers of one task")
 exempt(EVICTION, "finished tasks", "finished executions", "reasons kept for a reputation")
 

@@ -278,6 +278,36 @@ def unread_messages(t):
         t.get(f"/api/tasks/{id}")
 
 
+@probe("message of a failure; its traceback; its `fields`")
+def failure_sizes(t):
+    def failure(id: str, **error) -> bytes:
+        t.send(task(id, max_attempts=1))
+        return POST(f"/api/tasks/{id}/fail", claim(t, id) | {"error": {"message": "m"} | error}, by="bob")
+
+    t.send(introduce("bob"))
+    t.boundary(8 * KIB, lambda size: failure(f"m{size}", message=words(size)), 400)
+    t.boundary(16 * KIB, lambda size: failure(f"t{size}", traceback=words(size)), 400)
+    for id, size in ("kept", 15 * KIB), ("dropped", 16 * KIB):
+        t.send(failure(id, fields={"x": words(size)}))
+        assert ("fields" in t.get(f"/api/tasks/{id}")["failure"]) == (id == "kept")
+
+
+@probe("versions that have paused at one point of a journal")
+def paused_versions(t):
+    def claim_as(version: str, wait_ms: int = 10_000) -> bytes:
+        return POST("/api/tasks/claim", {"version": version, "wait_ms": wait_ms}, by="bob")
+
+    t.send(introduce("bob"))
+    t.send(execute("e", [WORK]))
+    t.send(claim_as("v" * 65), 400)
+    for version in names(64, 64):
+        [step] = t.send(claim_as(version))
+        t.send(POST("/api/tasks/e:s/fail", {"token": step["token"], "pause": True}, by="bob"))
+    assert t.send(claim_as("new", 200)) == []
+    t.send(POST("/api/executions/e/resume"))
+    assert t.send(claim_as("new"))
+
+
 @probe("an answer or a message to a task; answers of one task")
 def answer_sizes(t):
     t.send(introduce("bob"))
