@@ -154,7 +154,7 @@ def test_a_divergent_replay_pauses_before_it_makes_a_call(hypha_node, change):
 
     doubler = hypha_node.stub(double, 0)
     old = hypha_node.serve(workflow(version="old")(changing))
-    approval = hypha_node.wait_for_approval(hypha_node.client.start(changing, None, id="e").id)
+    approval = hypha_node.wait_for_approval(hypha_node.client.start("changing", None, id="e").id)
     wait_until_suspended(hypha_node.client, "e")
     version[0] = change
     old.stop()
