@@ -116,12 +116,10 @@ final class JournalWorkload: Workload {
         { _ in }
     }
 
-    /// There is one message id for each `receive`, so a function that loses a message never ends. But a restart on the
-    /// losing side of a partition deletes the messages that this side has received, and new ones must replace them.
+    /// There is one message id for each `receive`, so a function that loses a message never ends.
     private func sendMessage(to run: FunctionRun) {
         let operations = run.function.operations
-        guard var number = random.pick(0..<operations.count { $0 == .receive }) else { return }
-        if operations.contains(.restart), splits.mayBranch(run, cluster), random.oneIn(2) { number = nextNumber() }
+        guard let number = random.pick(0..<operations.count { $0 == .receive }) else { return }
         let id = "\(DurableFunction.messagePrefix)\(number)"
         post("\(run.path)/messages", #"{"message_id":"\#(id)","data":"\#(id)"}"#)
     }

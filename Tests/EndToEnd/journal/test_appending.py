@@ -53,10 +53,18 @@ def test_a_refused_entry_is_named_and_nothing_is_recorded(one):
     assert holder.read() == []
 
 
+def test_a_refused_batch_starts_no_child(one):
+    holder, steps = Holder.of_task(one), [{"id": "call", "agent_id": "payer"}]
+    calls = [begin("call", "small", steps=steps), begin("call", "large", steps=steps, input=[0] * 460_000)]
+    response = holder.try_append(*calls)
+    assert response.status_code == 413 and response.json()["field"].startswith("entries[1]"), response.text
+    assert one.get("/api/executions").json() == []
+
+
 def test_previews_and_errors_lose_their_secrets(one):
     holder, text = Holder.of_task(one), "password=hunter2hunter2"
-    holder.append(step("a", status="failed", preview=text, error={"message": text, "traceback": text}))
-    assert "hunter2" not in str(holder.read())
+    recorded = holder.append(step("a", status="failed", preview=text, error={"message": text, "traceback": text}))
+    assert "hunter2" not in str(holder.read()) and recorded["entries"] == holder.read()
 
 
 def test_a_suspended_task_is_offered_only_when_a_wait_has_ended(one, hold):

@@ -72,6 +72,12 @@ def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, m
 
     poll(lambda: {(task.id, "pay"), (run.execution, "run:pay")} <= conflicts(), 60, "both conflicts are reported")
 
+    def events():
+        found = cluster[1].get("/api/events/topic/hypha.cluster").json()
+        return sorted((event["data"]["subject"], event["data"]["detail"]) for event in found if event["type"] == "cluster.conflict")
+
+    poll(lambda: events() == sorted([(task.id, "pay"), (run.execution, "run:pay")]), 20, "each abandoned line has one event")
+
 
 @pytest.mark.parametrize("start", [Holder.of_task, Holder.of_step])
 def test_a_forwarded_call_has_the_rights_of_its_agent(three, start):

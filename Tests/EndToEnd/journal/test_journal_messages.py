@@ -1,5 +1,6 @@
 """Messages to tasks and executions, and `receive` (docs/reference/journal.md#messages)."""
 
+import copy
 import uuid
 
 import pytest
@@ -113,3 +114,21 @@ def test_the_messages_of_both_sides_of_a_partition_are_kept(world):
     world.heal()
     settle([a, b])
     assert sorted(receive(Holder(b, "reader").take(), 4, timeout_ms=100)) == ["a", "b", "both", "timeout"]
+
+
+def test_a_restart_on_the_losing_line_deletes_no_message(world, hold):
+    a, b = world.launch("a b")
+    winner, restart = hold(a), {"name": "restart", "kind": "restart"}
+    call(a, "POST", inbox(winner), {"data": "both"})
+    settle([a, b])
+    world.cut([a], [b])
+    loser = copy.copy(winner)
+    loser.node = b
+    call(b, "POST", inbox(loser), {"data": "loser"})
+    assert receive(loser, 2) == ["both", "loser"]
+    assert receive(winner) == ["both"]
+    for holder in loser, loser, winner, winner, winner:
+        holder.append(restart)
+    world.heal()
+    settle([a, b])
+    assert receive(winner, 2, timeout_ms=100) == ["loser", "timeout"]

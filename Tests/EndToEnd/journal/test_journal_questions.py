@@ -83,3 +83,20 @@ def test_the_inbox_has_one_order_across_its_pages(one):
     pages = [[group["approvals"][0]["question"] for group in page] for page in one.pages("/api/approvals?limit=2")]
     assert pages == [["step", "approval"], ["task"]]
     assert call(one, "GET", "/api/approvals?workflow=other") == []
+
+
+def test_an_answer_reaches_its_question_at_a_node_that_is_behind(three):
+    holder = Holder.of_task(three[0])
+    for number in range(10):
+        holder.append(begin("question", f"a{number}", input="?"), begin("question", f"b{number}", input="?"))
+        assert three[1].post(f"/api/tasks/{holder.id}/input", {"text": "a"}).ok
+        assert answer(three[2], holder, "b") == 200
+        assert answers(holder.collect()) == {f"a{number}": "a", f"b{number}": "b"}
+
+
+def test_collected_answers_make_room_for_more(one):
+    holder = Holder.of_task(one)
+    for number in range(10):
+        holder.append(begin("question", f"ask#{number}", input="More?"))
+        call(one, "POST", f"/api/tasks/{holder.id}/input", {"text": "x" * 950_000})
+        assert list(answers(holder.collect())) == [f"ask#{number}"]

@@ -54,6 +54,23 @@ struct MessageQueueTests {
         #expect(queue.unread == [message(2)])
     }
 
+    @Test("A restart retains its messages for a line that may win, until all members have it")
+    mutating func retention() {
+        for number: UInt64 in 1...2 { queue.add(message(number)) }
+        let now = message(9).stamp
+        var restart = JournalEntry("restart", .restart, .completed)
+        restart.messages = queue.messagesToRetain(after: receiving(1), at: now) { _ in true }
+        let line = receiving(2, after: appending(restart))
+        queue.follow(line, of: nil)
+        #expect(next() == nil)
+        queue.follow(receiving(2), of: nil)
+        #expect(queue.unread == [message(1)])
+        let apart = queue.messagesToRetain(after: line, at: now) { _ in false }
+        let settled = queue.messagesToRetain(after: line, at: now) { _ in true }
+        #expect(apart.map(\.key) == [message(1).key, message(2).key])
+        #expect(settled.map(\.key) == [message(2).key])
+    }
+
     @Test("Deleted messages leave the latest tombstones, and one for each message that has moved to a blob")
     mutating func deletion() {
         for number: UInt64 in 1...300 { queue.add(message(number)) }

@@ -88,6 +88,19 @@ struct TaskJournalTests {
         #expect(found.map(\.entry) == [step("b", "lost"), step("c")])
     }
 
+    @Test("A line with outcomes of its own is reported once, even if a restart has deleted its beginning")
+    func abandoned() {
+        let kept = root.adding([step("b", "kept")]).adding([step("c")])
+        var record = TaskRecord()
+        record.journal = journal(of: kept.commits + root.adding([step("b", "kept")], token: 2).commits)
+        #expect(record.abandonedLines(except: []).isEmpty)
+        record.journal.add(root.adding([step("b", "lost")]).commits[1])
+        record.journal.add(root.adding([step("deleted")]).adding([step("d")]).commits[2])
+        let found = record.abandonedLines(except: [])
+        #expect(found.map { $0.conflict(in: "t").detail } == ["b", "d"])
+        #expect(record.abandonedLines(except: Set(found.map(\.key))).isEmpty)
+    }
+
     @Test("A restated wait keeps its place and its time, and an abandoned outcome releases its message")
     func waits() throws {
         var line = JournalLine().adding([

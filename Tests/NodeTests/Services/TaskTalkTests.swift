@@ -35,7 +35,7 @@ struct TaskTalkTests {
         #expect(say("ask", "\"question\":\"which?\"", at: 2).status == 200)
         world.deliver()
         #expect(world.responses(0, to: 50).first?.object["question"] as? String == "which?")
-        #expect(world.send(1, .post("/api/tasks/t/input"), "{\"text\":\"red\"}").status == 200)
+        #expect(world.taskResponse(1, .post("/api/tasks/t/input"), "{\"text\":\"red\"}").status == 200)
         world.deliver()
         wait(.get("/api/tasks/t?wait_ms=60000"), as: 51, at: 0)
         #expect(world.responses(0, to: 51).isEmpty, "the question is answered")

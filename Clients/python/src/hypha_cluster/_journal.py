@@ -61,7 +61,7 @@ class RemoteJournal:
         """Waits for as long as the cluster is unavailable or full, because giving up would repeat a finished step."""
         while True:
             try:
-                return await self._attempt.report("journal", request)
+                return await self._attempt.report("journal", request, replicate_blobs=True)
             except ExecutionPaused as error:
                 raise Paused(error.message) from None
             except (BlobError, TypeError) as error:

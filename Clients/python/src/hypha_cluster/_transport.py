@@ -283,10 +283,12 @@ class Transport:
         timeout: float = RESPONSE_TIMEOUT,
         retry_timeout: float | None = None,
         strict: bool = False,
+        replicate_blobs: bool = False,
     ) -> Response:
         """Sends a request, after the blobs for its bytes, files and large values. A majority stores those of `strict` work.
 
         The blobs go to the same node as the request, so that a failover does not depend on the node that has failed.
+        With `replicate_blobs` a second node has them first, for a request whose acknowledgement does not cover them.
         """
         if not path.startswith("/"):
             raise ValueError(f"path: expected a path such as /api/agents, found {path!r}")
@@ -296,17 +298,18 @@ class Transport:
         packed = None if body is None else await convert(lambda it: PackedBody(it, f"{method} {path}"), body)
         content, blobs = (packed.content, packed.blobs) if packed else (None, {})
         common = {"Hypha-Ack": self.ack} | dict(headers or {})
+        blob_ack = "peer" if replicate_blobs else common["Hypha-Ack"]
         if packed:
             common["Content-Type"] = "application/json"
             timeout += _copy_time(packed.blob_bytes)
 
         async def upload_and_send(node: str, files: Collection[File]) -> Response:
             for file in files:
-                await self._upload_for_write(node, file, common["Hypha-Ack"], strict)
+                await self._upload_for_write(node, file, blob_ack, strict, replicate_blobs)
             return Response(await self._exchange(node, method, path, common, content, timeout), blobs)
 
         async def attempt(node: str) -> Response:
-            new = [file for digest, file in blobs.items() if strict or not self.nodes.has_blob(node, digest)]
+            new = [file for digest, file in blobs.items() if strict or replicate_blobs or not self.nodes.has_blob(node, digest)]
             try:
                 return await upload_and_send(node, new)
             except (UnknownBlob, BlobLost, Unavailable) as error:
@@ -388,7 +391,7 @@ class Transport:
             raise
         self.nodes.note_blob(node, file.digest)
 
-    async def _upload_for_write(self, node: str, file: File, ack: str, strict: bool) -> None:
+    async def _upload_for_write(self, node: str, file: File, ack: str, strict: bool, needs_ack: bool) -> None:
         """Its errors describe the write, which has not been sent yet."""
         try:
             await self.upload(node, file, "majority" if strict else ack)
@@ -399,10 +402,12 @@ class Transport:
             if not strict:
                 raise
             # `majority` counts only nodes with a data directory, and this cluster has too few.
-            await self._upload_for_write(node, file, ack, strict=False)
+            await self._upload_for_write(node, file, ack, strict=False, needs_ack=needs_ack)
         except AckTimeout as error:
             if strict:
                 raise NoMajority(f"no majority has stored {file!r}, which strict work needs: {error}", 503) from None
+            if needs_ack:
+                raise
             # The node has the blob, and the write will wait for the same copies.
             self.nodes.note_blob(node, file.digest)
 

@@ -30,6 +30,8 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var returned: [String: FencingToken] = [:]
     /// See `TaskField.stopping` and `TaskField.stopped`.
     private(set) var stoppingMs: [Name: UInt64] = [:], stoppedMs: [Name: UInt64] = [:]
+    /// The keys of the conflicts of a posted task that a node has reported.
+    private(set) var reported: Set<String> = []
     /// The time of the last write, in milliseconds since the Unix epoch.
     private(set) var updatedMs: UInt64 = 0
 
@@ -81,6 +83,8 @@ package struct TaskRecord: Equatable, Sendable {
             bids.removeAll { $0.agent == bid.agent }
             bids.insert(
                 bid, at: bids.partitionPoint { ($0.price, $0.atMs, $0.agent) > (bid.price, bid.atMs, bid.agent) })
+        } else if let key = name.dropping(prefix: Transaction.reportedPrefix) {
+            reported.insert(key)
         } else if name.dropping(prefix: TaskField.payments.prefix) != nil {
             paid = try value(TaskPayment.jsonType)
         } else {

@@ -45,7 +45,9 @@ package struct TaskState: Equatable, Sendable {
     mutating func read(_ fields: [DocumentMap.Field]) throws(NodeError) {
         let prefix = address.prefix
         for field in fields {
-            if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name {
+            if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name
+                || field.name.hasPrefix(Transaction.reportedPrefix)
+            {
                 try record.read(field, named: field.name)
             } else if let name = field.name.dropping(prefix: prefix) {
                 try record.read(field, named: name)

@@ -80,6 +80,8 @@ package struct Tasks: Service {
     /// How many events of each type this node has published.
     private(set) var published: [String: Int] = [:]
     var copies = PeerCopies()
+    /// When to report the abandoned lines of a task, in milliseconds since the Unix epoch.
+    var dueReports: [Name: UInt64] = [:]
     var journalCounters = (commits: 0, entries: 0, changed: 0)
     var counters = (given: 0, lost: 0)
     private(set) var attemptMetrics = AttemptMetrics()
@@ -548,13 +550,16 @@ package struct Tasks: Service {
         if new.endedMs != nil { mover.note(task, isMovable: try isSettled(decider, tx), tx) }
         let keptUntilMs = new.endedMs.map { expire(task, endedMs: $0, timerMs, &tx) }
         let waitMs = watchWaits(of: new, timerMs: timerMs, &tx)
-        let next = [superviseMs, waitMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
+        let unreported = new.unreportedLines
+        let reportMs = report(decides ? unreported : [], of: new, timerMs: timerMs, &tx)
+        let next = [superviseMs, waitMs, reportMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
         return NextCheck(
             atMs: owedMs ?? next,
-            isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil)
+            isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil
+                || !unreported.isEmpty)
     }
 
-    private static let retryMs: UInt64 = 1_000
+    static let retryMs: UInt64 = 1_000
 
     /// Confirms a proposal, ends the lease or pause that is due, and reports and revokes double claims.
     private mutating func settleClaims(_ decider: inout TaskDecider, dueMs: UInt64?, _ tx: inout Transaction)
@@ -590,6 +595,7 @@ package struct Tasks: Service {
             claimedSteps.note(task, claimedBy: state?.active?.agent)
             if state?.claimed?.isProposal == true { proposals.insert(task) } else { proposals.remove(task) }
         } else {
+            if state == nil { dueReports[task] = nil }
             index.note(task, state.map { TaskIndex.Entry(TaskSummary($0), created: $0.created) })
             if state?.endedMs == nil { mover.note(task, isMovable: false, tx) }
         }

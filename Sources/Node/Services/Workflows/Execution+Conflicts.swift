@@ -5,7 +5,7 @@ import Kit
 import Tasks
 
 extension Execution {
-    /// A start, or a part of an ending, that a client may have seen, and that a merge has changed.
+    /// A start, a journal or a part of an ending, that a client may have seen, and that a merge has changed.
     enum Overruled: Equatable {
         /// The status of an ending, or of an accepted cancellation.
         case status(Status)
@@ -13,6 +13,7 @@ extension Execution {
         case output
         /// A lost `ExecutionStart`, or one of its steps with void work if `step` is not empty.
         case start(key: String, step: String, lost: String)
+        case line(AbandonedLine, part: String)
 
         var isStart: Bool { if case .start = self { true } else { false } }
 
@@ -21,6 +22,7 @@ extension Execution {
             case .status(let status): status.rawValue
             case .output: "output"
             case .start(let key, let step, _): "start.\(key).\(step)"
+            case .line(let line, _): line.key
             }
         }
     }
@@ -33,19 +35,30 @@ extension Execution {
         return endings + overruledStarts
     }
 
-    /// The elements of `overruled` that no node is known to have reported.
-    var unreportedOverruled: [Overruled] { overruled.filter { !reported.contains($0.key) } }
+    /// The elements of `overruled`, and the abandoned lines, that no node is known to have reported.
+    var unreportedOverruled: [Overruled] {
+        var found = overruled.filter { !reported.contains($0.key) }
+        for part in branchedParts.sorted() {
+            for line in task(part)?.abandonedLines(except: reported) ?? [] { found.append(.line(line, part: part)) }
+        }
+        return found
+    }
 
     func reportOverruled(_ tx: inout Transaction) throws(NodeError) {
+        func conflict(_ kind: Conflict.Kind, _ detail: String, kept: String, lost: String) -> Conflict {
+            Conflict(kind: kind, subject: id.text, detail: detail, kept: kept, lost: lost)
+        }
         for change in unreportedOverruled {
-            let (kind, detail, kept, lost): (Conflict.Kind, String, String, String) =
+            let found =
                 switch change {
-                case .status(let status): (.overruledEnding, "status", expectedStatus.rawValue, status.rawValue)
-                case .output: (.overruledEnding, "output", "its current output", "another output")
-                case .start(_, let step, let other): (.doubleStart, step, terms.workflowAndVersion, other)
+                case .status(let status):
+                    conflict(.overruledEnding, "status", kept: expectedStatus.rawValue, lost: status.rawValue)
+                case .output: conflict(.overruledEnding, "output", kept: "its current output", lost: "another output")
+                case .start(_, let step, let other):
+                    conflict(.doubleStart, step, kept: terms.workflowAndVersion, lost: other)
+                case .line(let line, let part): line.conflict(in: id, part: part)
                 }
-            let conflict = Conflict(kind: kind, subject: id.text, detail: detail, kept: kept, lost: lost)
-            try tx.report(conflict, in: DocumentKind.execution.name(id), as: change.key)
+            try tx.report(found, in: DocumentKind.execution.name(id), as: change.key)
         }
     }
 

@@ -121,6 +121,8 @@ struct Execution: Sendable {
     /// By the names of their fields.
     private(set) var ends: [String: ExecutionEnd] = [:]
     var messages = MessageQueue()
+    /// The parts whose journal has more than one line.
+    var branchedParts: Set<String> = []
     /// The keys of the `Overruled` changes that a node has reported.
     private(set) var reported: Set<String> = []
     private(set) var hasUsage = false
@@ -202,7 +204,11 @@ struct Execution: Sendable {
         activeUntilMs = max(activeUntilMs, field.wallMs)
         if let (part, basis, name) = ExecutionField.splitTask(field.name) {
             try tasks[part, default: PartTasks()].records[basis, default: TaskRecord()].read(field, named: name)
-            if JournalCommit.isField(name) { journalWeight += steps - Int(old?.weight ?? 0) }
+            if JournalCommit.isField(name) {
+                journalWeight += steps - Int(old?.weight ?? 0)
+                let hasBranches = tasks[part]?.records.values.contains { $0.journal.hasBranches } ?? false
+                if hasBranches { branchedParts.insert(part) } else { branchedParts.remove(part) }
+            }
             tasks[part]?.basis = nil
             hasUsage = hasUsage || tasks[part]?.records[basis]?.hasUsage == true
             if tasks[part]?.records[basis]?.hasPaused == true { everPaused.insert(part) }

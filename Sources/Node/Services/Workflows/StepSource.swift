@@ -230,7 +230,7 @@ struct StepSource: WorkSource {
         _ entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
         _ tx: borrowing Transaction
     ) throws(NodeError) {
-        _ = try workflows.service.child(forCall: entry, request, after: earlier, of: state, tx)
+        try workflows.service.checkCall(entry, request, after: earlier, of: state, tx)
     }
 
     func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)

@@ -15,7 +15,7 @@ extension Workflows {
 
     /// Validates a call, and describes its child. The id follows from the caller, the name and the request, so both sides
     /// of a partition start the same child, and a call with other arguments never finds it.
-    mutating func child(
+    private mutating func child(
         forCall entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
         _ tx: borrowing Transaction
     )
@@ -32,8 +32,33 @@ extension Workflows {
         let work = workflow.steps.reduce(Basis(meaningOf: terms.input)) { $0.adding($1.digest) }
         let identity: [JSONValue] = [.name(state.id), terms.basis.json, link.json, work.json]
         let id = Self.id(of: "\(JSONValue.array(identity).plain)")
-        if !tx.documents.exists(DocumentKind.execution.name(id)) { try checkMayStart(call: terms, after: earlier, tx) }
+        if tx.documents.exists(DocumentKind.execution.name(id)) {
+            try checkIsSame(child: id, terms, tx)
+        } else {
+            try checkMayStart(call: terms, after: earlier, tx)
+        }
         return (id, terms, workflow)
+    }
+
+    private mutating func checkIsSame(child id: Name, _ terms: ExecutionTerms, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        let child = try execution(id, for: .node, tx).terms
+        // A child's id is not a cryptographic hash, so it may collide.
+        guard child.parent == terms.parent, child.call == terms.call, child.input.means(terms.input) else {
+            throw .invalid(
+                field: "name", "the id \(id) of its child is in use by another execution; choose another name")
+        }
+    }
+
+    /// Refuses what `beginCall` would refuse after `earlier` other calls, and writes nothing.
+    mutating func checkCall(
+        _ entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
+        _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        try tx.meter.require(steps: 1_000, for: "starting these calls (start fewer in one request)")
+        let (id, terms, _) = try child(forCall: entry, request, after: earlier, of: state, tx)
+        if !tx.documents.exists(DocumentKind.execution.name(id)) { _ = try admit(terms, tx) }
     }
 
     mutating func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
@@ -44,7 +69,6 @@ extension Workflows {
             try resume(child: id, terms, on: state.record.line, &tx)
             return id
         }
-        try tx.meter.require(steps: 1_000, for: "starting these calls (start fewer in one request)")
         try begin(id, terms, &tx)
         try Self.requestKey(for: id, terms, workflow, &tx)
         return id
@@ -93,12 +117,6 @@ extension Workflows {
     private mutating func resume(child id: Name, _ terms: ExecutionTerms, on line: JournalLine, _ tx: inout Transaction)
         throws(NodeError)
     {
-        let child = try execution(id, for: .node, tx).terms
-        // A child's id is not a cryptographic hash, so it may collide.
-        guard child.parent == terms.parent, child.call == terms.call, child.input.means(terms.input) else {
-            throw .invalid(
-                field: "name", "the id \(id) of its child is in use by another execution; choose another name")
-        }
         index.isUnneeded[id] = nil
         documents.recheck(id)
         tx.meter.charge(steps: line.entryCount / 8)

@@ -342,14 +342,7 @@ package struct Workflows: Service {
     mutating func begin(
         _ id: Name, _ terms: ExecutionTerms, fields: [DocumentMap.Change] = [], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        do throws(NodeError) { try checkCapacity(toStart: terms, tx) } catch {
-            counters.refused += 1
-            throw error
-        }
-        let text = terms.encoded()
-        guard Meter.steps(toParse: text.span.bytes) <= Execution.maximumWeight * 9 / 10 else {
-            throw NodeError(.tooLarge, "the input has more than 400,000 values; pass it as a blob instead")
-        }
+        let text = try admit(terms, tx)
         let field = ExecutionField.termsPrefix + terms.key
         let (stamp, incarnation) = try tx.createWork(
             .execution, id, [.set(field: field, value: text)] + fields, for: terms.author.owner)
@@ -358,6 +351,19 @@ package struct Workflows: Service {
         counters.started += 1
         Self.publish("started", id, incarnation, terms, [("by", .name(terms.by))], &tx)
         return stamp
+    }
+
+    /// Checks the limits for a new execution, and returns its encoded terms.
+    mutating func admit(_ terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) -> [UInt8] {
+        do throws(NodeError) { try checkCapacity(toStart: terms, tx) } catch {
+            counters.refused += 1
+            throw error
+        }
+        let text = terms.encoded()
+        guard Meter.steps(toParse: text.span.bytes) <= Execution.maximumWeight * 9 / 10 else {
+            throw NodeError(.tooLarge, "the input has more than 400,000 values; pass it as a blob instead")
+        }
+        return text
     }
 
     /// Accounts for a client's value that is about to be written into an execution, or refuses it.

@@ -308,7 +308,7 @@ def paused_versions(t):
     assert t.send(claim_as("new"))
 
 
-@probe("an answer or a message to a task; answers of one task")
+@probe("an answer or a message to a task; uncollected answers")
 def answer_sizes(t):
     t.send(introduce("bob"))
     t.send(task())

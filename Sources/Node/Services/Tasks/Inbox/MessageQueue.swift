@@ -28,6 +28,15 @@ package struct WorkMessage: Equatable, JSONRecord {
     package var key: Name { Name("\(MessageQueue.prefix)\(step?.text ?? "")/\(id.text)") }
 }
 
+/// A message that a line has received before a restart. It is still stored, because another line may win and need it.
+struct RetainedMessage: Equatable, JSONRecord {
+    var key: Name = ""
+    /// The time of the first restart after it was received.
+    var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
+
+    static let fields: [JSONField<Self>] = [.required("id", \.key, .anyName), .required("stamp", \.stamp, .stamp)]
+}
+
 /// The messages of a posted task, or of an execution, whose steps share them.
 ///
 /// Each message is one field, so a merge keeps the messages of both sides of a partition. Receiving a message does not
@@ -35,13 +44,17 @@ package struct WorkMessage: Equatable, JSONRecord {
 /// or line releases its message without any write. The queue follows those lines commit by commit, so that finding the
 /// next message costs no more in a long journal.
 ///
-/// A restart empties the journal, and therefore replaces the received messages with tombstones.
+/// A restart empties the journal, and therefore lists the received messages (`RetainedMessage`). Once all members have
+/// that restart, a later one replaces them with tombstones.
 package struct MessageQueue: Equatable, Sendable {
     /// How far the journal of one task was followed, and the message that each `receive` has taken.
     private struct Receiver: Equatable, Sendable {
         var head: JournalCommit.ID?
         var taken: [Name: Name] = [:]
+        var retained: [Name] = []
     }
+
+    private struct Destination: Hashable, Sendable { let step: Name?, topic: Name? }
 
     static let prefix = "message/", tombstonePrefix = "received/"
     static let maximumUnread = 1_000
@@ -55,7 +68,7 @@ package struct MessageQueue: Equatable, Sendable {
     private var tombstones: [Name: HybridTimestamp] = [:]
     /// The number of operations that have taken each message. Two steps can take the same one during a partition.
     private var takers: [Name: Int] = [:]
-    private var unreadKeys: Set<Name> = []
+    private var unreadKeys: [Destination: Set<Name>] = [:]
     /// By step.
     private var receivers: [Name?: Receiver] = [:]
 
@@ -65,7 +78,9 @@ package struct MessageQueue: Equatable, Sendable {
 
     package var hasUnread: Bool { !unreadKeys.isEmpty }
     /// The oldest first.
-    package var unread: [WorkMessage] { unreadKeys.compactMap { messages[$0] }.sorted { $0.stamp < $1.stamp } }
+    package var unread: [WorkMessage] {
+        unreadKeys.values.joined().compactMap { messages[$0] }.sorted { $0.stamp < $1.stamp }
+    }
 
     package func knows(_ message: WorkMessage) -> Bool {
         messages[message.key] != nil || tombstones[message.key] != nil
@@ -85,7 +100,8 @@ package struct MessageQueue: Equatable, Sendable {
     }
 
     mutating func add(_ message: WorkMessage) {
-        messages[message.key] = message
+        // The other side of a partition may have used the id with another topic.
+        if let old = messages.updateValue(message, forKey: message.key) { index(old, isUnread: false) }
         classify(message.key)
     }
 
@@ -101,6 +117,12 @@ package struct MessageQueue: Equatable, Sendable {
             changed += commit.entries.map(\.name)
         }
         var hasReleased = false
+        if last == nil {
+            let old = exchange(&receiver.retained, with: line.retainedMessages.map(\.key))
+            for key in receiver.retained { count(takers: 1, of: key) }
+            for key in old { count(takers: -1, of: key) }
+            hasReleased = !old.isEmpty
+        }
         for name in changed {
             let key = line.operations[name].flatMap { $0.entry.kind == .receive ? $0.entry.consumed.first : nil }
             if let key { count(takers: 1, of: key) }
@@ -120,18 +142,25 @@ package struct MessageQueue: Equatable, Sendable {
     }
 
     private mutating func classify(_ key: Name) {
-        let isUnread = messages[key] != nil && takers[key] == nil && tombstones[key] == nil
-        if isUnread { unreadKeys.insert(key) } else { unreadKeys.remove(key) }
+        if let message = messages[key] { index(message, isUnread: takers[key] == nil && tombstones[key] == nil) }
+    }
+
+    private mutating func index(_ message: WorkMessage, isUnread: Bool) {
+        let destination = Destination(step: message.step, topic: message.topic)
+        var keys = unreadKeys.removeValue(forKey: destination) ?? []
+        if isUnread { keys.insert(message.key) } else { keys.remove(message.key) }
+        if !keys.isEmpty { unreadKeys[destination] = keys }
     }
 
     /// The oldest unread message that can end a `receive`. One that was sent after the timeout cannot, even if no
     /// worker has collected the timeout yet.
     func next(for receive: JournalLine.Operation, of step: Name?, except isTaken: (Name) -> Bool) -> WorkMessage? {
         var oldest: WorkMessage?
-        for key in unreadKeys {
+        let shared = unreadKeys[Destination(step: nil, topic: receive.entry.topic)]
+        let own = step == nil ? nil : unreadKeys[Destination(step: step, topic: receive.entry.topic)]
+        for key in [shared ?? [], own ?? []].joined() where !isTaken(key) {
             guard let message = messages[key], message.stamp <= oldest?.stamp ?? message.stamp,
-                message.topic == receive.entry.topic, message.step == nil || message.step == step,
-                message.sentMs <= receive.dueMs ?? .max, !isTaken(key)
+                message.sentMs <= receive.dueMs ?? .max
             else { continue }
             oldest = message
         }
@@ -147,12 +176,27 @@ package struct MessageQueue: Equatable, Sendable {
     }
 
     func checkCapacity(forWeight weight: Int, of recipient: String) throws(NodeError) {
-        let total = unreadKeys.reduce(weight) { $0 + (messages[$1]?.weight ?? 0) }
-        guard unreadKeys.count >= Self.maximumUnread || total > Self.maximumUnreadWeight else { return }
+        let keys = unreadKeys.values.joined()
+        let total = keys.reduce(weight) { $0 + (messages[$1]?.weight ?? 0) }
+        guard keys.count >= Self.maximumUnread || total > Self.maximumUnreadWeight else { return }
         throw NodeError(
             .limitReached,
             "\(recipient) may have \(Self.maximumUnread) unread messages, with 4 MiB or 125,000 values in all; "
                 + "retry when it has received some, or pass large data as a blob")
+    }
+
+    /// The messages that a line has received, except those before a restart that all members have. While a member is
+    /// absent, the latest ones are kept, within the limits for unread messages.
+    func messagesToRetain(after line: JournalLine, at now: HybridTimestamp, isSettled: (HybridTimestamp) -> Bool)
+        -> [RetainedMessage]
+    {
+        let earlier = line.retainedMessages
+        let received = line.consumed.subtracting(earlier.map(\.key)).compactMap { messages[$0] }
+        let new = received.sorted { $0.stamp < $1.stamp }.map { RetainedMessage(key: $0.key, stamp: now) }
+        var kept = (earlier.filter { !isSettled($0.stamp) } + new).suffix(Self.maximumUnread)
+        var weight = kept.reduce(0) { $0 + (messages[$1.key]?.weight ?? 0) }
+        while weight > Self.maximumUnreadWeight { weight -= messages[kept.removeFirst().key]?.weight ?? 0 }
+        return Array(kept)
     }
 
     /// The writes that delete some messages, and keep the latest tombstones.

@@ -8,7 +8,7 @@ import Kit
 /// A question is an open operation of the journal. Only the coordinator appends to that, so the node that takes the
 /// answer stores it in a field of its own. It waits there for a worker to collect it.
 struct StoredAnswer: Equatable, Sendable {
-    /// For all answers of a task: 8 MiB of text, or 250,000 values.
+    /// For all stored answers of a task: 8 MiB of text, or 250,000 values.
     static let maximumWeight = 500_000
 
     /// The `data` of the event `answer`.

@@ -15,14 +15,20 @@ package struct MessageInbox: Equatable, Sendable {
         (self.queue, self.address, self.step) = (queue, address, step)
     }
 
-    /// Deletes the messages with these keys, and any `otherFields` of their document.
-    package func delete(_ keys: Set<Name>, otherFields: [String] = [], _ tx: inout Transaction) throws(NodeError) {
-        let (document, batchSize) = (address.document, 1_000)
-        var changes = queue.changes(deleting: keys, under: address.prefix) {
-            tx.documents.value(of: $0, in: document) != nil
+    /// The received messages that a restart of a line must not delete yet.
+    func messagesToRetain(after line: JournalLine, _ tx: inout Transaction) -> [RetainedMessage] {
+        guard !queue.isEmpty, !tx.cluster.isOnlyMember else { return [] }
+        let (now, settledMs) = (tx.cluster.uniqueStamp(), tx.cluster.stability.settledMs)
+        return queue.messagesToRetain(after: line, at: now) {
+            $0.milliseconds < settledMs && tx.cluster.hasAllWrites(through: $0)
         }
-        for field in otherFields where tx.documents.value(of: field, in: document) != nil {
-            changes.append(.unset(field: field))
+    }
+
+    /// Deletes the messages with these keys.
+    package func delete(_ keys: Set<Name>, _ tx: inout Transaction) throws(NodeError) {
+        let (document, batchSize) = (address.document, 1_000)
+        let changes = queue.changes(deleting: keys, under: address.prefix) {
+            tx.documents.value(of: $0, in: document) != nil
         }
         for start in stride(from: 0, to: changes.count, by: batchSize) {
             try tx.put(
@@ -131,11 +137,5 @@ extension Tasks {
             throw NodeError.conflict(
                 "task \(state.id.shown) is \(state.status.rawValue), and receives no more messages")
         }
-    }
-
-    /// Deletes the answers and the received messages of a task whose journal a restart is about to empty.
-    static func forgetReceived(of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
-        let answers = state.record.answers.keys.sorted().map { state.address.prefix + TaskField.answers[$0].name }
-        try state.inbox.delete(state.record.line.consumed, otherFields: answers, &tx)
     }
 }

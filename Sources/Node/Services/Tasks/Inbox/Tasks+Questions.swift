@@ -65,6 +65,8 @@ extension Tasks {
 
     /// Publishes input for a task's agent, and stores it as the answer to a pending question.
     mutating func tell(_ input: Input, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
+        // The sender may have seen the question, or answered the one before it, at another node.
+        if let wait: Response<TaskView> = try ReadBarrier.wait(&tx) { return wait }
         let task = input.action.task
         try check([.start, .read], task, tx)
         let state = try state(of: task, tx)
@@ -97,7 +99,7 @@ extension Tasks {
         guard let known = state.record.answer(to: step) else {
             throw .conflict(
                 "task \(state.id.shown) is not waiting for an answer to \(step.shown); GET /api/approvals lists the "
-                    + "pending questions; if you saw it at another node, send the Hypha-Clock of that response")
+                    + "pending questions")
         }
         guard known.means(answer) else { throw .conflict("question \(step.shown) already has a different answer") }
     }
@@ -115,13 +117,29 @@ extension Tasks {
         throws(NodeError)
     {
         let value = answer.encoded()
-        let weight = state.record.answers.values.reduce(Meter.steps(toParse: value.span.bytes)) { $0 + $1.weight }
-        guard value.count <= NewMessage.maximumBytes, weight <= StoredAnswer.maximumWeight else {
+        let (answers, weight) = (state.record.answers, Meter.steps(toParse: value.span.bytes))
+        func fits(beside keys: some Sequence<Name>) -> Bool {
+            keys.reduce(weight) { $0 + (answers[$1]?.weight ?? 0) } <= StoredAnswer.maximumWeight
+        }
+        let uncollected = state.record.line.answerKeys.values
+        guard value.count <= NewMessage.maximumBytes, fits(beside: uncollected) else {
             throw NodeError(
-                .tooLarge, "an answer may have 1 MiB, and those of one task 8 MiB or 250,000 values; pass it as a blob")
+                .tooLarge,
+                "an answer may have 1 MiB, and the uncollected ones of a task 8 MiB or 250,000 values; pass it as a blob"
+            )
+        }
+        // Collected answers stay while there is room, in case another line has asked the same.
+        if !fits(beside: answers.keys) {
+            try Self.delete(answers: Set(answers.keys).subtracting(uncollected), of: state, &tx)
         }
         let key = JournalLine.answerKey(for: question, restarts: state.record.line.restarts)
         try put(.set(field: TaskField.answers[key].name, value: value), in: state, &tx)
+    }
+
+    static func delete(answers keys: some Sequence<Name>, of state: TaskState, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        try delete(fields: keys.sorted().map { TaskField.answers[$0].name }, of: state, &tx)
     }
 
     /// Input steers an agent, so only the task's owner or a manager may send it.

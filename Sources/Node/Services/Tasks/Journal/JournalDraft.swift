@@ -52,6 +52,9 @@ struct JournalDraft {
 
     mutating func setChild(_ child: Name, at index: Int) { entries[index].child = child }
 
+    /// Completes the entry of a restart.
+    mutating func retain(_ messages: [RetainedMessage]) { entries[0].messages = messages }
+
     /// Adds the outcome of an open wait, or a failure in its place if the journal has no room for it. Returns false,
     /// and adds nothing, if the commit has other entries and would exceed `maximumBytes`.
     mutating func add(outcome: JournalEntry, of wait: JournalEntry, maximumBytes: Int) -> Bool {
@@ -136,6 +139,7 @@ struct JournalDraft {
         try refuse("consumed", if: !entry.consumed.isEmpty, "only the node sets it")
         try refuse("events", if: !entry.events.isEmpty, "only the node sets it")
         try refuse("survivors", if: !entry.survivors.isEmpty, "only the node sets it")
+        try refuse("messages", if: !entry.messages.isEmpty, "only the node sets it")
         try refuse("value", if: entry.value != nil && status != .completed, "needs the status completed")
         try refuse("error", if: entry.error != nil && status == .completed, "excludes the status completed")
         try refuse("version", if: entry.version != nil && kind != .attempt, "only an attempt has one")
@@ -173,7 +177,6 @@ struct JournalDraft {
         case .open, .completed, .failed, .cancelled, .abandoned, .reset: return
         }
     }
-
 }
 
 extension JournalLine {

@@ -53,6 +53,8 @@ package struct JournalEntry: Equatable, JSONRecord {
     package var events: [EventMark] = []
     /// For a restart: the children of detached calls that were still running.
     package var survivors: [Name] = []
+    /// For a restart: the messages that earlier journals have received, and that are not deleted yet. The oldest first.
+    var messages: [RetainedMessage] = []
 
     package static let fields: [JSONField<Self>] = [
         .required("name", \.name, nameType, "Identifies the operation in its journal."),
@@ -78,6 +80,8 @@ package struct JournalEntry: Equatable, JSONRecord {
             "survivors", \.survivors, .list(of: .anyName), "The children that outlive a restart. The node sets them."
         )
         .omitting(json: "[]"),
+        .field("messages", \.messages, .list(of: .record), "The node's record of messages received before a restart.")
+            .omitting(json: "[]"),
     ]
 
     package init() {}

@@ -42,6 +42,7 @@ package struct JournalLine: Equatable, Sendable {
     /// The last commit; nil for an empty line.
     package var head: JournalCommit.ID? { commits.last?.id }
     package var restarts: Int { commits.first?.restarts ?? 0 }
+    var retainedMessages: [RetainedMessage] { commits.first?.entries.first?.messages ?? [] }
 
     /// In the order in which they began.
     package var openWaits: [Operation] { waitOrder.compactMap { operations[$0] } }
@@ -63,9 +64,10 @@ package struct JournalLine: Equatable, Sendable {
 
     mutating func append(_ commit: JournalCommit) {
         commits.append(commit)
+        if commits.count == 1 { consumed = Set(retainedMessages.map(\.key)) }
         (byteCount, weight) = (byteCount + commit.byteCount, weight + commit.weight)
         for entry in commit.entries {
-            if entry.kind.isOperation { apply(entry, atMs: commit.atMs) } else { consumed.formUnion(entry.consumed) }
+            if entry.kind.isOperation { apply(entry, atMs: commit.atMs) }
             if entry.kind == .attempt || entry.kind == .restart { attempt = entry }
             if entry.kind == .restart || entry.kind.isOperation && entry.status != .open {
                 progressToken = commit.token

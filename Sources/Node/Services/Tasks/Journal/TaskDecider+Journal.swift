@@ -20,12 +20,14 @@ extension TaskDecider {
     ) throws(NodeError) {
         // A repeated request.
         if state.status == .open, state.highest?.covers(agent, token) == true { return }
-        _ = try checkHolds(agent, token)
+        let instance = try checkHolds(agent, token).instance
         try checkIsHead(head)
+        endPause(into: &effects)
         // A pause may have refused a call, which the function has to begin when it is resumed.
         let waits = head != nil && state.demand != .paused
         reopen("it is suspended", isRecorded: false, into: &effects) {
             ($0.attempt, $0.losses, $0.journal, $0.isSuspension) = ($0.attempt - 1, 0, head, waits)
+            $0.instance = instance
         }
     }
 }

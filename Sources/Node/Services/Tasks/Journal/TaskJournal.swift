@@ -10,12 +10,14 @@ package struct TaskJournal: Equatable, Sendable {
     /// One line for each leaf, the highest rank first.
     package private(set) var lines: [JournalLine] = []
     /// The commits whose parent is missing, by that parent. It has not been read yet, or a restart has deleted it.
-    private var orphans: [JournalCommit.ID: [JournalCommit]] = [:]
+    private(set) var orphans: [JournalCommit.ID: [JournalCommit]] = [:]
 
     package init() {}
 
     /// The line that an unfinished task continues.
     package var leadingLine: JournalLine { lines.first ?? JournalLine() }
+
+    package var hasBranches: Bool { lines.count > 1 || !orphans.isEmpty }
 
     /// The names of the fields of all commits, in order and without the `TaskAddress.prefix`.
     package var fields: [String] { Set((lines.flatMap(\.commits) + orphans.values.joined()).map(\.field)).sorted() }

@@ -43,8 +43,11 @@ extension Tasks {
         let (address, last) = (state.address, state.record.line.commits.last)
         var page = JournalPage(head: last?.id, cancellation: state.cancellation)
         guard let commit, let last else { return .ok(page) }
+        // An error that has lost a secret is returned too, so that the function sees the same as its replay.
         for (at, entry) in commit.entries.enumerated()
-        where at >= request.body.entries.count || entry.child != nil || entry.kind == .restart {
+        where at >= request.body.entries.count || entry.child != nil || entry.kind == .restart
+            || entry.error != request.body.entries[at].entry.error
+        {
             page.entries.append(RecordedEntry(entry: entry, atMs: commit.atMs))
         }
         page.hasMore = request.body.collects && hasOutcome(state, tx)
@@ -102,14 +105,18 @@ extension Tasks {
         var draft = try JournalDraft(request.body.entries.map(\.entry), after: line) {
             source?.isRunning(child: $0, tx) ?? false
         }
-        if request.body.collects, !draft.isRestart { try collect(into: &draft, state, tx) }
+        if draft.isRestart {
+            draft.retain(state.inbox.messagesToRetain(after: line, &tx))
+        } else if request.body.collects {
+            try collect(into: &draft, state, tx)
+        }
         guard !draft.entries.isEmpty else { return nil }
         try checkMemory(for: draft, of: state, tx)
         try beginWaits(of: &draft, request, in: state, by: claim.agent, &tx)
         let (commit, field, value) = JournalCommit.appending(
             draft.entries, to: line, token: claim.token, isStrict: state.terms.strict, request: digest, atMs: tx.nowMs)
         try Self.write([.set(field: field, value: value)], in: state, &tx)
-        if draft.isRestart { try Self.deleteJournal(of: state, &tx) }
+        if draft.isRestart { try Self.deleteJournal(of: state, before: draft.entries[0], &tx) }
         journalCounters.commits += 1
         journalCounters.entries += commit.entries.count
         return commit
@@ -138,12 +145,21 @@ extension Tasks {
                 + "or start the nodes with a larger --documents-bytes, and send the request again")
     }
 
-    /// Deletes the commits before a restart, and the messages that they have consumed.
-    private static func deleteJournal(of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
-        let changes = state.record.journal.fields.map { DocumentMap.Change.unset(field: $0) }
-        for start in stride(from: 0, to: changes.count, by: 1_000) {
-            try write(Array(changes[start...].prefix(1_000)), in: state, &tx)
+    /// Deletes the commits before a restart, with their answers and the received messages that it does not retain.
+    private static func deleteJournal(of state: TaskState, before restart: JournalEntry, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        try delete(fields: state.record.journal.fields, of: state, &tx)
+        try state.inbox.delete(state.record.line.consumed.subtracting(restart.messages.map(\.key)), &tx)
+        try delete(answers: state.record.answers.keys, of: state, &tx)
+    }
+
+    /// Skips the fields that a retry has left in a blob. The names are without the `TaskAddress.prefix`.
+    static func delete(fields: [String], of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
+        let (address, batchSize) = (state.address, 1_000)
+        let held = fields.filter { tx.documents.value(of: address.prefix + $0, in: address.document) != nil }
+        for start in stride(from: 0, to: held.count, by: batchSize) {
+            try write(held[start...].prefix(batchSize).map { .unset(field: $0) }, in: state, &tx)
         }
-        try forgetReceived(of: state, &tx)
     }
 }

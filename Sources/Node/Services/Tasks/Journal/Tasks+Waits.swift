@@ -41,14 +41,14 @@ extension Tasks {
                 throw error.status == 503 || error.code == .paused ? error : error.located(at: "entries[\(at)]")
             }
         }
-        // A refused call must not leave the children of those before it.
-        for (earlier, at) in calls.enumerated().dropFirst() {
+        // A refused entry must not leave the effects of those before it. A single one is checked as it begins.
+        for (earlier, at) in calls.enumerated() where begun.count > 1 {
             try forEntry(at) { try $0.checkCall($1, $2, after: earlier, of: state, tx) }
         }
-        for at in calls { try forEntry(at) { draft.setChild(try $0.beginCall($1, $2, of: state, &tx), at: at) } }
         for at in begun where draft.entries[at].kind == .question {
             try announce(question: draft.entries[at], of: state, by: agent, &tx)
         }
+        for at in calls { try forEntry(at) { draft.setChild(try $0.beginCall($1, $2, of: state, &tx), at: at) } }
     }
 
     /// Adds the outcomes that are ready, in the order in which their waits began.
