@@ -372,6 +372,14 @@ def test_a_refusal_is_an_ordinary_exception_of_one_operation():
 # Concurrency
 
 
+def test_a_wide_gather_shares_its_commits():
+    async def function():
+        return await gather(*(call("a", number) for number in range(250)))
+
+    assert (execution := Execution()).replayed(function) == tuple(range(250))
+    assert list(map(len, execution.commits)) == [100, 100, 51]
+
+
 @pytest.mark.parametrize("in_threads", [False, True])
 def test_branches_that_share_a_variable_are_replayed_in_their_order(in_threads):
     async def function():

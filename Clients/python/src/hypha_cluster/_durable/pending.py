@@ -20,7 +20,7 @@ from . import sequencer
 from .activity import Activity, State
 from .arguments import digest
 from .failures import Origin, with_origin
-from .history import WAITS, Record
+from .history import Record
 from .interface import Entry
 from .results import deterministic
 from .scope import Scope
@@ -293,7 +293,7 @@ class Pending:
         with self.engine.lock:
             if self._is_abandoned:
                 self.interrupt()
-            write = self._last_write = self.engine.writer.prepare(entry, self.signal, collect=entry["kind"] in WAITS)
+            write = self._last_write = self.engine.writer.prepare(entry, self.signal)
         self.engine.writer.start()
         while not write.is_done and not self._is_abandoned:
             if write.is_held:

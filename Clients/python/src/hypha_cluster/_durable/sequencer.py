@@ -58,6 +58,8 @@ class Sequencer:
         """Returns when the receivers of all earlier outcomes have acted on them. `wait` waits for `signal`."""
         place = (position, next(self._arrivals), signal)
         with self._lock:
+            # A step's own outcome may follow that of an operation inside it.
+            self.release(owner)
             bisect.insort(self._queue, place)
         try:
             while True:

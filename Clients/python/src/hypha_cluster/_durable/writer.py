@@ -12,6 +12,7 @@ from typing import Protocol
 from .._loop import call_soon
 from .._packing import LARGE_BYTES
 from .._values import weight
+from .history import WAITS
 from .interface import Entry, Journal, Paused, Receipt, Refused
 from .signals import Signal
 
@@ -64,10 +65,9 @@ class Writer:
         self.start()
         return write
 
-    def prepare(self, entry: Entry | None, signal: Signal | None, collect: bool = False) -> Write:
+    def prepare(self, entry: Entry | None, signal: Signal | None) -> Write:
         """Like `append`, for a caller that calls `start` without the lock. The woken thread then need not wait for it."""
         self._enqueue_deferred()
-        self._should_collect |= collect
         return self._enqueue(entry, signal)
 
     def defer(self, decision: Entry) -> None:
@@ -161,6 +161,7 @@ class Writer:
 
     async def _send(self, batch: list[Write], collect: bool) -> None:
         entries = [write.entry for write in batch if write.entry is not None]
+        collect = collect or any(entry["kind"] in WAITS for entry in entries)
         try:
             receipt = await self._journal.commit(entries, collect) if entries or collect else Receipt()
         except (Refused, Paused) as error:
