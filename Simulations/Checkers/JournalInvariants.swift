@@ -94,6 +94,6 @@ struct SplitHistory {
     /// overlap of majorities.
     mutating func mayBranch(_ run: FunctionRun, _ cluster: Cluster) -> Bool {
         guard wasSplit(since: run.startedAt, cluster) else { return false }
-        return !run.isStrict || cluster.mayBreakStrictLeases || cluster.losses.contains { $0.at >= run.startedAt }
+        return !run.isStrict || cluster.mayBreakStrictLeases || cluster.hadHoles
     }
 }

@@ -145,7 +145,9 @@ final class JournalWorker {
         line.head = page["head"]?.text
         line.position = try run.function.replay(line.entries)
         run.children.formUnion(added.compactMap { $0["execution_id"]?.text })
-        try workload.checkOutcomes(line.position.outcomes, of: run)
+        do throws(Violation) { try workload.checkOutcomes(line.position.outcomes, of: run) } catch {
+            throw Violation(error.invariant, "\(error.detail), after \(page)")
+        }
     }
 
     // MARK: The function

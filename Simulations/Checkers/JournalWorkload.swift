@@ -71,7 +71,7 @@ final class JournalWorkload: Workload {
 
     private func start() {
         guard let node = cluster.anyNode(&random), let host = random.pick(FunctionRun.Host.allCases) else { return }
-        // Subscribers expect the events of workflows with this prefix. A posted task's id names that of its children.
+        // Subscribers expect the events of workflows with this prefix.
         let name = "\(RandomWorkflow.name)-journal"
         let run = FunctionRun(
             id: "\(name)-\(nextNumber())", host: host, isStrict: random.oneIn(2),
@@ -212,15 +212,15 @@ final class JournalWorkload: Workload {
     private func findUnfinished() throws(Violation) -> String? {
         for node in cluster.nodes where node.takesClients {
             for run in runs.reversed() {
-                let shown = try read(run.path, at: node)
+                let shown = try cluster.awaitRead(run.path, at: node)
                 run.hasEnded = shown.status == 404 || shown.json["status"]?.text == run.expectedEnding
                 guard run.hasEnded else { return "\(run.function.operations) after \(run.acknowledged): \(shown.json)" }
             }
             for run in runs {
-                let listed = try read("/api/executions?status=running&parent_id=\(run.id)", at: node).json
+                let listed = try cluster.awaitRead("/api/executions?status=running&parent_id=\(run.id)", at: node).json
                 if let child = listed.array?.first { return "\(child)" }
                 for id in run.children.sorted() where run.host == .postedTask {
-                    let child = try read("/api/executions/\(id)", at: node).json
+                    let child = try cluster.awaitRead("/api/executions/\(id)", at: node).json
                     if child["status"]?.text == "running" { return "\(child)" }
                 }
             }
@@ -231,7 +231,7 @@ final class JournalWorkload: Workload {
     func check() throws(Violation) {
         guard let node = cluster.nodes.first(where: \.takesClients) else { return }
         for run in runs {
-            let shown = try read(run.path, at: node)
+            let shown = try cluster.awaitRead(run.path, at: node)
             let mayBeGone = run.start.map { !cluster.survives($0) } ?? true || cluster.hasSkippedABackdatedWeek
             if shown.status == 404, mayBeGone { continue }
             guard shown.json["status"]?.text == run.expectedEnding else {
@@ -244,8 +244,8 @@ final class JournalWorkload: Workload {
 
     private func checkJournal(of run: FunctionRun, at node: Node) throws(Violation) {
         let path = "/api/tasks/\(run.task)"
-        let entries = try read("\(path)/journal", at: node).json["entries"]?.array ?? []
-        let task = try read(path, at: node).json
+        let entries = try cluster.awaitRead("\(path)/journal", at: node).json["entries"]?.array ?? []
+        let task = try cluster.awaitRead(path, at: node).json
         try run.checkEnding(task, entries, mayBranch: splits.mayBranch(run, cluster))
         if run.isCancelled, !splits.wasSplit(since: run.startedAt, cluster),
             try run.function.replay(entries).next != .confirmCancellation
@@ -253,21 +253,23 @@ final class JournalWorkload: Workload {
             throw Violation("a cancelled function cleans up", "\(task)")
         }
         for view in ["\(path)/journal", "\(path)/steps"] {
-            let expected = try read(view, at: node).json
+            let expected = try cluster.awaitRead(view, at: node).json
             for other in cluster.nodes where other.takesClients && other !== node {
-                let found = try read(view, at: other).json
+                let found = try cluster.awaitRead(view, at: other).json
                 guard found != expected else { continue }
                 throw Violation(
                     "all nodes agree about a journal", "\(view) at node \(other.index): \(found), not \(expected)")
             }
         }
     }
+}
 
-    /// Unlike `Cluster.response`, it lets a node without a disk wait for its peers.
-    private func read(_ path: String, at node: Node) throws(Violation) -> Response {
+extension Cluster {
+    /// Unlike `response`, it lets a node without a disk wait for its peers.
+    func awaitRead(_ path: String, at node: Node) throws(Violation) -> Response {
         var responses: [Response] = []
-        cluster.send(.get(URLText(stringLiteral: path)), to: node) { responses.append($0) }
-        try cluster.awaitMoment("a read gets a response") { !responses.isEmpty }
+        send(.get(URLText(stringLiteral: path)), to: node) { responses.append($0) }
+        try awaitMoment("a read gets a response") { !responses.isEmpty }
         return responses[0]
     }
 }

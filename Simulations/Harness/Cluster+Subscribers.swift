@@ -132,6 +132,8 @@ extension Cluster {
             ClientPool.announcements.contains(topic) || topic.hasPrefix("hypha.executions.\(ClientPool.idleWorkflow)")
                 || topic.hasPrefix(ClientPool.computedExecutions)
                 || topic.hasPrefix("hypha.executions.\(RandomWorkflow.name)")
+                // The calls of posted tasks belong to no workflow.
+                || topic.hasPrefix("hypha.executions.agents.")
         else { return nil }
         let source = event["source"]?.text ?? ""
         let agent = source.hasPrefix("agent-") ? Int(source.dropFirst("agent-".count)) : nil

@@ -140,6 +140,7 @@ enum Scenarios {
             [
                 UndoOnOneSide.self, EndingAfterShortFaults.self, OutputAfterShortPartition.self,
                 JournalWithoutFaults.self, JournalFailover.self, JournalOnBothSides.self, JournalUnderFaults.self,
+                StrictRestart.self,
                 ExecutionsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,
                 StrandedStep.self, IdleSideCancellation.self, LateResult.self, IdleSideTimeouts.self,
                 IdleSideChildren.self, IdleSideParents.self, IdleSideClaims.self, IdleSideEvent.self, IdleSideVote.self,

@@ -32,11 +32,13 @@ package struct JournalCommit: Equatable, JSONRecord {
     /// In milliseconds since the Unix epoch.
     package private(set) var atMs: UInt64 = 0
     package private(set) var entries: [JournalEntry] = []
+    /// The entries of a strict task's next root, which is written once a majority has stored this commit.
+    private(set) var proposedRoot: [JournalEntry]?
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("after", \.parent, .record), .required("token", \.token, .record), .flag("strict", \.isStrict),
         .ifSet("request", \.request, .text), .field("at", \.atMs, .count),
-        .field("entries", \.entries, .list(of: .record)),
+        .field("entries", \.entries, .list(of: .record)), .ifSet("root", \.proposedRoot, .list(of: .record)),
     ]
 
     package init() {}
@@ -52,12 +54,13 @@ package struct JournalCommit: Equatable, JSONRecord {
     /// A new commit at the end of a line, and its field's name (without the `TaskAddress.prefix`) and value.
     package static func appending(
         _ entries: [JournalEntry], to line: JournalLine, token: FencingToken, isStrict: Bool, request: String? = nil,
-        atMs: UInt64
+        proposedRoot: [JournalEntry]? = nil, atMs: UInt64
     ) -> (commit: JournalCommit, field: String, value: [UInt8]) {
         var commit = JournalCommit()
         // A commit must rank above its parent.
         (commit.parent, commit.token) = (line.head, max(token, line.commits.last?.token ?? token))
         (commit.isStrict, commit.request, commit.atMs, commit.entries) = (isStrict, request, atMs, entries)
+        commit.proposedRoot = proposedRoot
         let value = commit.encoded()
         commit.id = ID(number: (line.head?.number ?? 0) + 1, hash: XXH64.hash(value.span.bytes))
         (commit.byteCount, commit.weight) = (value.count, Meter.steps(toParse: value.span.bytes))

@@ -37,8 +37,9 @@ extension Tasks {
 
     mutating func commit(_ request: JournalAppend, _ tx: inout Transaction) throws(NodeError) -> Response<JournalPage> {
         guard let claim = try ownClaim(for: request, &tx) else { return .proposed(Self.awaitsMajority) }
-        // No state may be alive between these two lines, or the cached journal would be copied as it grows.
+        // No state may be alive until it is read again, or the cached journal would be copied as it grows.
         let commit = try record(request, under: claim, &tx)
+        guard commit?.proposedRoot == nil else { return try self.commit(request, &tx) }
         let state = try state(of: request.task, tx)
         let (address, last) = (state.address, state.record.line.commits.last)
         var page = JournalPage(head: last?.id, cancellation: state.cancellation)
@@ -64,7 +65,8 @@ extension Tasks {
     }
 
     /// The request's claim, once this node has granted or renewed it, so that its commits outrank those of earlier
-    /// coordinators. Nil until a majority has stored a strict claim, within this node's present `MajorityLease`.
+    /// coordinators. Nil until a majority has stored a strict claim, within this node's present `MajorityLease`, and any
+    /// proposed restart.
     private mutating func ownClaim(for request: JournalAppend, _ tx: inout Transaction) throws(NodeError) -> TaskClaim?
     {
         let (task, token, agent) = (request.task, request.body.token, try tx.agent(or: request.body.agent))
@@ -80,7 +82,9 @@ extension Tasks {
         var decider = Self.decider(of: state, decides: true, &tx)
         try decider.checkMajority()
         guard !claim.isProposal else { return nil }
-        if state.terms.strict, decider.cluster.mayConfirm(claim) { return claim }
+        if state.terms.strict, decider.cluster.mayConfirm(claim) {
+            return try Self.finishRestart(of: state, under: claim, &tx) ? claim : nil
+        }
         try apply(.adopt, to: &decider, &tx)
         return state.terms.strict ? nil : decider.state.active
     }
@@ -113,12 +117,14 @@ extension Tasks {
         guard !draft.entries.isEmpty else { return nil }
         try checkMemory(for: draft, of: state, tx)
         try beginWaits(of: &draft, request, in: state, by: claim.agent, &tx)
+        let root = draft.isRestart && state.terms.strict ? draft.entries : nil
         let (commit, field, value) = JournalCommit.appending(
-            draft.entries, to: line, token: claim.token, isStrict: state.terms.strict, request: digest, atMs: tx.nowMs)
+            root == nil ? draft.entries : [], to: line, token: claim.token, isStrict: state.terms.strict,
+            request: digest, proposedRoot: root, atMs: tx.nowMs)
         try Self.write([.set(field: field, value: value)], in: state, &tx)
-        if draft.isRestart { try Self.deleteJournal(of: state, before: draft.entries[0], &tx) }
+        if commit.restarts != nil { try Self.deleteJournal(of: state, before: draft.entries[0], &tx) }
         journalCounters.commits += 1
-        journalCounters.entries += commit.entries.count
+        journalCounters.entries += draft.entries.count
         return commit
     }
 
@@ -143,6 +149,28 @@ extension Tasks {
             .limitReached,
             "there is no memory for the journal of task \(state.id.shown); delete some data (`hypha usage` shows it), "
                 + "or start the nodes with a larger --documents-bytes, and send the request again")
+    }
+
+    /// Carries out the restart that a strict line proposes, if any. Returns false while that has to wait for a majority.
+    ///
+    /// A restart deletes its line and outranks it. So it must wait until no later coordinator can continue that line.
+    private static func finishRestart(of state: TaskState, under claim: TaskClaim, _ tx: inout Transaction)
+        throws(NodeError) -> Bool
+    {
+        let (commits, address) = (state.record.line.commits, state.address)
+        guard let at = commits.lastIndex(where: { $0.request != nil }), let root = commits[at].proposedRoot?.first,
+            let last = commits.last
+        else { return true }
+        let head = last.token < claim.token ? try append([], to: state, &tx) : last.id
+        let headField = address.prefix + TaskField.journal.prefix + head.text
+        guard tx.cluster.isStoredByMajority(headField, of: address.kind, address.key) else { return false }
+        // It takes the place of the proposal, so that a repetition of the request finds it.
+        let (_, field, value) = JournalCommit.appending(
+            [root], to: JournalLine(commits[..<at]), token: claim.token, isStrict: true, request: commits[at].request,
+            atMs: tx.nowMs)
+        try write([.set(field: field, value: value)], in: state, &tx)
+        try deleteJournal(of: state, before: root, &tx)
+        return true
     }
 
     /// Deletes the commits before a restart, with their answers and the received messages that it does not retain.
