@@ -176,6 +176,48 @@ def test_a_posted_task_is_deleted_with_its_children(three):
     eventually(lambda: exists(node, child), False, "the child exists")
 
 
+def test_a_child_is_not_deleted_without_its_caller(caller):
+    child = start(caller, "c", NEVER)
+    caller.fail(retry=False)
+    expect(caller.node, child, "cancelled")
+    refusal = caller.node.request("DELETE", child)
+    assert refusal.status_code == 409 and "is a part of" in refusal.text
+
+
+def test_a_posted_task_holds_its_key_until_its_children_have_stopped(three, callee):
+    caller = Holder.of_task(three[0], concurrency_key=callee.agent)
+    start(caller, "c", {"agent_id": callee.agent})
+    callee.take().append(attempt(timeout_ms=60_000))
+    call(three[0], "POST", "/api/tasks", {
+        "description": "next", "created_by": caller.agent, "assigned_to": [caller.agent], "concurrency_key": callee.agent})
+    caller.complete()
+    eventually(lambda: "cancellation" in callee.report("heartbeat"), True, "the child is cancelled")
+    assert caller.claim(wait_ms=500) is None
+    callee.fail(error={"code": "cancelled", "message": "stopped"})
+    caller.take()
+
+
+def test_a_restart_keeps_the_usage_of_the_children_that_it_deletes(three, callee):
+    caller = Holder.of_step(node := three[0])
+    child = start(caller, "c", {"agent_id": callee.agent})
+    callee.take().report("complete", usage=[{"model": "m", "prompt_tokens": 5, "completion_tokens": 2}])
+    caller.collect()
+    path = f"/api/executions/{caller.execution}"
+    before = call(node, "GET", path)["token_usage"]
+    caller.append(RESTART)
+    eventually(lambda: exists(node, child), False, "the child exists")
+    eventually(lambda: call(node, "GET", path).get("token_usage"), before, "the usage")
+
+
+def test_a_called_workflow_refuses_a_retry_policy_and_reports_its_depth_as_a_limit(three):
+    caller, name = Holder.of_step(three[0]), unique()
+    call(caller.node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": "again", "workflow": name}]})
+    refusal = caller.try_append(entry("c", {"workflow": name, "retry": {"attempts": 2}}))
+    assert refusal.status_code == 400 and "retry" in refusal.text
+    start(caller, "c", {"workflow": name})
+    assert caller.collect()[0]["error"]["code"] == "limit"
+
+
 def test_a_trace_shows_the_operations(three):
     caller = Holder.of_step(three[0])
     caller.append(step("load#1", 5), entry("notify#1", NEVER))

@@ -4,7 +4,9 @@ import json
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
+import hypha_cluster as sdk
 import pytest
+from hypha_cluster.testing import serving
 
 from support.cluster import poll
 from support.commands import hypha, succeeded
@@ -207,6 +209,36 @@ def test_a_failed_call_continues_under_the_same_task_id(one, hold):
     assert holder.collect()[0]["value"] == "shipped"
 
 
+def test_a_moved_posted_task_is_retried_and_survives_a_restart(make_cluster):
+    [node] = cluster = make_cluster(1, flags=["--documents-bytes", "1MiB"], durable=True).start()
+    holder, quote = Holder.of_task(node), "word " * 8_000
+    holder.append(step("quote#1", quote))
+    path = fail_shipping(holder)
+    poll(lambda: node.metric("hypha_documents_bytes") < len(quote), 20, "the details have moved")
+    call(node, "POST", f"{path}/retry")
+    holder.take().append(attempt(), step("ship#1"))
+    node.kill()
+    node.start()
+    cluster.wait_ready()
+    assert holder.read()[0]["value"] == quote and operations(holder) == ["quote#1", "charge#1", "ship#1"]
+    holder.complete()
+    await_status([node], path, "completed")
+
+
+def test_a_retry_does_not_repeat_a_child_whose_retention_has_ended(make_cluster):
+    [node] = make_cluster(1, flags=["--keep-finished", "2s"]).start()
+    holder, carrier = Holder.of_task(node), Holder(node, "carrier")
+    ship = begin("call", "ship#1", steps=[{"id": "call", "agent_id": carrier.agent}])
+    holder.append(ship)
+    carrier.take().fail(retry=False)
+    child = f"/api/executions/{holder.collect()[0]['execution_id']}"
+    poll(lambda: respond(node, "GET", child).status_code == 404, 30, "the child is deleted")
+    holder.fail(retry=False, operations=["ship#1"])
+    call(node, "POST", f"{path_of(holder)}/retry")
+    holder.take().append(ship)
+    assert [outcome["error"]["code"] for outcome in holder.collect(wait_ms=0)] == ["deleted"]
+
+
 def test_a_detached_child_is_retried_by_itself(one):
     holder, carrier = Holder.of_step(one), Holder(one, uuid.uuid4().hex)
     holder.append(attempt(), begin("call", "ship#1", detached=True, steps=[{"id": "call", "agent_id": carrier.agent}]))
@@ -261,6 +293,42 @@ def test_a_fork_requests_the_approvals_of_a_function_again(one):
     assert holder.collect()[0]["value"]["approved"]
     call(one, "POST", f"{fail_shipping(holder)}/fork", {"from": "ship#1"})
     assert operations(holder.take()) == ["charge#1"]
+
+
+def test_a_fork_keeps_a_detached_call_that_has_completed_and_the_version_of_the_code(one):
+    holder, mailer = Holder.of_step(one), Holder(one, uuid.uuid4().hex)
+    holder.append(attempt(version="v1"), begin("call", "mail#1", detached=True, steps=[{"id": "call", "agent_id": mailer.agent}]))
+    mailer.take().complete("sent")
+    await_status([one], f"/api/executions/{holder.read()[-1]['execution_id']}", "completed")
+    call(one, "POST", f"{fail_shipping(holder)}/fork", {"from": "ship#1"})
+    first, mail, *_ = holder.take().read()
+    assert (first.get("version"), mail["name"], mail["value"]) == ("v1", "mail#1", "sent")
+
+
+def test_the_fork_of_a_python_function_continues_after_its_new_approval(one):
+    done = []
+
+    def act(action: str) -> None:
+        done.append(action)
+
+    @sdk.workflow(name=f"w{uuid.uuid4().hex}")
+    async def order(_: int) -> None:
+        if await sdk.approve("Go on?"):
+            for action in ("pay", "ship"):
+                await sdk.step(act, action, name=action, compare=False)
+
+    def approve_and_finish(id: str):
+        def children():
+            return call(one, "GET", f"/api/executions?parent_id={id}")
+
+        poll(children, 20, "the approval is requested")
+        call(one, "POST", f"/api/executions/{children()[0]['id']}/steps/call/answer", {"approved": True})
+        client.result(id, timeout=20)
+
+    with sdk.Client(one.url, agent="customer") as client, serving(order, client=client):
+        approve_and_finish(id := client.start(order, 1).id)
+        approve_and_finish(client.fork(id, "ship#1").id)
+    assert done == ["pay", "ship", "ship"]
 
 
 # The command line

@@ -56,6 +56,14 @@ struct CallTests {
         #expect(stages(restarted(line(call()))).isEmpty)
     }
 
+    @Test("A busy topic does not hide the unreceived events of waits with a correlation id")
+    func correlatedMarks() {
+        var payment = EventMark(id: "paid", topic: "payments", stamp: Self.stamp(1))
+        payment.isCorrelated = true
+        let ticks = (2..<600).map { EventMark(id: "e\($0)", topic: "ticks", stamp: Self.stamp($0)) }
+        #expect(EventMark.compact([payment] + ticks).filter { $0.topic == "payments" } == [payment])
+    }
+
     @Test("Compacted marks are limited, cover all received events, and spare other topics", arguments: [1, 64, 500])
     func marks(topics: Int) {
         let all = (0..<600).map { EventMark(id: "e\($0)", topic: "t\($0 % topics)", stamp: Self.stamp($0 * 7 % 600)) }

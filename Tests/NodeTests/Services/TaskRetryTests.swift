@@ -55,6 +55,18 @@ struct TaskRetryTests {
         #expect([left, right].allSatisfy { $0.claimed?.agent == "y" && $0.record.round == 1 })
     }
 
+    @Test("A cancellation outranks a retry on the other side, in either order")
+    func concurrentCancellation() throws {
+        var left = try TaskState(isStrict: false)
+        var right = left
+        try left.failAttempt(at: ada, mayRetry: false)
+        try left.decide(at: ada, .retry, .claim("y", leaseMs: nil))
+        try right.decide(at: bob, .cancel(by: "boss", isForced: false))
+        left.record.set(right.claims[0])
+        right.record.set(left.claims[0])
+        #expect(left.status == .cancelled && right.status == .cancelled)
+    }
+
     @Test("A fork copies the outcomes that preceded its operation and still hold, in the order of their ends")
     func forkedOutcomes() {
         let history: [(Name, JournalEntry.Status)] = [
@@ -64,6 +76,8 @@ struct TaskRetryTests {
         let entries = history.map { JournalEntry($0.0, .call, $0.1) }
         let commits = JournalLine().commits(adding: entries, token: .lowest, isStrict: false, atMs: 0)
         let line = JournalLine(commits.map(\.commit))
-        #expect(line.outcomes(before: line.operations["from"]).map(\.name) == ["fast", "slow"])
+        let copied = line.entriesToFork(before: line.operations["from"])
+        #expect(copied.map(\.name) == ["fast", "slow", "late", "retried"])
+        #expect(copied.map(\.status) == [.completed, .completed, .reset, .reset])
     }
 }

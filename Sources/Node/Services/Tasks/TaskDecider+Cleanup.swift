@@ -40,7 +40,7 @@ extension TaskDecider {
         guard let notice = state.missedCancellation else { return }
         try checkMajority()
         var retry = state.record.retry ?? TaskRetry()
-        retry.round += 1
+        (retry.round, retry.yieldsToCancellation) = (retry.round + 1, false)
         reopen("it has to clean up", into: &effects) { $0.retry = retry }
         write(StoredCancellation(notice), into: &effects)
     }

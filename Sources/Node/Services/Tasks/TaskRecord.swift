@@ -196,8 +196,10 @@ package struct TaskRecord: Equatable, Sendable {
     mutating func set(_ claim: TaskClaim) {
         claims.removeAll { $0.node == claim.node }
         claims.insert(claim, at: claims.partitionPoint { $0.node > claim.node })
-        guard claims.count > 1, case let round = round, round > 0 else { return }
-        for at in claims.indices where claims[at].round < round { claims[at].outdate() }
+        guard claims.count > 1, let retry else { return }
+        for at in claims.indices where claims[at].round < retry.round {
+            if claims[at].state != .cancelled || !retry.yieldsToCancellation { claims[at].outdate() }
+        }
     }
 
     mutating func set(_ result: TaskResult) {

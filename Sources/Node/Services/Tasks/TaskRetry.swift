@@ -14,10 +14,12 @@ struct TaskRetry: Comparable, JSONRecord {
     var spentAttempts = 0
     /// The node that has accepted it, and holds the new reward. Nil if there is none besides the first one.
     var node: ReplicaID?
+    /// A cancelled posted task cannot be retried. So its cancellation in an earlier round was concurrent, and counts.
+    var yieldsToCancellation = false
 
     static let fields: [JSONField<Self>] = [
         .required("round", \.round, .count), .field("spent", \.spentAttempts, .count),
-        .ifSet("node", \.node, .replica),
+        .ifSet("node", \.node, .replica), .flag("yields", \.yieldsToCancellation),
     ]
 
     static func < (a: Self, b: Self) -> Bool {
@@ -36,9 +38,10 @@ extension TaskRecord {
     var retry: TaskRetry? { claims.lazy.compactMap(\.retry).max() }
     /// 0 before the first retry.
     package var round: Int { retry?.round ?? 0 }
-    /// Nil again after a retry.
+    /// Nil again after a retry, unless that yields to it.
     package var cancellation: StoredCancellation? {
-        latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalTimeout
+        if latestCancellation?.by != nil, retry?.yieldsToCancellation == true { return latestCancellation }
+        return latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalTimeout
     }
 
     /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier
@@ -87,7 +90,8 @@ extension TaskDecider {
     mutating func retry(into effects: inout [Effect]) throws(NodeError) {
         try checkMajority()
         let retry = TaskRetry(
-            round: state.offer?.round ?? state.record.round + 1, spentAttempts: state.attempts, node: cluster.me)
+            round: state.offer?.round ?? state.record.round + 1, spentAttempts: state.attempts, node: cluster.me,
+            yieldsToCancellation: state.offer == nil)
         reopen("it was retried", into: &effects) { ($0.retry, $0.losses) = (retry, 0) }
     }
 

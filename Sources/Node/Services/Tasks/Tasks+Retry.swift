@@ -96,7 +96,7 @@ extension Tasks {
         -> HybridTimestamp?
     {
         let failed = decider.state.record
-        let resets = failed.operationsToRetry.map { JournalEntry($0.entry.name, $0.entry.kind, .reset) }
+        let resets = failed.operationsToRetry.map(\.entry.gap)
         return try tx.atomically { tx in
             let stamp = try apply(.retry, to: &decider, &tx)
             let commits = failed.line.commits(

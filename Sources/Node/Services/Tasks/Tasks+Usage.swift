@@ -91,7 +91,7 @@ extension Tasks {
 
     /// Adds a call to this node's list for an attempt. After a move it begins a new list, which would otherwise replace
     /// the one on the disk.
-    private static func record(
+    package static func record(
         _ usage: Usage, at address: TaskAddress, _ token: FencingToken, _ tx: inout Transaction
     ) throws(NodeError) {
         let suffix = try MovedDetails(of: address.document, tx).map { "/\($0.lastWrite)" } ?? ""

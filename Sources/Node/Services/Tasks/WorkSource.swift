@@ -81,6 +81,9 @@ package protocol WorkSource: Sendable {
     /// How long an execution still needs its concurrency key.
     func keyNeed(of execution: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed
 
+    /// How long the children of a posted task that has ended still need its concurrency key.
+    func keyNeed(ofCallsOf task: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed
+
     /// The tasks whose state may have changed since the last call.
     func takeChanges() -> SourceChanges
 }

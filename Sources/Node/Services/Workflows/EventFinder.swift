@@ -52,7 +52,8 @@ struct EventFinder {
             let (event, stamp) = first(
                 on: topic, correlation: part.correlation, untilMs: untilMs, mandate, &archive, held, tx)
         else { return nil }
-        let mark = EventMark(id: event.eventDigest.map { Name($0.text) }, topic: topic, stamp: stamp)
+        var mark = EventMark(id: event.eventDigest.map { Name($0.text) }, topic: topic, stamp: stamp)
+        mark.isCorrelated = part.correlation != nil
         if let digest = event.eventDigest {
             consumed.insert(digest)
             hasTaken = true

@@ -19,7 +19,7 @@ struct ForkPoint {
             step = at
         } else {
             let (found, line, operation) = try Self.find(from, in: old)
-            (step, part, journals) = (found.step, found.name, [(found.name, line.outcomes(before: operation))])
+            (step, part, journals) = (found.step, found.name, [(found.name, line.entriesToFork(before: operation))])
         }
         guard hasSameData, old.undoneWork == nil else { return }
         for other in old.partsToRetry where other.name != part {
@@ -27,7 +27,10 @@ struct ForkPoint {
                 continue
             }
             let again = Set(record.operationsToRetry.map(\.entry.name))
-            journals.append((other.name, record.line.outcomes(before: nil).filter { !again.contains($0.name) }))
+            let entries = record.line.entriesToFork(before: nil).map { entry in
+                entry.kind.isOperation && entry.status != .open && again.contains(entry.name) ? entry.gap : entry
+            }
+            journals.append((other.name, entries))
         }
     }
 

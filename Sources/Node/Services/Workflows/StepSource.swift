@@ -259,6 +259,10 @@ struct StepSource: WorkSource {
         try workflows.service.keyNeed(of: execution, tx)
     }
 
+    func keyNeed(ofCallsOf task: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
+        hasChildren(task) ? try workflows.service.keyNeed(ofTree: ExecutionIndex.parentKey(ofCaller: task), tx) : .over
+    }
+
     func takeChanges() -> SourceChanges { exchange(&workflows.service.taskChanges, with: SourceChanges()) }
 
     /// Publishes a request event for an agent. Only an operator's events have the workflow's name as their source.

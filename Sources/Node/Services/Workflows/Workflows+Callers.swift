@@ -129,12 +129,26 @@ extension Workflows {
     private mutating func delete(obsolete: (caller: Name, children: [Name]), _ tx: inout Transaction) throws(NodeError)
         -> NextCheck
     {
+        let spenders = obsolete.children.filter {
+            index.all[$0]?.usage != nil && tx.documents.exists(DocumentKind.execution.name($0))
+        }
         _ = try delete(trees: obsolete.children, &tx)
+        for child in spenders where !tx.documents.exists(DocumentKind.execution.name(child)) {
+            try passOnUsage(ofDeleted: child, &tx)
+        }
         guard let last = obsolete.children.last, tx.documents.exists(DocumentKind.execution.name(last)) else {
             return .onChange
         }
         forgetReview(of: obsolete.caller)
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: false)
+    }
+
+    /// Adds the model calls of a child to the step that has called it, so that a restart keeps the execution's total.
+    private func passOnUsage(ofDeleted child: Name, _ tx: inout Transaction) throws(NodeError) {
+        guard let entry = index.all[child], let usage = entry.usage, let link = entry.parent, let id = link.execution
+        else { return }
+        let address = TaskAddress(.execution, id, prefix: ExecutionField.taskPrefix(link.part, link.basis))
+        try Tasks.record(usage, at: address, .lowest, &tx)
     }
 
     @discardableResult

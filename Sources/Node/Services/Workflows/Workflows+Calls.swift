@@ -12,6 +12,8 @@ import Tasks
 extension Workflows {
     /// The id of the step that `CallRequest.delayMs` adds.
     private static let delayStep = "_delay"
+    static let oversizedOutput = WorkFailure(
+        .limit, "its output has more than \(maximumValueBytes) bytes; pass it as a blob instead")
 
     /// Validates a call, and describes its child. The id follows from the caller, the name and the request, so both sides
     /// of a partition start the same child, and a call with other arguments never finds it.
@@ -66,9 +68,11 @@ extension Workflows {
     {
         let (id, terms, workflow) = try child(forCall: entry, request, after: 0, of: state, tx)
         guard !tx.documents.exists(DocumentKind.execution.name(id)) else {
-            try resume(child: id, terms, on: state.record.line, &tx)
+            try resume(child: id, on: state.record.line, &tx)
             return id
         }
+        // A new child would repeat the completed steps of the deleted one. The call fails with `deleted` instead.
+        guard !state.record.line.resetChildren.contains(id) else { return id }
         try begin(id, terms, &tx)
         try Self.requestKey(for: id, terms, workflow, &tx)
         return id
@@ -114,14 +118,12 @@ extension Workflows {
     }
 
     /// Adopts a child that exists. One that another line has started keeps its outcome, and only a reset retries it.
-    private mutating func resume(child id: Name, _ terms: ExecutionTerms, on line: JournalLine, _ tx: inout Transaction)
+    private mutating func resume(child id: Name, on line: JournalLine, _ tx: inout Transaction)
         throws(NodeError)
     {
         index.isUnneeded[id] = nil
         documents.recheck(id)
-        tx.meter.charge(steps: line.entryCount / 8)
-        let entries = line.commits.reversed().lazy.flatMap(\.entries)
-        guard entries.contains(where: { $0.status == .reset && $0.name == terms.call?.name }) else { return }
+        guard line.resetChildren.contains(id) else { return }
         // A child that cannot be retried gives the call its failure again.
         do throws(NodeError) { try retry(child: id, &tx) } catch { if error.status != 409 { throw error } }
     }
@@ -183,8 +185,7 @@ extension Workflows {
                 return outcome.ending(as: .cancelled, cancellation.failure)
             }
             guard outcome.encoded().count > Self.maximumValueBytes else { return outcome }
-            let problem = "its output has more than \(Self.maximumValueBytes) bytes; pass it as a blob instead"
-            return outcome.ending(as: .failed, WorkFailure(.limit, problem))
+            return outcome.ending(as: .failed, Self.oversizedOutput)
         }
         // Without a cancellation, the orphan is needed again and about to continue.
         if child.isOrphan { return cancellation.map { outcome.ending(as: .cancelled, $0.failure) } }

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 
 /// Deletes finished executions before their retention ends. It needs only the index, so lost details do not prevent it.
 extension Workflows {
@@ -48,7 +49,7 @@ extension Workflows {
                     + "`manage task \(entry.workflow.shown)`")
         }
         if let parent = Self.existingParent(of: entry, tx) {
-            throw .conflict("execution \(id.shown) is a part of execution \(parent.shown); delete that one")
+            throw .conflict("execution \(id.shown) is a part of \(parent); delete that one")
         }
         if let member = isReopened(id, tx) ? id : memberInUse(ofTree: id, tx) {
             throw .conflict(
@@ -95,8 +96,11 @@ extension Workflows {
         index.family(of: root).filter { index.all[$0]?.isInUse == true || Self.hasPermit($0, tx) }.min()
     }
 
-    private static func existingParent(of entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Name? {
-        entry.parent.flatMap { tx.documents.exists(DocumentKind.execution.name($0.id)) ? $0.id : nil }
+    /// The execution or posted task that has started an execution, for a message; nil if it was deleted.
+    private static func existingParent(of entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> String? {
+        guard let link = entry.parent else { return nil }
+        let (kind, id) = link.execution.map { (DocumentKind.execution, $0) } ?? (DocumentKind.task, link.task)
+        return tx.documents.exists(kind.name(id)) ? "\(kind.rawValue) \(id.shown)" : nil
     }
 
     private static func mayDelete(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {

@@ -92,7 +92,10 @@ extension Workflows {
         var journals = point.journals.filter { !$0.entries.isEmpty }
         for at in journals.indices {
             var kept: [JournalEntry] = []
-            for entry in journals[at].entries where try !isApproval(entry, &visited, tx) { kept.append(entry) }
+            for entry in journals[at].entries {
+                let ended = entry.status == .open ? try completed(detached: entry, tx) ?? entry.gap : entry
+                kept.append(try isApproval(ended, &visited, tx) ? ended.gap : ended)
+            }
             journals[at].entries = kept
         }
         let new = request.newID ?? Name(tx.newID().text)
@@ -112,6 +115,19 @@ extension Workflows {
         if !journals.isEmpty { try copy(journals, of: old, to: new, &tx) }
         try Self.requestKey(for: new, terms, old.workflow, &tx)
         return .created(try view(of: new, for: tx.caller, tx), stamp: stamp)
+    }
+
+    /// A detached call with the result that its caller has never collected; nil unless its child has completed.
+    private mutating func completed(detached call: JournalEntry, _ tx: borrowing Transaction) throws(NodeError)
+        -> JournalEntry?
+    {
+        guard let id = call.child, index.all[id]?.status == .completed else { return nil }
+        var call = call
+        let output = try execution(id, for: .node, tx).output
+        (call.status, call.value) = (.completed, output == .null ? nil : output)
+        guard call.encoded().count > Self.maximumValueBytes else { return call }
+        (call.status, call.value, call.error) = (.failed, nil, Self.oversizedOutput)
+        return call
     }
 
     /// Writes the first commits of a new fork's journals.

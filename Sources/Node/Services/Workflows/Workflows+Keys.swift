@@ -31,6 +31,11 @@ extension Workflows {
         guard !tx.cluster.isQuarantined(.execution, root), try execution(root, for: .node, tx).end != nil else {
             return .ongoing
         }
+        return try keyNeed(ofTree: root, tx)
+    }
+
+    /// The need of the executions under a key. `root` may be the `ExecutionIndex.parentKey` of a posted task.
+    mutating func keyNeed(ofTree root: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
         var need = PermitNeed.over
         for id in index.family(of: root, following: { $0.call?.isDetached != true }).sorted() {
             guard !tx.cluster.isQuarantined(.execution, id), let member = try findUnlessMoved(id, tx) else { continue }

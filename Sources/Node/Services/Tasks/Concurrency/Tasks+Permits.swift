@@ -204,7 +204,9 @@ extension Tasks {
         switch work {
         case .task(let id):
             guard !tx.cluster.isQuarantined(.task, id) else { return .ongoing }
-            return try find(id, tx)?.need(for: permit, nowMs: tx.nowMs) ?? .over
+            let own = try find(id, tx)?.need(for: permit, nowMs: tx.nowMs) ?? .over
+            guard own == .over, permit.resource != .agent, let source else { return own }
+            return try source.keyNeed(ofCallsOf: id, tx)
         case .execution(let id): return try source?.keyNeed(of: id, tx) ?? .over
         }
     }

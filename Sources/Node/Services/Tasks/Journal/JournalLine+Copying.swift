@@ -1,22 +1,40 @@
 import JSON
 import Kit
 
+extension JournalEntry {
+    /// Lets this operation begin although later ones are recorded. A replay would otherwise take it for inserted code.
+    package var gap: JournalEntry { JournalEntry(name, kind, .reset) }
+}
+
 extension JournalLine {
     /// A commit of the node's own has at most this many bytes of entries, unless a single entry is larger.
     private static let batchBytes = 128 << 10
 
-    /// The entries with which a fork begins: the latest restart, and the outcomes that were recorded before an operation
-    /// began, or with nil all outcomes. They keep their order, on which the winner of a race depends.
-    package func outcomes(before end: Operation?) -> [JournalEntry] {
-        var (found, names) = ([JournalEntry](), Set<Name>())
-        for (position, entry) in commits.lazy.flatMap(\.entries).prefix(end?.position ?? .max).enumerated() {
+    /// The entries with which a fork begins: the outcomes that were recorded before an operation began, or with nil all
+    /// outcomes. They keep their order, on which the winner of a race depends, and the version of their code.
+    ///
+    /// Any other operation that had begun leaves a `gap`. A detached call is copied in its present state, which may be
+    /// `open`, at the place where it began.
+    package func entriesToFork(before end: Operation?) -> [JournalEntry] {
+        let earlier = commits.lazy.flatMap(\.entries).prefix(end?.position ?? .max)
+        var (found, names, version) = ([JournalEntry](), Set<Name>(), Name?.none)
+        for (position, entry) in earlier.enumerated() {
             if entry.kind == .restart { found.append(entry) }
+            if entry.kind == .attempt, entry.version != version {
+                var attempt = JournalEntry(entry.name, .attempt, .completed)
+                (attempt.version, version) = (entry.version, entry.version)
+                found.append(attempt)
+            }
             // The entries before an operation's position have been reset.
-            guard entry.kind.isOperation, entry.status != .open, let operation = operations[entry.name],
-                operation.position <= position, operation.entry.status == entry.status,
-                names.insert(entry.name).inserted
-            else { continue }
-            found.append(operation.entry)
+            guard entry.kind.isOperation, let operation = operations[entry.name], operation.position <= position else {
+                continue
+            }
+            let isOutcome = entry.status != .open && operation.entry.status == entry.status
+            let isStart = entry.isDetached && [.open, .completed].contains(operation.entry.status)
+            if isOutcome || isStart, names.insert(entry.name).inserted { found.append(operation.entry) }
+        }
+        for entry in earlier where entry.kind.isOperation && names.insert(entry.name).inserted {
+            found.append(entry.gap)
         }
         return found
     }

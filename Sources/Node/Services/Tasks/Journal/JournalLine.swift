@@ -24,6 +24,8 @@ package struct JournalLine: Equatable, Sendable {
     private var waitOrder: [Name] = [], dueTimes: [Name: UInt64] = [:]
     /// The ids of the events and messages that have ended waits.
     package private(set) var consumed: Set<Name> = []
+    /// The children of the calls that were reset.
+    package private(set) var resetChildren: Set<Name> = []
     /// The `answerKey` of each open question.
     private(set) var answerKeys: [Name: Name] = [:]
     /// The latest entry of the kind `attempt`, or a restart, which carries its settings.
@@ -84,7 +86,10 @@ package struct JournalLine: Equatable, Sendable {
             dueTimes[waitOrder.remove(at: at)] = nil
         }
         answerKeys[entry.name] = nil
-        guard entry.status != .reset else { return }
+        guard entry.status != .reset else {
+            if let child = known?.entry.child { resetChildren.insert(child) }
+            return
+        }
         var operation = known ?? Operation(entry: entry, position: entryCount, begunMs: atMs, recordedMs: atMs)
         if entry.status != operation.entry.status { operation.recordedMs = atMs }
         operation.entry.update(with: entry)
