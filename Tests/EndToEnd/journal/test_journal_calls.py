@@ -98,9 +98,11 @@ def test_a_reset_call_retries_its_child_unless_the_arguments_differ(caller, call
 
 def test_only_a_detached_call_survives_a_restart_and_the_end(caller, callee):
     detached = start(caller, "detached", {"agent_id": callee.agent}, detached=True)
-    stopped = [start(caller, "cancelled", NEVER, detached=True), start(caller, "attached", NEVER)]
+    stopped = [start(caller, "cancelled", NEVER, detached=True)]
+    before_restart = start(caller, "attached", NEVER)
     end(caller, "cancelled", "cancelled")
     caller.append(RESTART)
+    eventually(lambda: caller.node.get(before_restart).json().get("status") == "running", False, "the earlier child runs")
     stopped.append(start(caller, "attached", NEVER))
     caller.complete()
     for child in stopped:
