@@ -1,5 +1,6 @@
 import Testing
 
+@testable import Engine
 @testable import JSON
 @testable import Kit
 @testable import Tasks
