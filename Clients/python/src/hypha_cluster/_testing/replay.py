@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import json
 import os
@@ -18,6 +19,7 @@ from .._attempt import Attempt
 from .._definition import Definition
 from .._durable.interface import Bug, Cancellation, Completed, Ending, Entry, Failed, Journal, Settings
 from .._durable.memory import MemoryJournal
+from .._durable.pending import Pending
 from .._durable.run import Run
 from .._file import File
 from .._invocation import Invocation
@@ -27,7 +29,7 @@ from .._loop import block, in_thread
 from .._sync import Client
 from .._transport import Nodes, Session, Transport
 from .._values import Duration, references, seconds, segment
-from ..errors import BlobError, NotFound
+from ..errors import BlobError, NotFound, ReplayDiverged
 from ..models import Failure
 
 Out = TypeVar("Out")
@@ -142,7 +144,7 @@ async def _run(function: Definition[Any, Any], recording: Recording) -> Ending |
     attempt = _OfflineAttempt(recording.model_copy(deep=True))
     await attempt.load_assignment(function._types["input"])
     entries = [await Loader(attempt.transport, required=True).resource(entry) for entry in recording.entries]
-    invocation = Invocation(function, attempt, RemoteJournal(attempt), entries, asyncio.get_running_loop(), _dry_run)
+    invocation = Invocation(function, attempt, RemoteJournal(attempt), entries, asyncio.get_running_loop(), _DryRun)
     was_waiting = False
     while not (await asyncio.wait([invocation.ending], timeout=_QUIET_TIME))[0]:
         if was_waiting and invocation.run.suspend():
@@ -151,16 +153,32 @@ async def _run(function: Definition[Any, Any], recording: Recording) -> Ending |
     return invocation.ending.result()
 
 
-def _dry_run(
-    _: Journal,
-    entries: Sequence[Entry],
-    settings: Settings,
-    cancellation: Cancellation | None,
-    on_waiting: Callable[[bool], None],
-) -> Run:
-    # The rules for other code are the stricter ones, so they always apply.
-    settings = dataclasses.replace(settings, version="a replay", runs_steps=False)
-    return Run(MemoryJournal(entries), entries, settings, cancellation, on_waiting)
+class _DryRun(Run):
+    def __init__(
+        self,
+        _: Journal,
+        entries: Sequence[Entry],
+        settings: Settings,
+        cancellation: Cancellation | None,
+        on_waiting: Callable[[bool], None],
+    ) -> None:
+        # The rules for other code are the stricter ones, so they always apply.
+        settings = dataclasses.replace(settings, version="a replay", runs_steps=False)
+        super().__init__(MemoryJournal(entries), entries, settings, cancellation, on_waiting)
+
+    def suspend(self) -> bool:
+        """Ends with a mismatch if the function has passed by a record. A worker would notice that only after the wait."""
+        if not super().suspend():
+            return False
+        engine = self._engine
+        with engine.lock, contextlib.suppress(ReplayDiverged):
+            running = [it for it in engine.region.operations if isinstance(it, Pending)]
+            unentered = tuple(f"{it.name}/" for it in running if it.request.kind == "step")
+            # After a retry or a fork, later operations are recorded already.
+            if not any(it.name in engine.history.reset for it in running):
+                for path in [it for it in engine.history.unreached if not it.startswith(unentered)]:
+                    engine.require_reached(path, "waits")
+        return True
 
 
 def _refuse() -> NoReturn:
