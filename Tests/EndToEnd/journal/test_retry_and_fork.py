@@ -146,7 +146,7 @@ def test_only_the_starter_retries(secured):
 
 
 def test_two_nodes_retry_a_moved_execution_whose_coordinator_has_died(make_cluster):
-    cluster, receipt = make_cluster(3, flags=["--documents-bytes", "1MiB"]).start(), "word " * 4_000
+    cluster, receipt = make_cluster(3, extra=["--documents-bytes", "1MiB"]).start(), "word " * 4_000
     run = failed_order(cluster[0], receipt)
     path = f"/api/executions/{run.id}"
     poll(lambda: all(0 < node.metric("hypha_executions_bytes") < len(receipt) for node in cluster), 20, "the details have moved")
@@ -210,7 +210,7 @@ def test_a_failed_call_continues_under_the_same_task_id(one, hold):
 
 
 def test_a_moved_posted_task_is_retried_and_survives_a_restart(make_cluster):
-    [node] = cluster = make_cluster(1, flags=["--documents-bytes", "1MiB"], durable=True).start()
+    [node] = cluster = make_cluster(1, extra=["--documents-bytes", "1MiB"], durable=True).start()
     holder, quote = Holder.of_task(node), "word " * 8_000
     holder.append(step("quote#1", quote))
     path = fail_shipping(holder)
@@ -226,7 +226,7 @@ def test_a_moved_posted_task_is_retried_and_survives_a_restart(make_cluster):
 
 
 def test_a_retry_does_not_repeat_a_child_whose_retention_has_ended(make_cluster):
-    [node] = make_cluster(1, flags=["--keep-finished", "2s"]).start()
+    [node] = make_cluster(1, extra=["--keep-finished", "2s"]).start()
     holder, carrier = Holder.of_task(node), Holder(node, "carrier")
     ship = begin("call", "ship#1", steps=[{"id": "call", "agent_id": carrier.agent}])
     holder.append(ship)
