@@ -55,7 +55,7 @@ def test_a_refused_entry_is_named_and_nothing_is_recorded(one):
 
 def test_a_refused_batch_starts_no_child(one):
     holder, steps = Holder.of_task(one), [{"id": "call", "agent_id": "payer"}]
-    calls = [begin("call", "small", steps=steps), begin("call", "large", steps=steps, input=[0] * 460_000)]
+    calls = [begin("call", "small", steps=steps), begin("call", "large", steps=steps, input="," * 460_000)]
     response = holder.try_append(*calls)
     assert response.status_code == 413 and response.json()["field"].startswith("entries[1]"), response.text
     assert one.get("/api/executions").json() == []
