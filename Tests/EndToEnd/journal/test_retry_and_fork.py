@@ -225,15 +225,17 @@ def test_a_moved_posted_task_is_retried_and_survives_a_restart(make_cluster):
     await_status([node], path, "completed")
 
 
-def test_a_retry_does_not_repeat_a_child_whose_retention_has_ended(make_cluster):
-    [node] = make_cluster(1, extra=["--keep-finished", "2s"]).start()
+def test_a_retry_does_not_repeat_a_child_whose_retention_has_ended(world):
+    [node] = world.launch("a", "--keep-finished", "1m")
     holder, carrier = Holder.of_task(node), Holder(node, "carrier")
     ship = begin("call", "ship#1", steps=[{"id": "call", "agent_id": carrier.agent}])
     holder.append(ship)
     carrier.take().fail(retry=False)
     child = f"/api/executions/{holder.collect()[0]['execution_id']}"
+    holder.suspend()
+    world.elapse(600, 600, 600)
     poll(lambda: respond(node, "GET", child).status_code == 404, 30, "the child is deleted")
-    holder.fail(retry=False, operations=["ship#1"])
+    holder.take().fail(retry=False, operations=["ship#1"])
     call(node, "POST", f"{path_of(holder)}/retry")
     holder.take().append(ship)
     assert [outcome["error"]["code"] for outcome in holder.collect(wait_ms=0)] == ["deleted"]
