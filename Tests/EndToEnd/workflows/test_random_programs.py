@@ -128,9 +128,15 @@ class Executions:
         self._turns = generator.sample(kept * PHASES, len(kept) * PHASES)
         self._next_phase = collections.Counter()
 
-    def start(self):
-        for id, phases in self.programs.items():
-            self.client.start("interpret", {"id": id, "phases": phases}, id=id)
+    def start(self, cluster: Cluster):
+        """Each node starts, and therefore coordinates, its share."""
+        ids = list(self.programs)
+        for index, node in enumerate(cluster):
+            poll(lambda: node.get("/api/workflows/interpret").ok, 60, f"{node.name} has the workflow")
+            with Client(node.url) as client:
+                for id in ids[index::len(cluster)]:
+                    client.start("interpret", {"id": id, "phases": self.programs[id]}, id=id)
+        poll(lambda: all(node.get(f"/api/executions/{id}").ok for node in cluster for id in ids[-len(cluster):]), 60, "all nodes have the executions")
 
     def advance(self, round: int):
         doomed = self.cancelled[round::FAULTS]
@@ -193,7 +199,7 @@ def test_random_programs_survive_faults(make_cluster, tmp_path, request):
 
     with Client([node.url for node in cluster], agent="driver") as client:
         executions = Executions(client, generator)
-        executions.start()
+        executions.start(cluster)
         for round, fault in enumerate(faults):
             fleet.inject(fault, lambda: executions.advance(round))
             print(f"{time.strftime('%H:%M:%S')} {round + 1}: {fault.__name__}", flush=True)
