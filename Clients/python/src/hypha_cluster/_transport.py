@@ -309,7 +309,8 @@ class Transport:
             return Response(await self._exchange(node, method, path, common, content, timeout), blobs)
 
         async def attempt(node: str) -> Response:
-            new = [file for digest, file in blobs.items() if strict or replicate_blobs or not self.nodes.has_blob(node, digest)]
+            needs_copies = strict or replicate_blobs
+            new = [file for digest, file in blobs.items() if needs_copies or not self.nodes.has_blob(node, digest)]
             try:
                 return await upload_and_send(node, new)
             except (UnknownBlob, BlobLost, Unavailable) as error:

@@ -153,7 +153,7 @@ struct ExecutionCommand: AsyncCommand {
         let traceback = failure["traceback"]?.string?.split(separator: "\n").map { String($0) } ?? []
         // The last line of a failed execution already has the message.
         guard failure["type"] != nil || run["completed_at"]?.string == nil else { return traceback }
-        return [["step", "type", "message"].compactMap { failure[$0]?.string }.joined(separator: ": ")] + traceback
+        return [["step", "message"].compactMap { failure[$0]?.string }.joined(separator: ": ")] + traceback
     }
 
     static func show(_ run: JSONValue, _ options: ClientOptions) async {
