@@ -305,10 +305,8 @@ def test_tries_survive_a_crash_and_an_exception_can_choose_the_delay():
 
 @pytest.mark.parametrize("kind", ["async", "plain", "nested"])
 def test_a_timeout_ends_a_try(kind):
-    release = threading.Event()
-    body = {"async": forever, "plain": lambda: release.wait(), "nested": lambda: step(forever).result()}[kind]
+    body = {"async": forever, "plain": lambda: [time.sleep(0.01) for _ in range(9000)], "nested": lambda: step(forever).result()}[kind]
     failed = (execution := Execution()).run(lambda: step(body, name="slow", timeout=0.05, retry=Retry(2, first=0)).result())
-    release.set()
     assert isinstance(failed.exception, TimeoutError) and execution.begun.count("slow#1") == 2
     assert "abandoned" not in execution.statuses().values()
 

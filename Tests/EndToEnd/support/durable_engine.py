@@ -76,13 +76,13 @@ class Execution(MemoryJournal):
         for name in failed.operations:
             self.append({"name": name, "kind": "step", "status": "reset"})
 
-    async def attempt(self, function, version="1", when_waiting=None):
+    async def attempt(self, function, version="1", when_waiting=None, **settings):
         def on_waiting(is_waiting):
             if is_waiting and when_waiting and run.is_waiting:
                 when_waiting(run)
 
         entries = MemoryJournal(self.entries).entries
-        run = self.current = Run(self, entries, Settings("task", version, 1000), self.cancellation, on_waiting, self)
+        run = self.current = Run(self, entries, Settings("task", version, 1000, **settings), self.cancellation, on_waiting, self)
         task = asyncio.ensure_future(run.execute(function) if inspect.iscoroutinefunction(function) else in_thread(run.execute_plain, function))
         if not (await asyncio.wait([task], timeout=30))[0]:
             run.evict()

@@ -70,6 +70,8 @@ class Attempt:
         self._outbox: collections.deque[tuple[str, dict[str, Any]]] = collections.deque()
         self._log_bytes = self._output_bytes = 0
         self._unfinished_line = ""
+        #: By step, the latest try that has produced output.
+        self._streamed: dict[str, int] = {}
         #: Counts of queued and of sent reports, and the former count after the latest output.
         self._queued = self._sent = self._last_output = 0
         self._has_sent = asyncio.Event()
@@ -107,6 +109,7 @@ class Attempt:
     def restart(self) -> None:
         """Forgets the state that a replay after the function's `restart` would not have."""
         self.parts, self.result_metadata, self.answer, self._log_bytes = [], {}, {}, 0
+        self._streamed.clear()
 
     def note_cancellation(self, cancellation: dict[str, Any]) -> None:
         if self.cancellation is None:
@@ -259,12 +262,21 @@ class Attempt:
             if self._output_bytes > MAX_UNSENT_OUTPUT_BYTES:
                 raise HyphaError("16 MiB of output are waiting to be sent; produce it more slowly")
             self._output_bytes += size
+            if step and piece != "":
+                self._streamed[step[0]] = step[1]
             if not isinstance(piece, str):
                 self._enqueue("output", {"data": piece, **origin})
                 return
             # A character has up to four bytes.
             for start in range(0, len(piece), _BATCH_BYTES // 4):
                 self._enqueue("output", {"text": piece[start : start + _BATCH_BYTES // 4], **origin})
+
+    def supersede_output(self, step: str, number: int, may_repeat: bool) -> None:
+        """Ends a try. If it has produced no output but an earlier one may have, an empty chunk replaces that."""
+        follows_failure = may_repeat and (number > 1 or self.losses > 0 or self.assignment["attempt"] > 1)
+        with self._lock:
+            if (streamed := self._streamed.get(step)) != number and (streamed or follows_failure):
+                self._enqueue("output", {"text": "", "step": step, "try": number})
 
     def _enqueue(self, verb: str, fields: dict[str, Any]) -> None:
         self._outbox.append((verb, fields))

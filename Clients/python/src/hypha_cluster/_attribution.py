@@ -6,10 +6,11 @@ import importlib
 import logging
 import os
 import re
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
-from ._durable.scope import current_scope
+from ._durable.scope import current_scope, watch_thread
 from ._task import BaseTask, current, current_task, models_only
 from ._transport import Nodes, Transport
 
@@ -109,7 +110,18 @@ def _with_current_task(submit: Any) -> Any:
                 current_scope.reset(scope_token)
                 current.reset(task_token)
 
-        return submit(executor, bound)
+        future = submit(executor, bound)
+        scope.engine.owners.add(future, scope.frame)
+        return future
+
+    return wrapper
+
+
+def _watched(start: Any) -> Any:
+    @functools.wraps(start)
+    def wrapper(thread: threading.Thread) -> None:
+        watch_thread(thread)
+        start(thread)
 
     return wrapper
 
@@ -121,12 +133,13 @@ def capture_logs() -> None:
 
 @functools.cache
 def instrument() -> None:
-    """Patches httpx and thread pools as tracing libraries do.
+    """Patches httpx, threads and thread pools as tracing libraries do.
 
     The client of a vendor's SDK usually lives longer than a task, so its key cannot name the task. Only requests with a
     model key for Hypha are changed. OpenAI's SDK uses httpx2 since its version 3.
     """
     ThreadPoolExecutor.submit = _with_current_task(ThreadPoolExecutor.submit)  # type: ignore[method-assign]
+    threading.Thread.start = _watched(threading.Thread.start)  # type: ignore[method-assign]
     for name in ("httpx", "httpx2"):
         with contextlib.suppress(ImportError):
             module = importlib.import_module(name)

@@ -43,6 +43,7 @@ class Invocation:
             definition.cleanup_timeout_ms,
             attempt.is_strict,
             is_durable=definition.is_durable,
+            after_try=attempt.supersede_output,
         )
         self.run = create_run(journal, entries, settings, attempt.cancellation, attempt.note_waiting)
         self.ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()

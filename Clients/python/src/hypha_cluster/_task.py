@@ -19,6 +19,7 @@ from ._attempt import Attempt
 from ._client import AsyncClient
 from ._durable import waits
 from ._durable.arguments import canonical, digest
+from ._durable.checkpoints import continue_at_checkpoint, note_checkpoint
 from ._durable.operation import Operation
 from ._durable.scope import Key, current_step, is_replaying
 from ._durable.steps import step
@@ -81,8 +82,16 @@ class BaseTask:
         self.conversation_id: str | None = given.get("conversation_id")
         #: The parent for the agent's spans (W3C Trace Context).
         self.traceparent: str | None = given.get("traceparent")
-        #: The latest checkpoint of this or an earlier attempt, as JSON with `bytes` and `File`; None if there is none.
-        self.last_checkpoint: Any = given["checkpoint"]
+        self._last_checkpoint: Any = given["checkpoint"]
+        if self._last_checkpoint is not None:
+            note_checkpoint(self._last_checkpoint)
+
+    @property
+    def last_checkpoint(self) -> Any:
+        """The latest checkpoint of this or an earlier attempt, as JSON with `bytes` and `File`; None if there is none."""
+        if self._last_checkpoint is not None and self._last_checkpoint is self._attempt.assignment["checkpoint"]:
+            continue_at_checkpoint()
+        return self._last_checkpoint
 
     @property
     def cancelled(self) -> bool:
@@ -231,8 +240,9 @@ class BaseTask:
     def _checkpoint(self, value: Any) -> Coroutine[Any, Any, Any]:
         if self._is_durable and current_step() is None:
             raise RuntimeError("a replay would take another path after a checkpoint; use step(), or save it inside a step")
-        self.last_checkpoint = to_plain(value)
-        return self._attempt.checkpoint(self.last_checkpoint)
+        self._last_checkpoint = to_plain(value)
+        note_checkpoint(self._last_checkpoint)
+        return self._attempt.checkpoint(self._last_checkpoint)
 
     def _ask(
         self, question: Any, timeout: Duration | None, name: str | None, key: Key | None, compare: bool
@@ -241,8 +251,8 @@ class BaseTask:
             self._attempt.answer = answer
 
         # An attempt that begins at a checkpoint skips the questions before it, so their count begins again there.
-        if name is None and not self._is_durable and self.last_checkpoint is not None:
-            name = f"ask@{digest(canonical(self.last_checkpoint))}"
+        if name is None and not self._is_durable and self._last_checkpoint is not None:
+            name = f"ask@{digest(canonical(self._last_checkpoint))}"
         return waits.question(question, timeout, on_answer=keep, name=name, key=key, compare=compare)
 
 

@@ -131,7 +131,7 @@ class WorkClient(BaseClient):
         while True:
             page = await self._transport.poll(f"/api/tasks/{segment(id)}/events", wait_ms, cursor=cursor)
             for chunk in (event["data"] for event in page["events"] if event["type"] == "chunk"):
-                for piece in [chunk["text"]] if "text" in chunk else chunk["data"]:
+                for piece in filter(None, [chunk["text"]]) if "text" in chunk else chunk["data"]:
                     yield await Loader(self._transport).value(piece)
             if not page["more"] and TaskInfo.model_validate(page["task"]).has_ended:
                 return

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import dis
 import enum
 import functools
 import hashlib
 import inspect
+import itertools
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence, Set
-from types import CodeType
+from types import CellType, CodeType
 from typing import Any
 
 import pydantic
@@ -30,6 +32,8 @@ _ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
 _MAX_PREVIEW_BYTES = 256
 #: The most captured variables whose digests are recorded.
 _MAX_CAPTURED = 12
+#: The most attributes of objects that have digests of their own.
+_MAX_ATTRIBUTES = 16
 _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
 _readable_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
@@ -112,6 +116,9 @@ def _state(value: Any) -> Any:
     attributes = {name: getattr(value, name, None) for name in slots} if hasattr(kind, "__slots__") else {}
     attributes |= getattr(value, "__dict__", {})
     if public := {name: it for name, it in attributes.items() if not name.startswith("_")}:
+        if hasattr(kind, "__enter__") or hasattr(kind, "__aenter__"):
+            # A client, a session or a connection has counters, descriptors and pools.
+            return {name: it for name, it in public.items() if isinstance(it, str) or name.rpartition("_")[2] == "id"}
         return public
     # By convention, a repr in angle brackets does not describe a value.
     if not (text := repr(value)).startswith("<"):
@@ -136,6 +143,44 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
 
 def _takes_exactly(code: CodeType, count: int) -> bool:
     return code.co_argcount == count and not code.co_kwonlyargcount
+
+
+@functools.lru_cache(maxsize=1024)
+def _assigned(code: CodeType) -> frozenset[str]:
+    """The shared variables to which a function, or one inside it, assigns."""
+    own = frozenset(it.argval for it in dis.get_instructions(code) if it.opname == "STORE_DEREF")
+    return own.union(*(_assigned(it) for it in code.co_consts if isinstance(it, CodeType)))
+
+
+def _is_private(name: str, code: CodeType, caller: CodeType) -> bool:
+    """Whether the caller only sets a variable to a constant or an empty collection, and only `code` uses it."""
+    if any(isinstance(it, CodeType) and it is not code and name in it.co_freevars for it in caller.co_consts):
+        return False
+    pairs = itertools.pairwise(dis.get_instructions(caller))
+    uses = [(source, it) for source, it in pairs if it.opname.endswith("_DEREF") and it.argval == name]
+    if name in caller.co_varnames or len(uses) != 1 or uses[0][1].opname != "STORE_DEREF" or uses[0][1].is_jump_target:
+        return False
+    source = uses[0][0]
+    return source.opname in ("LOAD_CONST", "LOAD_SMALL_INT") or (source.opname.startswith("BUILD_") and not source.arg)
+
+
+def _attribute_digests(value: Any) -> dict[str, str]:
+    """Empty unless the value is an object that is compared by its attributes."""
+    label = f"<{type(value).__name__}"
+    if type(value) in SCALARS or isinstance(value, Mapping | Sequence) or canonical(value, False) != f"{label}>":
+        return {}
+    state = _state(value) if str(canonical(value)).startswith(f"{label} ") else None
+    return {name: digest(canonical(it, False))[:12] for name, it in state.items()} if isinstance(state, dict) else {}
+
+
+class Changes:
+    """The state that the steps of one run have changed, and that a replay therefore does not have."""
+
+    def __init__(self) -> None:
+        #: Such as the counter of a client. They are not compared.
+        self.attributes: set[tuple[type, str]] = set()
+        #: By id, the variables that only their step can see. No further step may use them.
+        self.cells: dict[int, CellType] = {}
 
 
 class Invocation:
@@ -164,6 +209,12 @@ class Invocation:
         if not is_exact and (signature := _signature(function)) is not None:
             self._bind(signature)
         self._caller = caller
+        self._cells: dict[str, CellType] = {}
+        if inspect.isfunction(function) and function.__closure__:
+            self._cells = dict(zip(function.__code__.co_freevars, function.__closure__, strict=True))
+        self._variables = self._captured() if self._is_compared else {}
+        #: By id, the objects that are compared attribute by attribute, each with a label and the digests.
+        self._objects: dict[int, tuple[Any, str, dict[str, str]]] = {}
 
     def _bind(self, signature: inspect.Signature) -> None:
         for option in self._options.keys() & signature.parameters.keys():
@@ -192,7 +243,7 @@ class Invocation:
             return {}
         code = function.__code__
         captured = dict(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        for name, cell in self._cells.items():
             # A variable may not have a value yet.
             with contextlib.suppress(ValueError):
                 if name in caller.co_cellvars:
@@ -212,12 +263,56 @@ class Invocation:
         for value in (*self._args, *self._kwargs.values()):
             if hasattr(type(value), "__next__") and (inspect.isgenerator(value) or not hasattr(value, "close")):
                 raise TypeError(f"step({name}): a replay cannot compare an iterator; pass a list")
-        forms = self._forms()
-        return (
-            digest(forms),
-            preview(name, forms),
-            {name: digest(canonical(it))[:12] for name, it in self._captured().items()},
-        )
+        self._find_objects()
+        forms = list(map(self._form, self._args))
+        forms += [{name: self._form(it) for name, it in self._kwargs.items()}] if self._kwargs else []
+        captured = {name: digest(self._form(it))[:12] for name, it in self._variables.items()}
+        for _, label, digests in self._objects.values():
+            captured |= {f"{label}.{attribute}": it for attribute, it in digests.items()}
+        return digest(forms), preview(name, forms), captured
+
+    def _find_objects(self) -> None:
+        room = _MAX_ATTRIBUTES
+        for place, value in (*enumerate(self._args, 1), *sorted(self._kwargs.items()), *self._variables.items()):
+            if id(value) not in self._objects and 0 < len(digests := _attribute_digests(value)) <= room:
+                self._objects[id(value)] = (value, f"argument {place}" if isinstance(place, int) else str(place), digests)
+                room -= len(digests)
+
+    def _form(self, value: Any) -> Any:
+        return canonical(value, id(value) not in self._objects)
+
+    def volatile_attributes(self, changes: Changes) -> list[str]:
+        """The labels of the attributes that have changed during this step or an earlier one."""
+        labels = []
+        for value, label, before in self._objects.values():
+            after = _attribute_digests(value)
+            changes.attributes.update((type(value), name) for name in before if before[name] != after.get(name))
+            labels += [f"{label}.{name}" for name in before if (type(value), name) in changes.attributes]
+        return labels
+
+    def stale_variable(self, changes: Changes) -> str | None:
+        """Describes a captured variable that does not have the intended value when the step starts."""
+        for name, value in self._captured().items() if self._cells and self._variables else ():
+            if id(self._cells.get(name)) in changes.cells:
+                return f"uses `{name}`, which an earlier step has changed; a replay would not, so return the new value"
+            if (given := self._variables.get(name, value)) is not value and canonical(given) != canonical(value):
+                return f"uses `{name}`, which has changed since the step was created, as in a loop; pass it as an argument"
+        return None
+
+    def change_since(self, before: dict[str, str]) -> str | None:
+        after = self.mutable_state()
+        return min((it for it in before if before[it] != after.get(it)), key=self._is_private, default=None)
+
+    def _is_private(self, label: str) -> bool:
+        name = label.strip("`")
+        return name in self._cells and _is_private(name, self._function.__code__, self._caller)
+
+    def keep_private(self, label: str, changes: Changes) -> bool:
+        """Returns whether the caller cannot see a change, as with a counter of tries. If so, it notes the variable."""
+        if is_private := self._is_private(label):
+            cell = self._cells[label.strip("`")]
+            changes.cells[id(cell)] = cell
+        return is_private
 
     def stored_arguments(self) -> Any:
         return self._forms() if self._options.get("store_arguments") else None
@@ -227,5 +322,9 @@ class Invocation:
         if not self._is_compared:
             return {}
         values = {f"its argument {number}": it for number, it in enumerate(self._args, 1) if type(it) not in SCALARS}
-        values |= {f"`{name}`": it for name, it in (self._kwargs | self._captured()).items()}
+        variables = self._captured()
+        if self._cells:
+            # The caller may assign to its variables while the step runs.
+            variables |= {name: it for name, it in self._variables.items() if name not in _assigned(self._function.__code__)}
+        values |= {f"`{name}`": it for name, it in (self._kwargs | variables).items()}
         return {label: digest(canonical(it, False)) for label, it in values.items()}

@@ -14,9 +14,11 @@ from .._loop import call_soon
 from .._values import present
 from ..errors import ReplayDiverged
 from .activity import Activity, State
+from .arguments import Changes
 from .failures import application_line, describe
 from .history import ACCEPTED, History, Record
 from .interface import Bug, Cancellation, Ending, Entry, Evicted, Failed, Hooks, Journal, Receipt, Refused, Settings
+from .owners import Owners, Place
 from .sequencer import Sequencer
 from .signals import Signal, schedule
 from .writer import Writer
@@ -82,7 +84,15 @@ class Engine:
         self.journal, self.settings, self.hooks, self._on_waiting = journal, settings, hooks, on_waiting
         self.lock = threading.RLock()
         self.history = History(entries, settings.version)
-        self.sequencer = Sequencer(self.lock, self.history.outcome_positions())
+        self.owners = Owners(self.lock)
+        #: The abandoned operations that wait for a timer of the function to cancel them again.
+        self.expiring: dict[str, Place] = {}
+        self.sequencer = Sequencer(self.lock, self.history.outcome_positions(), self.running_code, self._overdue)
+        #: Returns the digest of the latest checkpoint.
+        self.checkpoint: Callable[[], str | None] = lambda: None
+        #: By a name without its keys, a new operation that has begun while records with other keys were unreached.
+        self.new_keys: dict[str, str] = {}
+        self.changes = Changes()
         attempt = present(name="attempt", kind="attempt", status="completed", version=settings.version)
         self.writer = Writer(journal, self.lock, attempt, self)
         self.cancellation: Cancellation | None = None
@@ -93,7 +103,7 @@ class Engine:
         self.is_concurrent = False
         #: It has a new claim, and has not collected its outcomes yet.
         self.is_resuming = False
-        self.has_requested_restart = False
+        self.has_requested_restart = self.has_tried_step = False
         self.region = Region()
         #: By the name of a record, the operations that wait for its outcome.
         self.watchers: dict[str, list[Started]] = {}
@@ -111,6 +121,9 @@ class Engine:
     @property
     def is_waiting(self) -> bool:
         return self.activity.state is State.WAITING and self.ending is None and not self.is_resuming
+
+    def running_code(self) -> list[Place]:
+        return self.owners.running() + list(self.expiring.values())
 
     def review(self) -> None:
         """Draws the consequences of a change. The caller holds the lock."""
@@ -197,6 +210,27 @@ class Engine:
     def mismatch(self, problem: str, record: Record) -> NoReturn:
         advice = _ADVICE if self.history.is_of_other_code(record) else _DETERMINISM_ADVICE
         self.stop(f"{problem}. {advice}", record.name, "mismatch")
+
+    def _overdue(self, position: int) -> None:
+        for record in [it for it in self.history.records.values() if it.position == position]:
+            if not self.history.is_accepting:
+                self.mismatch(f"a concurrent task or thread has not reached {record.name}, whose outcome is next", record)
+            self.accept(unreached=[record.name])
+
+    def changed_key(self, name: str, record: Record) -> None:
+        """Stops the run, unless an operator accepts that the operation `name` has taken the place of a record."""
+        with self.lock:
+            if not self.history.is_accepting:
+                problem = f"{name} has taken the place of {record.name}, but a key must be the same in every run"
+                self.mismatch(problem, record)
+            self.accept(unreached=[record.name])
+            self.history.pass_by(record, "")
+
+    def require_same_keys(self) -> None:
+        """Keys may come in any order. So if the arguments have changed with a key, only the function's end shows that."""
+        for pattern, name in list(self.new_keys.items()):
+            for record in list(self.history.keyed.get(pattern, {}).values()):
+                self.changed_key(name, record)
 
     def require_reached(self, path: str, action: str) -> None:
         """Stops the run if a scope has recorded operations that the function has passed by."""

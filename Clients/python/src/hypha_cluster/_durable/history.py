@@ -6,6 +6,7 @@ several scopes inside it adds the scope's number after a dot.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -62,6 +63,10 @@ def has_key(name: str) -> bool:
     return ":" in name.rpartition("/")[2]
 
 
+def without_keys(name: str) -> str:
+    return re.sub(r":[^#]*", ":", name)
+
+
 class History:
     """Its user holds the run's lock."""
 
@@ -94,6 +99,11 @@ class History:
                 # Operations with a key may come in any order, or not at all.
                 if not has_key(name) or self.is_of_other_code(record):
                     self.unreached.setdefault(path, {}).setdefault(name, record)
+        #: By their names without the keys, the records with a key in their path that the function has not created yet.
+        self.keyed: dict[str, dict[str, Record]] = {}
+        for name, record in self.unreplayed.items():
+            if ":" in name:
+                self.keyed.setdefault(without_keys(name), {})[name] = record
         #: By the name of a `gather` or `race`, the numbers of its branches among those scopes.
         self.branches: dict[str, list[int]] = {}
         for name, _, number in (path[:-1].rpartition(".") for path in self.unreached):
@@ -139,6 +149,10 @@ class History:
         return [record.position for record in self.unreplayed.values() if record.is_deliverable]
 
     def reach(self, path: str, name: str) -> None:
+        if self.keyed and (records := self.keyed.get(pattern := without_keys(name))):
+            records.pop(name, None)
+            if not records:
+                del self.keyed[pattern]
         if (names := self.unreached.get(path)) is not None:
             names.pop(name, None)
             if not names:
@@ -149,14 +163,18 @@ class History:
         scopes = (names for path, names in self.unreached.items() if path.startswith(prefix))
         return any(not record.entry.get("cleanup") for names in scopes for record in names.values())
 
+    def pass_by(self, record: Record, path: str) -> None:
+        """Stops expecting a record in a scope."""
+        self.unreplayed.pop(record.name, None)
+        for scope, name in lineage(record.name):
+            if scope.startswith(path):
+                self.reach(scope, name)
+
     def excuse(self, path: str) -> list[Record]:
         """Stops expecting the unreached operations of a scope, and returns their records and those inside them."""
         names = self.unreached.get(path, {})
         excused = [it for it in self.records.values() if any(name in names for _, name in lineage(it.name))]
         for record in excused:
-            self.unreplayed.pop(record.name, None)
-            for scope, name in lineage(record.name):
-                if scope.startswith(path):
-                    self.reach(scope, name)
+            self.pass_by(record, path)
         self.unreached.pop(path, None)
         return excused

@@ -73,6 +73,8 @@ class Settings:
     runs_steps: bool = True
     #: If false, a function that has only asked questions gets no time for cleanup, so a cancellation stops it at once.
     is_durable: bool = True
+    #: Is called after each try with the step's name, the try's number, and whether an earlier run may have begun it.
+    after_try: Callable[[str, int, bool], None] = lambda *_: None
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from typing import Any
 
 from .activity import Activity, State
 from .pending import Pending
-from .scope import Scope, current_scope
+from .scope import Scope, current_scope, watch_tasks
 from .signals import Signal, current_owner
 from .threads import PooledThread
 
@@ -28,6 +28,8 @@ class Job:
     value: Any = None
     error: BaseException | None = None
     _thread: PooledThread | None = None
+    #: Its thread, if that was still running when the job was given up.
+    detached: PooledThread | None = None
     #: When it was first seen without an operation, and the number of its operations until then.
     _idle_since: tuple[float, int] | None = None
 
@@ -36,10 +38,12 @@ class Job:
         self._is_step = self.region is scope.frame.region
 
     def start(self, on_end: Callable[[Job], None]) -> None:
+        watch_tasks()
         self._task = asyncio.ensure_future(self._run())
         self._task.add_done_callback(lambda _: self._end(on_end))
         with self.scope.engine.lock:
             self.scope.engine.tasks.add(self._task)
+            self.scope.engine.owners.add(self._task, self.scope.frame)
 
     def discard(self) -> None:
         self.error = asyncio.CancelledError()
@@ -53,7 +57,8 @@ class Job:
         if (thread := self._thread) is not None:
             self._thread = None
             self.scope.engine.sequencer.release(thread)
-            thread.release()
+            self.detached = thread if self.region.is_detached else None
+            thread.release(keeps_outcome=self.region.is_detached)
 
     async def _run(self) -> None:
         scope, value = self.scope, self._work
@@ -81,8 +86,12 @@ class Job:
         thread = self._thread = self.scope.names.owner = PooledThread.acquire()
         with contextlib.nullcontext() if self._is_step else self._as_branch(thread, context):
             thread.submit(lambda: context.run(function), signal.set)
-            while thread.outcome is None:
-                await self._wait_for_thread(signal)
+            self.scope.engine.owners.add(thread, self.scope.frame)
+            try:
+                while thread.outcome is None:
+                    await self._wait_for_thread(signal)
+            finally:
+                self.scope.engine.owners.remove(thread)
         value, error = thread.outcome
         if error is not None:
             raise error

@@ -26,6 +26,7 @@ def noting_cleanup(scope: Scope) -> Scope:
     if error is None or error is frame.outer_exception:
         if not scope.is_cleanup:
             frame.interrupted.clear()
+            frame.cancelled_steps.clear()
             frame.has_cleaned_up_interruption = False
         return scope
     frame.note_cleanup(error)

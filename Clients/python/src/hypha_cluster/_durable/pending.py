@@ -16,14 +16,14 @@ from typing import Any, NoReturn, TypeVar
 from .._loop import call_soon
 from .._values import present, substitute, truncate
 from ..errors import Cancelled, OperationRefused, TaskCancelled
-from . import sequencer
 from .activity import Activity, State
 from .arguments import digest
 from .failures import Origin, with_origin
-from .history import Record
+from .history import Record, without_keys
 from .interface import Entry
 from .results import deterministic
 from .scope import Scope
+from .sequencer import Patience
 from .signals import Signal, current_owner, running_loop, settle
 from .writer import Write
 
@@ -71,6 +71,7 @@ class Pending:
         #: Metadata that is on its way to the journal, and that an abandonment has to keep.
         self.decision: dict[str, Any] = {}
         self._is_idle = False
+        self._checkpoint = self.engine.checkpoint()
         with self.engine.lock:
             self.activity = Activity(self.engine.lock, scope.activity)
             self.engine.turns[name] = record.position if (record := self.record) and record.is_deliverable else None
@@ -168,6 +169,12 @@ class Pending:
     def compare(self, record: Record) -> None:
         request, history = self.request, self.engine.history
         kind, captured = record.entry["kind"], record.metadata.get("captured", {})
+        if self._may_have_shifted(record):
+            problem = (
+                f"{self.name} was recorded before the checkpoint at which this attempt continues, so it may be another "
+                "operation; give it a key=, or run it before reading task.last_checkpoint"
+            )
+            self.engine.stop(problem, self.name, "mismatch")
         if kind != request.kind:
             problem = f"{self.name} is a {request.kind}, but was recorded as a {kind}"
             if not record.has_outcome:
@@ -186,6 +193,12 @@ class Pending:
             suffix = "" if history.is_of_other_code(record) else " (pass compare=False if they may differ)"
             self.engine.mismatch(problem + suffix, record)
 
+    def _may_have_shifted(self, record: Record) -> bool:
+        if record.metadata.get("checkpoint") == self._checkpoint or record.metadata.get("optional"):
+            return False
+        is_keyed = ":" in self.name
+        return not is_keyed and any(it.may_skip for it in self.scope.frame.outwards()) and not self.is_accepted()
+
     def is_accepted(self) -> bool:
         """Whether an operator lets this request have the recorded outcome."""
         history, identity = self.engine.history, digest([self.request.kind, self.request.arguments, self.request.captured])
@@ -199,8 +212,12 @@ class Pending:
             await self.idle_until(lambda: self.scope.is_lost, State.ABSENT)
             self.interrupt()
         deadline = time.monotonic() + after_ms / 500 + ABANDON_GRACE
-        while not self.scope.is_lost and (remaining := deadline - time.monotonic()) > 0:
-            await self.wait(remaining)
+        self.engine.expiring[self.name] = self.scope.frame
+        try:
+            while not self.scope.is_lost and (remaining := deadline - time.monotonic()) > 0:
+                await self.wait(remaining)
+        finally:
+            self.engine.expiring.pop(self.name, None)
         if self.scope.is_lost:
             self.interrupt()
         if not self.engine.history.is_accepting:
@@ -219,15 +236,36 @@ class Pending:
             # Another branch may still find a mismatch.
             await self.engine.sequencer.turn(history.inherited, self._owner, self.signal, self.wait)
             self.engine.sequencer.release(self._owner)
-            await self._await_other_tasks()
+            await self._await_other_tasks(lambda: self._obstacle(certain=False))
             self.require_in_order(certain=False)
             await self.require_wanted()
+        if history.keyed and self.record is None and self.name not in history.reset:
+            await self._require_new_key()
         history.unreplayed.clear()
 
-    async def _await_other_tasks(self) -> None:
-        for _ in range(sequencer.PATIENCE_SLICES):
-            if self._obstacle(certain=False) is not None:
-                await self.wait(sequencer.PATIENCE / sequencer.PATIENCE_SLICES)
+    async def _await_other_tasks(self, obstacle: Callable[[], object]) -> None:
+        patience = Patience(self.engine.running_code)
+        while obstacle() is not None and not patience.is_over:
+            await patience.spend(self.wait)
+
+    async def _require_new_key(self) -> None:
+        """Keeps a random key from repeating an operation."""
+        await self._await_other_tasks(self._twin)
+        await self.require_wanted()
+        if (twin := self._twin()) is not None:
+            self.engine.changed_key(self.name, twin)
+        if self.engine.settings.is_durable and (pattern := without_keys(self.name)) in self.engine.history.keyed:
+            self.engine.new_keys.setdefault(pattern, self.name)
+
+    def _twin(self) -> Record | None:
+        """An unreached record that differs from this operation only in a key."""
+        request = self.request
+        with self.engine.lock:
+            for record in self.engine.history.keyed.get(without_keys(self.name), {}).values():
+                has_same_variables = record.metadata.get("captured", {}).items() <= request.captured.items()
+                if record.entry.get("arguments") == request.arguments and has_same_variables:
+                    return record
+        return None
 
     def _obstacle(self, certain: bool) -> str | None:
         return None if self.name in self.engine.history.reset else self.scope.obstacle(self.is_foreign, certain=certain)
@@ -273,7 +311,7 @@ class Pending:
             arguments=request.arguments,
             preview=request.preview,
             input=request.input if status != "abandoned" else None,
-            metadata=(metadata or {}) | present(captured=request.captured or None) or None,
+            metadata=(metadata or {}) | present(captured=request.captured or None, checkpoint=self._checkpoint) or None,
             cleanup=self.scope.is_cleanup or None,
             shielded=self.scope.is_shielded or None,
             **fields,

@@ -14,7 +14,7 @@ from .control import Restart
 from .engine import Engine
 from .failures import describe, members
 from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
-from .scope import Frame, Names, Scope, current_scope, entering
+from .scope import Frame, Names, Scope, current_scope, entering, watch_tasks
 from .signals import current_owner, drive
 
 #: The most operations that a `fail` request may name.
@@ -79,12 +79,15 @@ class Run:
     def suspend(self) -> bool:
         """Returns whether the claim may be released. If so, nothing is written and no step begins until `resume`."""
         with self._engine.lock:
-            if not self.is_waiting or self._engine.writer.is_busy or self._has_timer():
+            if not self.is_waiting or self._engine.writer.is_busy or self._has_timer() or self._has_running_code():
                 return False
             self._engine.writer.flush()
             if not self._engine.writer.is_busy:
                 self._engine.writer.suspend()
             return self._engine.writer.is_suspended
+
+    def _has_running_code(self) -> bool:
+        return bool(self._engine.owners.running())
 
     def _has_timer(self) -> bool:
         """The cluster would not wake the function for `asyncio.sleep` or `asyncio.timeout`. asyncio has no API for this."""
@@ -139,13 +142,16 @@ class Run:
         return drive(self._finish(value, error))
 
     def _begin(self) -> None:
+        self._engine.owners.remove(self._scope.names.owner)
         self._scope.names.owner = current_owner()
+        self._engine.owners.add(current_owner(), self._scope.frame)
         if self._engine.is_evicted:
             raise TaskCancelled
 
     async def _in_task(self, function: Callable[[], Awaitable[Any]]) -> Any:
         task = asyncio.current_task()
         assert task is not None
+        watch_tasks()
         with self._engine.lock:
             self._engine.tasks.add(task)
         try:
@@ -186,9 +192,12 @@ class Run:
             await scope.require_awaited()
         is_bug = error is not None and not all(isinstance(it, (*_FINAL, Restart)) for it in members(error))
         if error is not None and is_bug and not scope.frame.has_cleaned_up(error):
+            await self._keep_late_results(error)
             return Bug(error, describe(error, "bug"))
         await scope.wind_down(error)
         engine.require_reached("", "has returned" if error is None else f"has ended with {type(error).__name__}")
+        if error is None or isinstance(error, Restart):
+            engine.require_same_keys()
         if error is None:
             if engine.has_requested_restart:
                 engine.stop("the function has caught the exception of restart(); catch Exception instead of BaseException")
@@ -197,10 +206,17 @@ class Run:
         if isinstance(first, Restart):
             return await self._restart(first.input)
         code = first.code if isinstance(first, Cancelled) else "bug" if is_bug else "failed"
+        await self._keep_late_results(error)
         operations = scope.frame.failed_operations(error)
         operations += [name for name in scope.frame.interrupted if name in engine.history.records]
         described = describe(error if is_bug else first, code)
         return Failed(error, described, operations[:_MAX_RETRIED], scope.frame.has_cleaned_up(error))
+
+    async def _keep_late_results(self, error: BaseException) -> None:
+        frame = self._scope.frame
+        may_continue = self._engine.cancellation is None and not frame.has_cleaned_up(error)
+        if may_continue and frame.cancelled_steps.keys() & frame.interrupted.keys():
+            await self._scope.reset_interrupted()
 
     async def _restart(self, input: Any) -> Ending:
         """The entry needs a commit to itself."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import functools
 import hashlib
 import sys
-from collections.abc import Iterator
-from typing import NamedTuple
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, Protocol
 from uuid import UUID
 
 from .._values import truncate
@@ -16,6 +19,8 @@ from .activity import Activity, State
 from .engine import Engine, Region
 from .failures import causes, origin_of
 from .history import has_key
+from .interface import Entry
+from .sequencer import SLICE
 from .signals import Signal, current_owner, settle
 
 Key = str | int | UUID
@@ -23,6 +28,8 @@ Key = str | int | UUID
 _ESCAPES = str.maketrans({character: f"%{ord(character):02X}" for character in "%/#:"})
 #: A longer name or key is shortened, because a whole path has at most 1,024 bytes.
 _MAX_LABEL_BYTES = 80
+#: How long the thread of a cancelled step has to end before that step could run again, in seconds.
+THREAD_GRACE = 30.0
 #: The attribute of an exception that lists the frames in which an operation began while it was propagating.
 _HANDLED_IN = "_hypha_handled_in"
 
@@ -54,10 +61,19 @@ class Names:
         self.refusals = 0
 
 
+class CancelledStep(Protocol):
+    def is_running(self) -> bool: ...
+
+    def late_result(self) -> Entry | None:
+        """The outcome, if it has completed despite its cancellation."""
+
+
 class Frame:
     """The function, or one try of a step: code that succeeds or fails as a whole."""
 
     has_operations = is_over = False
+    #: It has read the checkpoint of an earlier attempt.
+    may_skip = False
 
     def __init__(self, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal) -> None:
         #: The step's name and the number of the try.
@@ -68,6 +84,8 @@ class Frame:
         #: The kinds of the operations that were abandoned since the last ordinary one, by name. If the frame fails now,
         #: that failure has caused it, as in a task group or after a timeout. So they have to run again in the next try.
         self.interrupted: dict[str, str] = {}
+        #: The steps among those for which the cancellation may have come too late.
+        self.cancelled_steps: dict[str, CancelledStep] = {}
         self.has_cleaned_up_interruption = False
         self._identity = object()
 
@@ -192,6 +210,34 @@ class Scope(NamedTuple):
             await frame.signal.wait()
             await settle()
 
+    async def outlast(self, is_running: Callable[[], bool]) -> bool:
+        """Waits for threads that could not be cancelled, and returns whether they have ended."""
+        for _ in range(int(THREAD_GRACE / SLICE)):
+            if not is_running() or self.engine.is_evicted:
+                break
+            await Signal().wait(SLICE)
+        return not is_running()
+
+    async def reset_interrupted(self) -> bool:
+        """Lets the next try of a failed frame run the operations that the failure has cancelled.
+
+        A step that has completed nevertheless keeps its result. One that still runs stays abandoned, and this returns false.
+        """
+        engine, frame = self.engine, self.frame
+        steps = {name: it for name, it in frame.cancelled_steps.items() if name in frame.interrupted}
+        have_ended = await self.outlast(lambda: any(it.is_running() for it in steps.values()))
+        with engine.lock:
+            for name, kind in list(frame.interrupted.items()):
+                for outer in frame.outwards():
+                    outer.interrupted.pop(name, None)
+                if name not in steps or not steps[name].is_running():
+                    engine.writer.defer({"name": name, "kind": kind, "status": "reset"})
+                    if name in steps and (result := steps[name].late_result()):
+                        engine.writer.defer(result)
+            if steps:
+                engine.writer.flush()
+        return have_ended
+
 
 current_scope: contextvars.ContextVar[Scope] = contextvars.ContextVar("hypha_cluster.scope")
 
@@ -209,8 +255,47 @@ class entering:
         current_scope.reset(self._token)
 
 
+class _TaskFactory:
+    """Tells a run about the tasks that its function creates."""
+
+    def __init__(self, previous: Any) -> None:
+        self._previous = previous
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        task = (
+            self._previous(loop, coroutine, **options) if self._previous else asyncio.Task(coroutine, loop=loop, **options)
+        )
+        if (scope := current_scope.get(None)) is not None:
+            scope.engine.owners.add(task, scope.frame)
+        return task
+
+
+def watch_tasks() -> None:
+    loop = asyncio.get_running_loop()
+    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+        loop.set_task_factory(_TaskFactory(factory))
+
+
+_starters: weakref.WeakKeyDictionary[threading.Thread, weakref.ref[Engine]] = weakref.WeakKeyDictionary()
+
+
+def watch_thread(thread: threading.Thread) -> None:
+    """Notes that the calling code starts a thread. Those of pools and other daemons may idle forever."""
+    target = getattr(thread, "_target", None)
+    if (scope := current_scope.get(None)) is None or getattr(target, "__module__", None) == "concurrent.futures.thread":
+        return
+    _starters[thread] = weakref.ref(scope.engine)
+    if not thread.daemon or isinstance(getattr(target, "__self__", None), contextvars.Context):
+        scope.engine.owners.add(thread, scope.frame)
+
+
 def require_scope(description: str) -> Scope:
     if (scope := current_scope.get(None)) is None:
+        if (starter := _starters.get(threading.current_thread())) and (engine := starter()) and engine.ending is None:
+            engine.stop(
+                f"{description} runs in a thread without the function's context; use gather from hypha_cluster, or start "
+                "the thread through contextvars.copy_context().run and give its operations a key="
+            )
         raise RuntimeError(
             f"only the function of a @workflow or an @agent can use {description}; elsewhere, use client.execute. "
             "A thread that the function starts needs contextvars.copy_context().run, and a key= for its operations"

@@ -1,7 +1,7 @@
 """Delivers outcomes one at a time, in the order of the journal.
 
-Concurrent branches may share variables, so a replay has to wake them in the order of the first run. Names do not depend on
-that order. So when a recorded outcome is not requested in time, it is safe to go on without it.
+Concurrent branches may share variables, so a replay has to wake them in the order of the first run. It goes on without
+a recorded outcome only if no running code could still request it, as after a swap of two operations.
 """
 
 from __future__ import annotations
@@ -13,16 +13,53 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable
 
+from .owners import Place
 from .signals import SETTLING_ITERATIONS, Signal, settle
 
-#: How long a replay waits for the function to reach a recorded operation, in seconds. It waits in slices, so that a busy
-#: event loop or a stopped process does not use that time up.
-PATIENCE, PATIENCE_SLICES = 1.0, 20
+#: Time is counted in slices of this many seconds, so that a busy event loop or a stopped process does not use it up.
+SLICE = 0.05
+#: The slices for which nothing must run, and the most for which code outside steps may delay a replay.
+QUIET_SLICES, MAX_SLICES = 20, 1200
+
+Wait = Callable[[float | None], Awaitable[None]]
+
+
+class Patience:
+    """Measures a wait for other code of the function to reach a recorded operation."""
+
+    def __init__(self, running: Callable[[], list[Place]]) -> None:
+        self._running = running
+        self.slices = self._quiet = self._delayed = 0
+
+    @property
+    def is_quiet(self) -> bool:
+        return self._quiet >= QUIET_SLICES
+
+    @property
+    def is_over(self) -> bool:
+        return self.is_quiet or self._delayed >= MAX_SLICES
+
+    async def spend(self, wait: Wait) -> None:
+        began = time.monotonic()
+        await wait(SLICE)
+        if time.monotonic() - began >= SLICE / 2:
+            places = self._running()
+            self.slices += 1
+            self._quiet += not places
+            self._delayed += bool(places) and all(it.step is None for it in places)
 
 
 class Sequencer:
-    def __init__(self, lock: threading.RLock, positions: Iterable[int]) -> None:
-        self._lock = lock
+    """`on_overdue` receives the position of an outcome that running code has not requested in time. It may raise."""
+
+    def __init__(
+        self,
+        lock: threading.RLock,
+        positions: Iterable[int],
+        running: Callable[[], list[Place]],
+        on_overdue: Callable[[int], None],
+    ) -> None:
+        self._lock, self._running, self._on_overdue = lock, running, on_overdue
         #: The positions of the outcomes that are still to be delivered. The deque may have delivered ones too.
         self._expected = set(positions)
         self._ascending = collections.deque(sorted(self._expected))
@@ -52,9 +89,7 @@ class Sequencer:
         self.deliveries += 1
         self._last_owner, self._holder = owner, owner if owner in self.threads else None
 
-    async def turn(
-        self, position: int, owner: object, signal: Signal, wait: Callable[[float | None], Awaitable[None]]
-    ) -> None:
+    async def turn(self, position: int, owner: object, signal: Signal, wait: Wait) -> None:
         """Returns when the receivers of all earlier outcomes have acted on them. `wait` waits for `signal`."""
         place = (position, next(self._arrivals), signal)
         with self._lock:
@@ -74,21 +109,23 @@ class Sequencer:
                 self._queue.remove(place)
                 self.skip(position)
 
-    async def _reach_front(self, place: tuple[int, int, Signal], wait: Callable[[float | None], Awaitable[None]]) -> None:
-        slices, deliveries = 0, self.deliveries
+    async def _reach_front(self, place: tuple[int, int, Signal], wait: Wait) -> None:
+        patience, deliveries = Patience(self._running), self.deliveries
         while True:
             with self._lock:
                 is_first = self._queue[0] is place
                 if deliveries != self.deliveries:
-                    slices, deliveries = 0, self.deliveries
-                if is_first and slices >= PATIENCE_SLICES:
+                    patience, deliveries = Patience(self._running), self.deliveries
+                if is_first and patience.slices >= QUIET_SLICES:
+                    # It has its outcome, and may be waiting for a lock that the next receiver holds.
                     self._holder = None
+                if is_first and patience.is_over and self.expects_before(place[0]):
+                    if not patience.is_quiet:
+                        self._on_overdue(self._ascending[0])
                     self._expected = {it for it in self._expected if it >= place[0]}
                 if is_first and self._holder is None and not self.expects_before(place[0]):
                     return
-            began, length = time.monotonic(), PATIENCE / PATIENCE_SLICES
-            await wait(length if is_first else None)
-            slices += is_first and time.monotonic() - began >= length / 2
+            await (patience.spend(wait) if is_first else wait(None))
 
     def expects_before(self, position: int) -> bool:
         with self._lock:

@@ -46,12 +46,14 @@ class Signal:
             wake()
 
     async def wait(self, timeout: float | None = None) -> None:
+        _parked[owner := id(current_owner())] = self
         try:
             if (loop := running_loop()) is None:
                 self._block(timeout)
             else:
                 await self._suspend(loop, timeout)
         finally:
+            _parked.pop(owner, None)
             self._wake, self._is_set = None, False
 
     def _block(self, timeout: float | None) -> None:
@@ -79,6 +81,15 @@ class Signal:
                 timer.cancel()
 
 
+#: By the id of a task or thread, the signal for which it waits.
+_parked: dict[int, Signal] = {}
+
+
+def is_parked(owner: object) -> bool:
+    """Whether a task or thread waits inside an operation."""
+    return (signal := _parked.get(id(owner))) is not None and not signal._is_set
+
+
 async def settle(iterations: int = SETTLING_ITERATIONS) -> None:
     """Lets the other tasks of this thread's event loop run, if there is one."""
     if running_loop() is not None:
@@ -104,4 +115,10 @@ def drive(coroutine: Coroutine[Any, Any, T]) -> T:
 
 async def on_loop(coroutine: Coroutine[Any, Any, T]) -> T:
     """Awaits a coroutine that needs asyncio. A thread without an event loop gets a temporary one."""
-    return asyncio.run(coroutine) if running_loop() is None else await coroutine
+    if running_loop() is not None:
+        return await coroutine
+    _parked[owner := id(current_owner())] = Signal()
+    try:
+        return asyncio.run(coroutine)
+    finally:
+        _parked.pop(owner, None)

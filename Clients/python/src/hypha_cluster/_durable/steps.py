@@ -50,15 +50,42 @@ class _Step:
     def __init__(self, pending: Pending, invocation: Invocation, retry: Retry | None, timeout: Duration | None) -> None:
         self._pending, self._engine, self._invocation = pending, pending.engine, invocation
         self._retry, self._timeout = retry, timeout
+        #: Those of the latest try.
+        self._job: Job | None = None
+        self._entry: Entry | None = None
 
     async def run(self) -> Any:
+        pending = self._pending
+        if problem := self._invocation.stale_variable(self._engine.changes):
+            self._engine.stop(f"{pending.name} {problem}", pending.name)
+        try:
+            return await self._run_tries()
+        except asyncio.CancelledError:
+            if self._entry is None and (record := pending.record) is not None and record.status == "completed":
+                self._entry = pending.entry("completed", record.metadata, value=record.entry.get("value"))
+            if self._entry is not None or (self._job is not None and (self._job.detached or not self._job.error)):
+                for frame in pending.scope.frame.outwards():
+                    frame.cancelled_steps[pending.name] = self
+            raise
+
+    def is_running(self) -> bool:
+        return self._job is not None and self._job.detached is not None and self._job.detached.outcome is None
+
+    def late_result(self) -> Entry | None:
+        if self._entry is None and (job := self._job) is not None:
+            value, error = (job.detached and job.detached.outcome) or (job.value, job.error)
+            return None if error is not None or _is_awaitable(value) else self._success(value, None)
+        return self._entry if self._entry is not None and self._entry["status"] == "completed" else None
+
+    async def _run_tries(self) -> Any:
         pending, hooks = self._pending, self._engine.hooks
         record = await pending.find()
         while record is None or record.status == "open":
             if record is not None:
                 await self._back_off(record)
             await self._begin()
-            entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
+            self._job = self._entry = None
+            entry = self._entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
             if hooks is not None:
                 hooks.before_record(pending.name)
             await pending.write(entry)
@@ -106,16 +133,24 @@ class _Step:
         scope = Scope(self._engine, names, frame, pending.activity, {}, regions, outer.shielded_regions, outer.is_cleanup)
         pending.activity.on_change = self._activity_changed
         started_at = _now().isoformat(timespec="milliseconds")[:-6] + "Z"
-        before, deliveries = self._invocation.mutable_state(), self._engine.sequencer.deliveries
+        engine, history = self._engine, self._engine.history
+        before, deliveries = self._invocation.mutable_state(), engine.sequencer.deliveries
+        is_known = pending.name in history.reset or pending.name in history.parents
+        may_repeat = history.inherited > 0 and (is_known or not engine.has_tried_step)
         try:
-            value = await self._run_frame(scope)
+            try:
+                value = await self._run_frame(scope)
+            finally:
+                for attribute in self._invocation.volatile_attributes(engine.changes):
+                    pending.request.captured.pop(attribute, None)
         except Exception as error:
-            entry = self._failure(error, frame, number)
+            entry = await self._failure(error, scope, number)
         else:
             # Concurrent code that has run meanwhile may have made a change.
-            is_alone = before and deliveries == self._engine.sequencer.deliveries
-            after = self._invocation.mutable_state() if is_alone else before
-            entry = self._success(value, next((name for name in before if before[name] != after.get(name)), None))
+            is_alone = before and deliveries == engine.sequencer.deliveries
+            entry = self._success(value, self._invocation.change_since(before) if is_alone else None)
+        engine.has_tried_step = True
+        engine.settings.after_try(pending.name, number, may_repeat)
         if frame.has_operations and isinstance(self._engine.ending, Bug):
             # The step may have caught a mismatch.
             await pending.require_running()
@@ -156,7 +191,7 @@ class _Step:
 
     async def _run_job(self, job: Job) -> Any:
         group, activity = Group(self._pending, [job]), self._pending.activity
-        began = activity.busy_seconds
+        self._job, began = job, activity.busy_seconds
 
         def check_timeout() -> float | None:
             if self._timeout is None or activity.state is State.WAITING:
@@ -171,6 +206,8 @@ class _Step:
             if self._pending.scope.is_lost:
                 self._pending.interrupt()
             if self._timeout is not None and job.region.is_lost:
+                if job.detached is not None:
+                    job.detached.interrupt()
                 raise _Timeout(f"the step has not ended within {seconds(self._timeout):g} seconds")
         if job.error is not None:
             raise job.error
@@ -184,17 +221,21 @@ class _Step:
             return self._pending.entry("failed", error=failures.describe(problem, "bug"))
         return self._pending.entry("completed", metadata | present(changed=changed), value=plain)
 
-    def _failure(self, error: Exception, frame: Frame, number: int) -> Entry:
+    async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:
+        frame = scope.frame
         policy = self._retry or (Retry() if isinstance(error, RetryAfter) else _ONE_TRY)
         cleaned_up, code = frame.has_cleaned_up(error), "failed"
         if isinstance(error, _Timeout):
             error, code = TimeoutError(*error.args), "timeout"
         described = failures.describe(error, code)
-        with self._engine.lock:
-            for name, kind in () if cleaned_up else frame.interrupted.items():
-                self._engine.writer.defer({"name": name, "kind": kind, "status": "reset"})
+        has_ended = cleaned_up or await scope.reset_interrupted()
         # Another try would replay a failed operation inside the step, or skip the operations that cleanup has undone.
-        if number < policy.attempts and not cleaned_up and not isinstance(error, NonRetryableError | OperationFailed):
+        has_tries = (
+            number < policy.attempts and not cleaned_up and not isinstance(error, NonRetryableError | OperationFailed)
+        )
+        if has_tries and not (has_ended and await scope.outlast(self.is_running)):
+            described["message"] += "; it is not tried again, because its thread is still blocked. Give that call a timeout"
+        elif has_tries:
             delay_ms = milliseconds(max(0, seconds(error.delay)) if isinstance(error, RetryAfter) else policy._delay(number))
             # Retry begins to count the tries again, so their numbers cannot name the pauses.
             progress = {"tries": number, "delay_ms": delay_ms, "pause": self._engine.history.length}
@@ -216,7 +257,8 @@ class _Step:
                 await pending.require_running()
             raise failures.step_failure(record.name, error, record.metadata)
         changed = record.metadata.get("changed")
-        if changed and pending.request.arguments and not pending.is_accepted():
+        is_visible = changed and not self._invocation.keep_private(changed, self._engine.changes)
+        if is_visible and pending.request.arguments and not pending.is_accepted():
             self._engine.stop(
                 f"{record.name} has changed {changed}, which a replay would not do; return the new value instead, or pass "
                 "a copy. If the function does not depend on the change, pass compare=False",
@@ -258,7 +300,7 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
         key: Tells the step from others of its name. It is needed in a task or thread of your own.
         compare: False lets a replay have other arguments than the recorded ones.
         retry: By default there is one try, or `Retry()` if the function raises `RetryAfter`.
-        timeout: The limit of one try, not counting its waits. A plain function cannot be stopped, and is left running.
+        timeout: The limit of one try, not counting its waits. A plain function stops when its blocking call returns.
         store_arguments: Stores all arguments for people to read, instead of a short preview.
     """
     if isinstance(function, Target):

@@ -39,8 +39,8 @@ class PooledThread(threading.Thread):
         except IndexError:
             return PooledThread()
 
-    def release(self) -> None:
-        if self.outcome is None or self._is_interrupted or len(_idle) >= _MAX_IDLE:
+    def release(self, keeps_outcome: bool) -> None:
+        if keeps_outcome or self.outcome is None or self._is_interrupted or len(_idle) >= _MAX_IDLE:
             self._inbox.put(None)
         else:
             self.outcome = None

@@ -166,6 +166,10 @@ class _DryRun(Run):
         settings = dataclasses.replace(settings, version="a replay", runs_steps=False)
         super().__init__(MemoryJournal(entries), entries, settings, cancellation, on_waiting)
 
+    def _has_running_code(self) -> bool:
+        """Code that waits for a lock may never continue, because no step runs."""
+        return False
+
     def suspend(self) -> bool:
         """Ends with a mismatch if the function has passed by a record. A worker would notice that only after the wait."""
         if not super().suspend():

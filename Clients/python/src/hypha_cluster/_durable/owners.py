@@ -1,0 +1,84 @@
+"""Finds the code of a function that is running outside operations, such as a branch that reads from a socket.
+
+The cluster would not wake a suspended function for such code, and a replay has to let it reach its next operation.
+In doubt, code counts as running. asyncio has no public API for the state of a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import gc
+import threading
+import weakref
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any, Protocol
+
+from .signals import current_owner, is_parked
+
+
+class Place(Protocol):
+    """The function, or a try of a step."""
+
+    step: tuple[str, int] | None
+    is_over: bool
+
+
+class Owners:
+    """The tasks and threads of one run, and the futures of its work in thread pools."""
+
+    def __init__(self, lock: threading.RLock) -> None:
+        self._lock = lock
+        self._places: weakref.WeakKeyDictionary[Any, Place] = weakref.WeakKeyDictionary()
+
+    def add(self, owner: object, place: Place) -> None:
+        with self._lock:
+            self._places[owner] = place
+
+    def remove(self, owner: object) -> None:
+        with self._lock:
+            self._places.pop(owner, None)
+
+    def running(self) -> list[Place]:
+        """The places of all running code except the caller."""
+        caller = current_owner()
+        with self._lock:
+            others = ((it, place) for it, place in self._places.items() if it is not caller and not place.is_over)
+            return [place for it, place in others if self._is_running(it)]
+
+    def _is_running(self, owner: Any) -> bool:
+        if is_parked(owner):
+            return False
+        if isinstance(owner, threading.Thread):
+            return owner.is_alive()
+        if isinstance(owner, concurrent.futures.Future):
+            return not owner.done()
+        if owner.done():
+            return False
+        waiter = getattr(owner, "_fut_waiter", None)
+        return waiter is None or waiter.done() or not (self._is_own(waiter) or any(map(self._joins, _stack(owner))))
+
+    def _is_own(self, future: Any) -> bool:
+        """Whether it depends only on tasks of this run. The future of `asyncio.gather` has children."""
+        if hasattr(future, "_children"):
+            return all(map(self._is_own, future._children))
+        return future in self._places or bool(future.done())
+
+    def _joins(self, frame: FrameType) -> bool:
+        match frame.f_globals.get("__name__"), frame.f_code.co_name:
+            case "asyncio.tasks", "_wait":
+                variables = dict(frame.f_locals)
+                return variables.get("timeout") is None and all(map(self._is_own, variables.get("fs", ())))
+            case ("asyncio.tasks", "_wait_for_one") | ("asyncio.taskgroups", "__aexit__"):
+                return True
+        return False
+
+
+def _stack(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    awaited: Any = task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        yield frame
+        awaited = awaited.cr_await
+        if type(awaited).__name__ == "coroutine_wrapper":
+            awaited = gc.get_referents(awaited)[0]
