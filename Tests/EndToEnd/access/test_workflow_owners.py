@@ -9,6 +9,7 @@ import pytest
 
 from support.callers import Client, event, secret
 from support.cluster import poll
+from support.journal import attempt, begin
 
 PAUSE = {"steps": [{"id": "a", "wait": {"for_ms": 1}}]}
 YEARLY = {"cron": "0 0 1 1 *"}
@@ -170,6 +171,48 @@ def test_only_the_definer_accepts_a_mismatch(shared, mallory):
         starter.denied("POST", resume, {"accept": True})
         assert mallory.ok("POST", resume_all)["resumed"] == starter.ok("POST", resume_all, {"accept": True})["resumed"] == 0
         assert resumer.ok("POST", resume_all, {"accept": accept})["resumed"] == 1
+
+
+@pytest.mark.parametrize("wrapper", ["workflow", "task"])
+@pytest.mark.parametrize("name, cleanup", [("mallory", "completed"), ("olga", "skipped")])
+def test_force_through_a_wrapper_skips_only_the_cleanup_of_the_callers_workflows(shared, wrapper, name, cleanup):
+    olga, payer, caller = shared.client("olga"), shared.client(secret()), shared.agent(name)
+    steps = [{"id": "a", "workflow": define(olga, payment(payer.name))}]
+
+    def append(client: Client, task: dict, entry: dict):
+        client.ok("POST", f"/api/tasks/{task['id']}/journal", {"token": task["token"], "after": None, "entries": [entry]})
+
+    if wrapper == "workflow":
+        force = "POST", f"/api/executions/{start(caller, define(caller, {'steps': steps}))}/cancel", {"force": True}
+    else:
+        id = caller.ok("POST", "/api/tasks", {"description": "wrap", "assigned_to": name})["id"]
+        append(caller, caller.ok("POST", f"/api/tasks/{id}/claim", {}), begin("call", "c", steps=steps))
+        force = "DELETE", f"/api/tasks/{id}?force=true"
+    [task] = claim(payer)
+    append(payer, task, attempt(timeout_ms=60_000))
+    caller.ok(*force)
+    if cleanup == "completed":
+        assert olga.ok("GET", f"/api/executions/{task['execution_id']}?wait_ms=500")["status"] == "running"
+        poll(lambda: olga.ok("GET", f"/api/tasks/{task['id']}").get("cleanup") == {"status": "running"}, 10, "it cleans up")
+        payer.ok("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"], "error": {"code": "cancelled", "message": "stopped"}})
+    poll(lambda: olga.ok("GET", f"/api/tasks/{task['id']}").get("cleanup") == {"status": cleanup}, 10, f"the cleanup is {cleanup}")
+
+
+def test_a_wrapper_gives_only_the_rights_of_a_starter(shared, mallory):
+    olga, payer = shared.client("olga"), shared.client(secret())
+    execution = start(mallory, define(mallory, {"steps": [{"id": "a", "workflow": define(olga, payment(payer.name))}]}))
+    [task] = claim(payer)
+    wrapper, child = f"/api/executions/{execution}", f"/api/executions/{task['execution_id']}"
+    payer.ok("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"], "pause": True})
+    mallory.denied("POST", f"{child}/resume", {"accept": True})
+    mallory.ok("POST", f"{wrapper}/resume", {"accept": True})
+    [task] = claim(payer)
+    assert "journal" not in task
+    payer.ok("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"], "cleaned_up": True})
+    assert ended(mallory, execution)["status"] == "failed"
+    mallory.denied("POST", f"{child}/retry")
+    mallory.denied("POST", f"{child}/fork", {"from": "pay", "outputs": {"pay": 1}})
+    assert mallory.request("POST", f"{wrapper}/retry").status_code == 409
 
 
 def test_a_deleted_name_stays_with_its_owner_while_code_calls_it(shared, mallory):

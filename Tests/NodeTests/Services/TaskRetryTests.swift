@@ -61,7 +61,7 @@ struct TaskRetryTests {
         var right = left
         try left.failAttempt(at: ada, mayRetry: false)
         try left.decide(at: ada, .retry, .claim("y", leaseMs: nil))
-        try right.decide(at: bob, .cancel(by: "boss", isForced: false))
+        try right.decide(at: bob, .cancel(by: "boss"))
         left.record.set(right.claims[0])
         right.record.set(left.claims[0])
         #expect(left.status == .cancelled && right.status == .cancelled)

@@ -124,7 +124,7 @@ extension TaskState {
     /// Set if a posted task was ended by a side of a partition that did not have its request for cleanup.
     var missedCancellation: Cancellation? {
         guard offer == nil, record.cleanupLimitMs != nil, let ending = record.failure, ending.state != .failed,
-            !claims.contains(where: { $0.round == ending.round && ($0.cleanup != nil || $0.isForced) })
+            !claims.contains(where: { $0.round == ending.round && ($0.cleanup != nil || $0.forcedBy != nil) })
         else { return nil }
         return Cancellation(ending.state == .expired ? .deadline : .cancelled, ending.failure.message)
     }

@@ -76,7 +76,7 @@ extension TaskDecider {
     }
 
     mutating func endCleanup(
-        _ cleanup: Cleanup, report: FailureReport? = nil, isForced: Bool = false, into effects: inout [Effect]
+        _ cleanup: Cleanup, report: FailureReport? = nil, forcedBy: JSONValue? = nil, into effects: inout [Effect]
     ) {
         guard let notice = state.cancellation else { return }
         if state.record.cancellation == nil { write(StoredCancellation(notice), into: &effects) }
@@ -91,7 +91,7 @@ extension TaskDecider {
         if isTimeout { (claim.code, claim.isReported) = (.timeout, report != nil) }
         claim.reason = Self.storedReason(
             notice.message + (cleanup.error.map { "; its cleanup has failed: \($0.message)" } ?? ""))
-        (claim.cleanup, claim.journal, claim.isForced) = (cleanup, state.record.line.head, isForced)
+        (claim.cleanup, claim.journal, claim.forcedBy) = (cleanup, state.record.line.head, forcedBy)
         // A retry needs the rest of the report. Its error is in `cleanup`.
         var rest = report ?? FailureReport()
         rest.error = nil

@@ -41,7 +41,7 @@ struct TaskDecider: Sendable {
         /// See `TaskState.missedCancellation`.
         case reopenForCleanup
         /// A forced cancellation skips the cleanup.
-        case cancel(by: Name, isForced: Bool = false)
+        case cancel(by: Name, forcedBy: JSONValue? = nil)
         /// 1 for good, -1 for bad. The worker rates the poster; any other caller rates the work.
         case rate(Int, by: Name, note: String? = nil)
     }
@@ -89,7 +89,7 @@ struct TaskDecider: Sendable {
         case .fail(let agent, let token, let failure): try fail(agent, token, failure, into: &effects)
         case .suspend(let agent, let token, let head): try suspend(agent, token, at: head, into: &effects)
         case .reject(let reason, let code): reject(reason, code, into: &effects)
-        case .cancel(let by, let isForced): try cancel(by, isForced: isForced, into: &effects)
+        case .cancel(let by, let forcedBy): try cancel(by, forcedBy: forcedBy, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
         }
         advanceCleanup(into: &effects)
@@ -360,17 +360,17 @@ struct TaskDecider: Sendable {
         effects.append(.publish(event))
     }
 
-    private mutating func cancel(_ by: Name, isForced: Bool, into effects: inout [Effect]) throws(NodeError) {
+    private mutating func cancel(_ by: Name, forcedBy: JSONValue?, into effects: inout [Effect]) throws(NodeError) {
         // A repeated command.
         guard state.status != .cancelled else { return }
         try checkNotOver()
         let reason = "cancelled by \(by)"
-        guard isForced || !state.record.needsCleanup else {
+        guard forcedBy != nil || !state.record.needsCleanup else {
             return beginCleanup(after: Cancellation(.cancelled, reason), by: by, into: &effects)
         }
-        guard state.cancellation == nil else { return endCleanup(Cleanup(.skipped), isForced: true, into: &effects) }
+        guard state.cancellation == nil else { return endCleanup(Cleanup(.skipped), forcedBy: forcedBy, into: &effects) }
         var claim = decision(.cancelled)
-        (claim.reason, claim.isForced) = (reason, isForced)
+        (claim.reason, claim.forcedBy) = (reason, forcedBy)
         write(claim, into: &effects)
         effects.append(.publish(TaskEvent(kind: .cancelled, agent: claim.namedAgent, by: by, isFinal: true)))
     }

@@ -114,8 +114,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var waiting = WaitingTime()
     /// Set if this decision has ended the cleanup after a cancellation.
     package internal(set) var cleanup: Cleanup?
-    /// Whether a client has cancelled the task with `force`.
-    package internal(set) var isForced = false
+    /// The `WorkSource.author` who has cancelled the task with `force`.
+    package internal(set) var forcedBy: JSONValue?
     /// Whether the source has dispatched this attempt under a correlation id that differs from those of void work.
     package internal(set) var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
@@ -185,7 +185,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("waiting", \.waiting, .record).omitting(json: "{}"), .ifSet("cleanup", \.cleanup, .record),
         .ifSet("first", \.earlierToken, .record), .ifSet("started", \.earlierMs, .moment),
         .field("losses", \.losses, .integer(0...1 << 31)).omitting(json: "0"), .flag("heartbeats", \.hasHeartbeats),
-        .flag("reported", \.isReported), .flag("suspended", \.isSuspension), .flag("forced", \.isForced),
+        .flag("reported", \.isReported), .flag("suspended", \.isSuspension), .ifSet("forced", \.forcedBy, .json),
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .ifSet("version", \.version, .text), .ifSet("report", \.report, .record),

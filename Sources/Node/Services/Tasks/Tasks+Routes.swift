@@ -60,7 +60,9 @@ extension Tasks {
             about: "Only its poster, or a step's definer, may cancel it. It stays readable until it is deleted.",
             tag: tag, needs: asPoster, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, cancel: Cancel, tx) in
-                try tasks.coordinator(of: cancel.target.task, needing: [.start, .read], tx)
+                var coordinator = try tasks.coordinator(of: cancel.target.task, needing: [.start, .read], tx)
+                if cancel.isForced { coordinator.attachment = .members(["author": tasks.source?.author(tx)]) }
+                return coordinator
             }
         ) { try $0.cancel($1.target.task, isForced: $1.isForced, &$2) },
         Route(

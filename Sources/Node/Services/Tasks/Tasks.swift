@@ -250,7 +250,8 @@ package struct Tasks: Service {
                     + "or ask an operator for the grant `manage task \(state.subject.shown)`")
         }
         let by = tx.caller.agent ?? Name(tx.settings.name)
-        return try respond(deciding: .cancel(by: by, isForced: isForced), state, &tx)
+        let author = (tx.call.attachment as? JSONValue)?["author"] ?? .object([])
+        return try respond(deciding: .cancel(by: by, forcedBy: isForced ? .some(author) : .none), state, &tx)
     }
 
     mutating func rate(_ rating: Rate, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {

@@ -42,8 +42,8 @@ struct CallingTask {
     let created: HybridTimestamp
     /// It differs for other work under the same id.
     let basis: Basis
-    /// Whether the task itself was cancelled with `force`.
-    var isForced = false
+    /// The `Author` who has cancelled the task itself with `force`.
+    var forcedBy: JSONValue?
 
     func needs(_ child: Name, _ link: CallLink) -> Bool {
         guard let call = line.call(link.name, child: child) else {
@@ -76,14 +76,14 @@ extension CallingTask {
             }
         let basis = Basis.start.adding(incarnation: state.incarnation)
         self.init(line: state.record.line, stage: stage, created: state.created, basis: basis)
-        isForced = state.record.failure?.isForced == true
+        forcedBy = state.record.failure?.forcedBy
     }
 
     init(part name: String, of execution: Execution) {
         self.init(
             line: execution.task(name)?.line ?? JournalLine(), stage: execution.stage(ofCaller: name),
             created: execution.created, basis: execution.basis(ofPart: name) ?? .start)
-        isForced = execution.task(name)?.failure?.isForced == true
+        forcedBy = execution.task(name)?.failure?.forcedBy
     }
 }
 

@@ -256,7 +256,8 @@ struct Execution: Sendable {
     var cancellation: ExecutionWish? { wishes.values.filter(\.state.isFinal).min { $0.stamp < $1.stamp } }
 
     /// Whether a cancellation was forced.
-    var skipsCleanup: Bool { wishes.values.contains(where: \.isForced) }
+    var skipsCleanup: Bool { wishes.values.contains { $0.forcedBy != nil } }
+    var forcedBy: [Author] { wishes.values.sorted { $0.stamp < $1.stamp }.compactMap(\.forcedBy) }
 
     var latestWish: ExecutionWish? { wishes.values.max { $0.stamp < $1.stamp } }
 

@@ -278,8 +278,8 @@ struct ExecutionWish: JSONRecord {
     var by: Name = ""
     /// Nil for a cancellation.
     var pause: Pause?
-    /// Whether a cancellation skips the cleanup.
-    var isForced = false
+    /// Set if a cancellation skips the cleanup.
+    var forcedBy: Author?
     var incarnation: WorkIncarnation?
     /// For a deadline: the `Rounds.current` of its writer.
     var round = 0
@@ -289,7 +289,7 @@ struct ExecutionWish: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .required("state", \.state, .choice), .field("by", \.by, .anyName), .ifSet("pause", \.pause, .choice),
         .field("round", \.round, .count).omitting(json: "0"),
-        .flag("force", \.isForced),
+        .ifSet("force", \.forcedBy, .record),
         .ifSet("incarnation", \.incarnation, .record),
     ]
 }

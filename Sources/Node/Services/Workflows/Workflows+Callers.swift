@@ -81,7 +81,7 @@ extension Workflows {
             wake(Set(children + rivals).union(isLocal ? [] : index.callsInUse[key]?[task] ?? []), of: caller, tx)
             return .settled(.onChange)
         }
-        if caller?.isForced == true { recheckRunningChildren(of: key) }
+        if caller?.forcedBy != nil { recheckRunningChildren(of: key) }
         let open = caller?.line.openWaits.compactMap(\.entry.child) ?? []
         wake(Set(open).union(index.callsInUse[key]?[task] ?? []), of: caller, tx)
         let obsolete = obsoleteChildren(of: task, caller, tx)

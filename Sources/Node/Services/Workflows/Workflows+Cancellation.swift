@@ -32,12 +32,12 @@ extension Workflows {
         }
         try Self.checkMayControl(known, tx)
         let workflow = known.terms.workflow
-        guard known.terms.definer.isSame(as: tx.caller) || tx.may(.manage, .task, workflow) else {
+        guard known.terms.isManaged(by: tx.caller) else {
             throw .forbidden(
                 "only the definer of workflow \(workflow.shown) may skip its cleanup; cancel without force, or ask an "
                     + "operator for the grant `manage task \(workflow.shown)`")
         }
-        let stamp = try Self.force(known, by: tx.caller.name ?? Name(tx.settings.name), &tx)
+        let stamp = try Self.force(known, by: tx.caller.name ?? Name(tx.settings.name), Author(tx.caller, tx), &tx)
         return .ok(try view(of: request.id, for: tx.caller, tx), stamp: stamp)
     }
 
@@ -47,29 +47,36 @@ extension Workflows {
     }
 
     /// Forces an orphan whose parent was forced. Returns whether it wrote anything.
+    ///
+    /// A call is a part of its caller's workflow. Any other child needs its own permission, because each starter can
+    /// define a workflow around it.
     mutating func inheritForce(_ execution: Execution, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        guard execution.isOrphan, execution.end == nil, !execution.skipsCleanup, let link = execution.parent,
-            try isForced(link, tx)
+        guard execution.isOrphan, execution.end == nil, !execution.skipsCleanup, let link = execution.parent
         else { return false }
-        try Self.force(execution, by: "its parent", &tx)
-        return true
+        for author in try authorsOfForce(above: link, tx) {
+            let caller = try? authors.caller(author, tx)
+            guard link.call != nil || caller.map(execution.terms.isManaged) == true else { continue }
+            try Self.force(execution, by: "its parent", author, &tx)
+            return true
+        }
+        return false
     }
 
-    private mutating func isForced(_ link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction) throws(NodeError)
-        -> Bool
+    private mutating func authorsOfForce(above link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction) throws(NodeError)
+        -> [Author]
     {
-        if let id = link.execution, try findUnlessMoved(id, tx)?.skipsCleanup == true { return true }
-        guard link.call != nil else { return false }
-        return try callingTaskUnlessMoved(link.task, tx)?.isForced == true
+        if let id = link.execution, let parent = try findUnlessMoved(id, tx), parent.skipsCleanup { return parent.forcedBy }
+        guard link.call != nil, let stored = try callingTaskUnlessMoved(link.task, tx)?.forcedBy else { return [] }
+        return [try Author(json: stored)]
     }
 
     /// The wish has a field of its own, so that an earlier cancellation or deadline keeps its stamp and its reason.
     @discardableResult
-    private static func force(_ execution: Execution, by: Name, _ tx: inout Transaction) throws(NodeError)
+    private static func force(_ execution: Execution, by: Name, _ author: Author, _ tx: inout Transaction) throws(NodeError)
         -> HybridTimestamp
     {
         var wish = ExecutionWish(state: .cancelled, by: by, incarnation: execution.incarnation)
-        wish.isForced = true
+        wish.forcedBy = author
         return try ExecutionField.wish.put(wish.encoded(), part: "force", of: execution.id, &tx)
     }
 }

@@ -132,7 +132,7 @@ extension Workflows {
     {
         try checkMayControl(execution, tx)
         let terms = execution.terms
-        guard accepts, !terms.definer.isSame(as: tx.caller), !tx.may(.manage, .task, terms.workflow) else { return }
+        guard accepts, !terms.isManaged(by: tx.caller) else { return }
         throw .forbidden(
             "only the definer of workflow \(terms.workflow.shown) may accept a mismatch; ask an operator for the grant "
                 + "`manage task \(terms.workflow.shown)`")

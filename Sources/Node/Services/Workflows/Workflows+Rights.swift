@@ -104,6 +104,11 @@ extension Caller {
     }
 }
 
+extension ExecutionTerms {
+    /// Whether a caller has more rights over the execution than a starter.
+    func isManaged(by caller: Caller) -> Bool { definer.isSame(as: caller) || caller.may(.manage, .task, workflow) }
+}
+
 extension Workflows {
     /// The current rights of an execution's authors.
     ///
@@ -168,7 +173,7 @@ extension Workflows {
         let terms = execution.terms
         try tx.check(.start, .task, terms.workflow)
         let isStarter = terms.parent == nil && terms.author.isSame(as: tx.caller)
-        if isStarter || terms.definer.isSame(as: tx.caller) || tx.may(.manage, .task, terms.workflow) { return }
+        if isStarter || terms.isManaged(by: tx.caller) { return }
         let owner =
             execution.parent?.execution.map { "execution \($0.shown); use that id, or" }
             ?? "\(terms.author.name.shown);"
