@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 
+from support.journal import Holder, begin
 from support.cluster import poll
 from support.commands import succeeded
 from support.durable import data_command
@@ -184,6 +185,18 @@ def test_budgets_of_the_cluster_a_workflow_and_an_execution(make_cluster, gatewa
     put(node, "/api/budgets/cluster", tokens=80)
     assert run("third") == (50, "the budget of the cluster") and post(node, {"max_tokens": 40}, key="hypha:bob").status_code == 429
     assert node.request("DELETE", "/api/budgets/cluster").ok and post(node, key="hypha:bob").ok
+
+
+def test_a_task_with_the_name_of_a_workflow_does_not_use_its_budget(make_cluster, gateways, providers):
+    [node] = make_cluster(1).start()
+    gateways([node], providers={"p": providers(default=greedy)})
+    put(node, "/api/budgets/workflow/refund", tokens=0)
+    caller = Holder.of_task(node, id="refund")
+    for agent in "child", "grandchild":
+        caller.append(begin("call", "c", steps=[{"id": "call", "agent_id": agent}]))
+        caller = Holder(node, agent).take()
+        response = post(node, {"max_tokens": 40}, key=f"hypha:{agent}:{caller.id}@{caller.token}")
+        assert response.ok, response.text
 
 
 def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gateways, providers):

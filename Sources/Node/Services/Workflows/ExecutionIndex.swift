@@ -99,6 +99,7 @@ struct ExecutionIndex: Sendable {
         var parent: ParentLink? { child?.value.parent }
         var ending: Basis? { child?.value.ending }
         var isOrphan: Bool { child?.value.isOrphan == true }
+        var isForPostedTask: Bool { child?.value.isForPostedTask == true }
         var usage: Usage? { child?.value.usage }
 
         /// Whether it must be kept, and counts toward the limits for running executions.

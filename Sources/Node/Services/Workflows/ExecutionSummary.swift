@@ -38,12 +38,14 @@ struct ExecutionSummary: JSONRecord {
         var parent = ExecutionIndex.ParentLink()
         /// See `Execution.ending` and `Execution.isOrphan`.
         var ending: Basis?, isOrphan = false
+        /// See `ExecutionTerms.isForPostedTask`.
+        var isForPostedTask = false
         /// For a call: the sum of its model calls, if there are any.
         var usage: Usage?
 
         static let fields: [JSONField<Self>] = [
             .inline(\.parent), .ifSet("ending", \.ending, .record), .flag("orphan", \.isOrphan),
-            .ifSet("usage", \.usage, .record),
+            .ifSet("usage", \.usage, .record), .flag("posted", \.isForPostedTask),
         ]
     }
 
@@ -83,7 +85,7 @@ struct ExecutionSummary: JSONRecord {
         guard let parent = execution.parent else { return }
         let usages = terms.call == nil ? [] : execution.usages
         child = Child(
-            parent: parent, ending: execution.ending, isOrphan: execution.isOrphan,
+            parent: parent, ending: execution.ending, isOrphan: execution.isOrphan, isForPostedTask: terms.isForPostedTask,
             usage: usages.first.map { usages.dropFirst().reduce($0, +) })
     }
 }

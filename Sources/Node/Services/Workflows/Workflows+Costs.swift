@@ -64,7 +64,9 @@ extension Workflows {
     package func ancestry(of execution: Name?) -> [ExecutionReference] {
         var (found, next) = ([ExecutionReference](), execution)
         while let id = next, let entry = index.all[id], found.count < 1_000 {
-            found.append(ExecutionReference(id: id, workflow: entry.workflow, createdMs: entry.created.milliseconds))
+            // A poster may choose a workflow's name as the id of its task. No budget has the empty name.
+            let workflow: Name = entry.isForPostedTask ? "" : entry.workflow
+            found.append(ExecutionReference(id: id, workflow: workflow, createdMs: entry.created.milliseconds))
             next = entry.parent?.id
         }
         return found
