@@ -258,3 +258,27 @@ def test_waiting_does_not_count_toward_the_timeout(node):
     holder.report("heartbeat", waiting=False)
     assert ending(holder) == ("failed", None)
     assert holder.view()["reason"] == "timeout"
+
+
+def test_the_loss_of_too_many_workers_leads_to_cleanup(node):
+    for holder in rent(Holder.of_task(node, max_attempts=1)), rent(Holder.of_step(node, retry={"attempts": 1})):
+        for _ in range(11):
+            assert "cancellation" not in holder.task
+            holder.fail(lost=True)
+            holder.take()
+        assert holder.task["cancellation"]["code"] == "cancelled"
+        holder.fail(error=CANCELLED)
+        assert ending(holder) == ("failed", "completed")
+        assert call(node, "GET", path(holder))["failure"]["code"] == "failed"
+
+
+def test_the_time_limit_counts_only_once_the_callee_has_its_task(node):
+    holder, releaser = rent(Holder.of_step(node), cleanup_ms=1_000), new_agent(node)
+    holder.append(call_of(releaser, "release#1", shielded=True))
+    holder.suspend()
+    cancel(holder)
+    for _ in range(3):
+        holder.take().suspend()
+    releaser.take()
+    holder.take()
+    assert ending(holder) == ("cancelled", "timed_out")

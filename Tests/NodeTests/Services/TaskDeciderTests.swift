@@ -477,6 +477,13 @@ struct TaskCleanupTests {
         #expect(desk.state.cleanup?.status == .completed && desk.state.record.hasCleanedUp == cleanedUp)
     }
 
+    @Test("A task that the node fails shows its cleanup as skipped")
+    func rejection() throws {
+        var (desk, _) = try running()
+        desk.feed(.reject("its author lacks a grant"))
+        #expect(desk.state.status == .failed && desk.state.cleanup?.status == .skipped)
+    }
+
     @Test("A cleanup that keeps losing its agents fails")
     func losses() throws {
         var (desk, _) = try running()

@@ -32,14 +32,14 @@ package struct StoredCancellation: Equatable, JSONRecord {
     var round = 0
     /// When it was first stored, in milliseconds since the Unix epoch.
     var atMs: UInt64?
-    /// Whether the last attempt has timed out, so that the task fails after its cleanup.
-    package internal(set) var isTimeout = false
+    /// Set if the last attempt was interrupted. The task fails with this code after its cleanup.
+    package internal(set) var failureCode: WorkFailure.Code?
     /// Whether the time limit has passed once.
     var isExtended = false
 
     package static let fields: [JSONField<Self>] = [
         .inline(\.notice), .ifSet("by", \.by, .anyName), .ifSet("at", \.atMs, .count),
-        .field("round", \.round, .count).omitting(json: "0"), .flag("timeout", \.isTimeout),
+        .field("round", \.round, .count).omitting(json: "0"), .ifSet("failure", \.failureCode, .choice),
         .flag("extended", \.isExtended),
     ]
 
@@ -69,7 +69,7 @@ package struct Cleanup: Equatable, JSONRecord {
 
     package init() {}
 
-    init(_ status: Status, _ error: WorkFailure? = nil) { (self.status, self.error) = (status, error) }
+    package init(_ status: Status, _ error: WorkFailure? = nil) { (self.status, self.error) = (status, error) }
 }
 
 extension TaskRecord {
@@ -79,18 +79,19 @@ extension TaskRecord {
     /// Whether the task is unfinished, and has to clean up if it is cancelled.
     package var needsCleanup: Bool { (cancellation != nil || cleanupLimitMs != nil) && result == nil && failure == nil }
 
-    /// Set while the task is open for the cleanup after its last attempt's timeout. It is stored only once an agent has
-    /// the task, because until then a merge may overrule that timeout.
-    var finalTimeout: StoredCancellation? {
-        guard claims.contains(where: { $0.code == .timeout }), let decision, decision.state == .open,
-            decision.code == .timeout
+    /// Set while the task is open for cleanup after its last attempt has timed out or reached the limit of losses. It is
+    /// stored only once an agent has the task, because until then a merge may overrule that decision.
+    var finalInterruption: StoredCancellation? {
+        guard claims.contains(where: { $0.code != .failed }), let decision, decision.state == .open,
+            decision.code != .failed
         else { return nil }
-        var derived = StoredCancellation(Cancellation(.deadline, decision.reason ?? TaskDecider.timedOut))
-        (derived.round, derived.atMs, derived.isTimeout) = (round, decision.atMs, true)
+        let isTimeout = decision.code == .timeout
+        var derived = StoredCancellation(Cancellation(isTimeout ? .deadline : .cancelled, decision.failure.message))
+        (derived.round, derived.atMs, derived.failureCode) = (round, decision.atMs, isTimeout ? .timeout : .failed)
         return derived
     }
 
-    /// Nil unless the task has asked for cleanup and was cancelled.
+    /// Nil unless the task has asked for cleanup and was cancelled or interrupted.
     ///
     /// - Parameters:
     ///   - current: The cancellation for which it has yet to finish its cleanup.
@@ -99,7 +100,10 @@ extension TaskRecord {
         if let current { return Cleanup(current.expiresMs == nil ? .pending : .running) }
         if let ended = failure?.cleanup { return ended }
         guard cleanupLimitMs != nil, result == nil else { return nil }
-        return failure.map({ $0.state != .failed }) ?? isWithdrawn ? Cleanup(.skipped) : nil
+        guard let ending = failure else { return isWithdrawn ? Cleanup(.skipped) : nil }
+        // A function that fails by itself has run its handlers, but it cannot handle a mismatch.
+        let hasUnwound = ending.state == .failed && ending.isReported && ending.failure.code != .mismatch
+        return hasUnwound ? nil : Cleanup(.skipped)
     }
 }
 

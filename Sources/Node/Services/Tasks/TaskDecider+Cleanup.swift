@@ -25,14 +25,14 @@ extension TaskDecider {
 
     /// Whether the end of the last attempt has interrupted a function that has asked for cleanup. An agent that reports
     /// the timeout of a recorded operation has unwound its function, and rules out another attempt.
-    func interruptsFunction(_ code: WorkFailure.Code, _ report: FailureReport?) -> Bool {
-        let isTimeout = report.map { $0.error?.code == .timeout && $0.mayRetry && !$0.cleanedUp } ?? (code == .timeout)
-        return isTimeout && state.record.needsCleanup
+    func interruptsFunction(_ report: FailureReport?) -> Bool {
+        let isInterrupted = report.map { $0.error?.code == .timeout && $0.mayRetry && !$0.cleanedUp } ?? true
+        return isInterrupted && state.record.needsCleanup
     }
 
-    /// Call this before the decision from which `TaskRecord.finalTimeout` follows is replaced.
-    mutating func storeFinalTimeout(into effects: inout [Effect]) {
-        if state.record.finalTimeout != nil, let stored = state.record.cancellation { write(stored, into: &effects) }
+    /// Call this before the decision from which `TaskRecord.finalInterruption` follows is replaced.
+    mutating func storeFinalInterruption(into effects: inout [Effect]) {
+        if state.record.finalInterruption != nil, let stored = state.record.cancellation { write(stored, into: &effects) }
     }
 
     /// Only a new round outranks a final decision.
@@ -47,11 +47,11 @@ extension TaskDecider {
 
     /// The first cancellation counts, unless a merge may still overrule it.
     mutating func beginCleanup(after notice: Cancellation, by: Name? = nil, into effects: inout [Effect]) {
-        guard state.cancellation == nil || state.record.finalTimeout != nil else { return }
+        guard state.cancellation == nil || state.record.finalInterruption != nil else { return }
         write(StoredCancellation(notice, by: by), into: &effects)
     }
 
-    /// Ends the task as cancelled, expired or timed out. `error` is the one with which its function has ended.
+    /// Ends the task as cancelled, expired or failed. `error` is the one with which its function has ended.
     mutating func endCleanup(with error: WorkFailure, report: FailureReport? = nil, into effects: inout [Effect]) {
         let isCancellation = error.code == .cancelled || error.code == .deadline
         endCleanup(
@@ -61,6 +61,9 @@ extension TaskDecider {
     /// A step that was running already, or an agent that has died unnoticed, may have used up the time before the cleanup
     /// could begin. The node sees neither, so it offers the task once more.
     mutating func timeOutCleanup(into effects: inout [Effect]) {
+        // The lease of a strict claim ends with the limit.
+        let isIdle = state.claimed.map { $0.waiting.isWaiting && !state.terms.strict } ?? true
+        if isIdle, state.awaitsAbsentCallee { return resetCleanupTime(into: &effects) }
         // A cancelled child has its own limit.
         if state.status == .open, !state.isSuspended || !state.record.line.awaitsOnlyShielded {
             return resetCleanupTime(into: &effects)
@@ -80,15 +83,16 @@ extension TaskDecider {
     ) {
         guard let notice = state.cancellation else { return }
         if state.record.cancellation == nil { write(StoredCancellation(notice), into: &effects) }
-        storeFinalTimeout(into: &effects)
-        let isTimeout = state.record.cancellation?.isTimeout == true
+        storeFinalInterruption(into: &effects)
+        let failureCode = state.record.cancellation?.failureCode
         let (ending, kind): (TaskClaim.State, TaskEvent.Kind) =
             switch notice.cause {
+            case _ where failureCode != nil: (.failed, .failed)
             case .cancelled: (.cancelled, .cancelled)
-            case .deadline: isTimeout ? (.failed, .failed) : (.expired, .expired)
+            case .deadline: (.expired, .expired)
             }
         var claim = decision(ending)
-        if isTimeout { (claim.code, claim.isReported) = (.timeout, report != nil) }
+        if let failureCode { (claim.code, claim.isReported) = (failureCode, report != nil) }
         claim.reason = Self.storedReason(
             notice.message + (cleanup.error.map { "; its cleanup has failed: \($0.message)" } ?? ""))
         (claim.cleanup, claim.journal, claim.forcedBy) = (cleanup, state.record.line.head, forcedBy)

@@ -129,7 +129,7 @@ struct TaskDecider: Sendable {
         try checkMajority()
         // A gateway may claim a step on behalf of its agent.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
-        storeFinalTimeout(into: &effects)
+        storeFinalInterruption(into: &effects)
         let token = state.offer?.unambiguous(nextToken, for: agent) ?? nextToken
         var claim = TaskClaim(
             node: cluster.me, agent: agent, token: token, lease: Lease(untilMs: cluster.nowMs), state: .claimed,
@@ -541,9 +541,10 @@ struct TaskDecider: Sendable {
             report?.cleanedUp == true || report?.mayRetry == false
             || state.attemptInRound(claimed) >= state.terms.maxAttempts
         let isAgentAtFault = report != nil || isLapseCertain
-        if isLast, interruptsFunction(code, report) {
+        if isLast, interruptsFunction(report) {
             if isAgentAtFault { effects.append(.count(.failed, claimed.agent)) }
-            return reopen(reason, into: &effects) { ($0.attempt, $0.code) = ($0.attempt - 1, .timeout) }
+            let cause: WorkFailure.Code = report?.error?.code ?? code == .timeout ? .timeout : .limit
+            return reopen(reason, into: &effects) { ($0.attempt, $0.code) = ($0.attempt - 1, cause) }
         }
         var claim = decision(isLast ? .failed : .waiting)
         (claim.reason, claim.isReported) = (reason, report != nil)

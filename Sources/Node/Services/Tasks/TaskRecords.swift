@@ -121,7 +121,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     /// Whether the agent has reported this failure, as opposed to a timer.
     package internal(set) var isReported = false
     package internal(set) var report: ReportedFailure?
-    /// The kind of a failure that the node has decided. See `failure` and `TaskRecord.finalTimeout`.
+    /// The kind of a failure that the node has decided. See `failure` and `TaskRecord.finalInterruption`.
     var code = WorkFailure.Code.failed
     package var seen = SeenTokens()
     var connection = GrantConnection()

@@ -41,7 +41,7 @@ extension TaskRecord {
     /// Nil again after a retry, unless that yields to it.
     package var cancellation: StoredCancellation? {
         if latestCancellation?.by != nil, retry?.yieldsToCancellation == true { return latestCancellation }
-        return latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalTimeout
+        return latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalInterruption
     }
 
     /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier

@@ -580,7 +580,9 @@ package struct Tasks: Service {
         }
         let hasRetired = state.offer == nil && state.claimed.map { !tx.agents.exists($0.agent) } ?? false
         try apply(.check(agentHasRetired: hasRetired), to: &decider, &tx)
-        if let dueMs { try apply(.due(dueMs), to: &decider, &tx) }
+        guard let dueMs else { return }
+        decider.state.awaitsAbsentCallee = awaitsAbsentCallee(state, tx)
+        try apply(.due(dueMs), to: &decider, &tx)
     }
 
     /// Updates the indexes. `state` is nil for a task that no longer exists.

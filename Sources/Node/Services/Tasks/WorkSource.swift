@@ -65,6 +65,9 @@ package protocol WorkSource: Sendable {
     /// Takes constant time. The calling task appears in `takeChanges` when its child ends.
     func isRunning(child: Name, _ tx: borrowing Transaction) -> Bool
 
+    /// Whether a step of these children or of their descendants waits for an agent. It may read only some of many.
+    func awaitsAgent(below children: [Name], _ tx: borrowing Transaction) -> Bool
+
     /// The entry that ends an open call; nil if there is none yet.
     func outcome(ofCall call: JournalEntry, of state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
         -> JournalEntry?

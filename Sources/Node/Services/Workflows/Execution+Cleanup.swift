@@ -44,11 +44,14 @@ extension Execution {
     private var cleanups: [(part: String, cleanup: Cleanup)] {
         let isEnding = reversal != nil || end != nil
         var found: [(part: String, cleanup: Cleanup)] = []
-        for name in tasks.keys {
+        for (name, all) in tasks {
             let part = openParts[name]
             let cleanup = task(name)?.cleanup(
                 under: part.flatMap { cancellation(of: $0) }, isWithdrawn: part?.isDraining ?? isEnding)
             if let cleanup { found.append((name, cleanup)) }
+            // No agent can claim work that a merge has made void.
+            let unfinished = all.records.filter { $0.value.needsCleanup && $0.value.decision != nil }
+            if unfinished.keys.contains(where: { $0 != basis(ofPart: name) }) { found.append((name, Cleanup(.skipped))) }
         }
         return found.sorted { $0.part < $1.part }
     }
@@ -67,5 +70,5 @@ extension Execution.Reversal {
 
 extension TaskRecord {
     /// For a step: whether its cleanup follows from its execution, so that its end is no failure of the step.
-    var isCancelledByExecution: Bool { cancellation.map { $0.by == nil && !$0.isTimeout } ?? false }
+    var isCancelledByExecution: Bool { cancellation.map { $0.by == nil && $0.failureCode == nil } ?? false }
 }

@@ -83,6 +83,13 @@ extension Tasks {
         }
     }
 
+    /// See `TaskState.awaitsAbsentCallee`.
+    func awaitsAbsentCallee(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
+        guard state.cancellation != nil, let source else { return false }
+        let calls = state.record.line.openWaits.map(\.entry).filter { $0.isShielded && !$0.isDetached }
+        return source.awaitsAgent(below: calls.compactMap(\.child), tx)
+    }
+
     /// Notifies the worker of a task that it can collect an outcome, if it is connected to this node.
     ///
     /// - Parameter timerMs: The deadline whose timer has fired, if any. It can be slightly ahead of the clock.
@@ -133,6 +140,9 @@ extension TaskRecord {
         let line = line
         return decision.journal == line.head && !line.openWaitNames.isEmpty
     }
+
+    /// Whether it is open, and neither suspended nor paused on a bug.
+    package var awaitsAgent: Bool { result == nil && decision?.state ?? .open == .open && !isSuspended && pause == nil }
 
     /// Its first open waits, for people.
     var waitsDescription: String {
