@@ -152,3 +152,14 @@ def test_a_rolling_deployment_prefers_the_newest_version_and_then_the_same_proce
     receive(workers[2])
     for worker in workers:
         worker.socket.close()
+
+
+def test_an_accept_outlasts_the_pause_of_a_version_that_is_trying(one):
+    holder = Holder.of_step(one)
+    holder.fail(pause=True)
+    holder.take(version="v2")
+    call(one, "POST", f"/api/executions/{holder.execution}/resume", {"accept": True})
+    holder.fail(pause=True)
+    assert [entry["kind"] for entry in holder.take(version="v2").read()] == ["accept"]
+    holder.fail(pause=True)
+    assert holder.claim(wait_ms=200, version="v2") is None

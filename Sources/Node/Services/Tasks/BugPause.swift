@@ -29,7 +29,8 @@ package struct BugPause: Equatable, JSONRecord {
         static let fields: [JSONField<Self>] = [.required("token", \.token, .record), .flag("accept", \.accepts)]
     }
 
-    /// The first token of the claim that has paused last.
+    /// The first token of the claim that has begun it. It stays if other versions pause too, so that a concurrent
+    /// `Resumption` still applies.
     private(set) var token = FencingToken.lowest
     package private(set) var failure = WorkFailure()
     private(set) var versions = Versions()
@@ -45,7 +46,7 @@ package struct BugPause: Equatable, JSONRecord {
     package init() {}
 
     init(_ failure: WorkFailure, under claim: TaskClaim, in record: TaskRecord) {
-        (token, self.failure) = (claim.firstToken, failure)
+        (token, self.failure) = (record.standingPause?.token ?? claim.firstToken, failure)
         (restarts, operationCount) = (record.line.restarts, record.line.operations.count)
         versions = record.standingPause?.versions ?? Versions()
         if !versions.contains(claim.version) { versions.names.append(claim.version) }
@@ -60,7 +61,7 @@ extension TaskRecord {
     package var hasPaused: Bool { latestPause != nil }
 
     /// The latest pause, unless a worker has got further. It also stands while another version tries.
-    var standingPause: BugPause? { latestPause.flatMap { $0.isOvertaken(by: line) ? nil : $0 } }
+    package var standingPause: BugPause? { latestPause.flatMap { $0.isOvertaken(by: line) ? nil : $0 } }
 
     var pendingResumption: BugPause.Resumption? { resumption.flatMap { $0.token == standingPause?.token ? $0 : nil } }
 

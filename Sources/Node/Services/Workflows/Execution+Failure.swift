@@ -8,16 +8,22 @@ extension Execution {
     var failure: WorkFailure? { end?.failure ?? bugPauses.first.map { locate($0.pause.failure, in: $0.part) } }
 
     /// In the order of the definition.
-    var bugPauses: [(part: Part, pause: BugPause)] {
-        everPaused.compactMap { openParts[$0] }.sorted().compactMap { part in bugPause(of: part.name).map { (part, $0) }
+    var bugPauses: [(part: Part, pause: BugPause)] { standingPauses.filter { bugPause(of: $0.part.name) != nil } }
+
+    /// Like `bugPauses`, but with the parts that another version is trying, or that are being resumed.
+    var standingPauses: [(part: Part, pause: BugPause)] {
+        everPaused.compactMap { openParts[$0] }.sorted().compactMap { part in
+            pausableTask(part.name)?.standingPause.map { (part, $0) }
         }
     }
 
-    func bugPause(of part: String) -> BugPause? {
+    func bugPause(of part: String) -> BugPause? { pausableTask(part)?.pause }
+
+    private func pausableTask(_ part: String) -> TaskRecord? {
         guard openParts[part]?.isDraining == false, let record = task(part), record.cancellation == nil else {
             return nil
         }
-        return record.pause
+        return record
     }
 
     /// Nil unless the step has failed. For a `for_each`, the failure of its first failed element.

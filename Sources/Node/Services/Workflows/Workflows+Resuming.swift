@@ -118,7 +118,9 @@ extension Workflows {
     private static func endBugPauses(of execution: Execution, accepts: Bool, _ tx: inout Transaction) throws(NodeError)
         -> HybridTimestamp?
     {
-        let changes = execution.bugPauses.prefix(maximumResumed).map { part, pause in
+        // A version that is trying now may meet the same mismatch.
+        let pauses = accepts ? execution.standingPauses : execution.bugPauses
+        let changes = pauses.prefix(maximumResumed).map { part, pause in
             let prefix = ExecutionField.taskPrefix(part.name, execution.basis(part))
             return pause.resumption(at: TaskAddress(.execution, execution.id, prefix: prefix), accepts: accepts)
         }
