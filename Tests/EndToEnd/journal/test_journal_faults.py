@@ -8,6 +8,7 @@ import pytest
 
 from support.cluster import poll
 from support.journal import Holder, begin, step
+from support.world import settle
 
 
 def insist(holder: Holder, *entries: dict):
@@ -87,3 +88,21 @@ def test_a_forwarded_call_has_the_rights_of_its_agent(three, start):
         insist(holder, begin("call", node.name, steps=[{"id": "call", "agent_id": callee.agent}]))
         callee.take().complete(node.name)
         assert poll(holder.collect, 30, "the call has ended")[0]["value"] == node.name
+
+
+def test_the_steps_of_a_result_outrank_a_restart_on_another_side(world):
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    holder = Holder.of_task(ada)
+    holder.append(step("load"))
+    settle(nodes)
+    world.cut([ada, bob], [cyd])
+    rival = copy.copy(holder)
+    rival.node = cyd
+    insist(rival, {"name": "restart", "kind": "restart", "status": "completed"})
+    insist(rival, step("again"))
+    insist(holder, step("pay"))
+    insist(holder, step("ship"))
+    holder.complete()
+    world.heal()
+    settle(nodes)
+    assert [(found["name"], "superseded" in found) for found in rival.steps()] == [("pay", False), ("ship", False), ("again", True)]

@@ -161,10 +161,9 @@ extension Tasks {
     }
 
     private mutating func steps(_ query: StepQuery, _ tx: borrowing Transaction) throws -> Response<[StepView]> {
-        let record = try readable(query.target.task, tx).record
-        let line = record.line
+        let (line, superseded) = try readable(query.target.task, tx).record.shownOperations
         let names = line.operations.map { ($0.value.position, $0.key) }.sorted { $0.0 < $1.0 }
-        let (superseded, meter) = (record.journal.operations(supersededBy: line), tx.meter)
+        let meter = tx.meter
         meter.charge(steps: 4 * names.count)
         return try query.page.response(ranking: Array(0..<names.count + superseded.count), meter) { at -> StepView? in
             let operation = at < names.count ? line.operations[names[at].1] : superseded[at - names.count]
