@@ -211,6 +211,19 @@ def test_a_restart_keeps_the_usage_of_the_children_that_it_deletes(three, callee
     eventually(lambda: call(node, "GET", path).get("token_usage"), before, "the usage")
 
 
+def test_a_restart_keeps_the_costs_of_a_called_workflow(three, callee):
+    caller, name = Holder.of_step(node := three[0]), unique()
+    call(node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": "a", "agent_id": callee.agent}]})
+    child = start(caller, "c", {"workflow": name})
+    callee.take().report("complete", usage=[{"model": "m", "prompt_tokens": 5, "completion_tokens": 2}])
+    caller.collect()
+    caller.append(RESTART)
+    eventually(lambda: exists(node, child), False, "the child exists")
+    for proceed in caller.view, caller.suspend, lambda: caller.take().complete():
+        proceed()
+        eventually(lambda: [it["total_tokens"] for it in call(node, "GET", f"/api/costs?execution_id={caller.execution}")], [7], "the costs")
+
+
 def test_a_called_workflow_refuses_a_retry_policy_and_reports_its_depth_as_a_limit(three):
     caller, name = Holder.of_step(three[0]), unique()
     call(caller.node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": "again", "workflow": name}]})

@@ -149,6 +149,21 @@ package struct TaskRecord: Equatable, Sendable {
     /// Whether the claim with this first token has model calls. An attempt also shows those of suspended claims.
     func hasUsage(under token: FencingToken) -> Bool { usage.keys.contains { $0.hasPrefix("\(token.rawValue)/") } }
 
+    /// The model calls of the finished attempts, and of the children that restarts have deleted.
+    package var finishedUsage: [(agent: Name, usage: Usage, atMs: UInt64)] {
+        let attempts = attempts
+        var found: [(agent: Name, usage: Usage, atMs: UInt64)] = []
+        // Those of children belong to the first attempt, which in an endless function may never end.
+        if attempts.first?.endedMs == nil, let decision, let root = line.commits.first, root.restarts != nil {
+            let inherited = usage.filter { $0.key.hasPrefix("\(FencingToken.lowest.rawValue)/") }
+            found = inherited.sorted { $0.key < $1.key }.flatMap(\.value).map { (decision.agent, $0, root.atMs) }
+        }
+        for attempt in attempts {
+            if let endedMs = attempt.endedMs { found += attempt.usage.map { (attempt.agent, $0, endedMs) } }
+        }
+        return found
+    }
+
     /// All attempts, in the order in which they began.
     package var attempts: [TaskAttempt] {
         var all: [Name: TaskAttempt] = [:]

@@ -40,7 +40,7 @@ struct ExecutionSummary: JSONRecord {
         var ending: Basis?, isOrphan = false
         /// See `ExecutionTerms.isForPostedTask`.
         var isForPostedTask = false
-        /// For a call: the sum of its model calls, if there are any.
+        /// For a call or a finished child: the sum of its model calls, if there are any.
         var usage: Usage?
 
         static let fields: [JSONField<Self>] = [
@@ -83,7 +83,7 @@ struct ExecutionSummary: JSONRecord {
         (labels, hasUsage) = (terms.labels, execution.hasUsage)
         if status.isFinal { outcomes = execution.outcomes.sorted { $0.key < $1.key } }
         guard let parent = execution.parent else { return }
-        let usages = terms.call == nil ? [] : execution.usages
+        let usages = terms.call == nil && !status.isFinal ? [] : execution.usages
         child = Child(
             parent: parent, ending: execution.ending, isOrphan: execution.isOrphan, isForPostedTask: terms.isForPostedTask,
             usage: usages.first.map { usages.dropFirst().reduce($0, +) })

@@ -129,12 +129,13 @@ extension Workflows {
     private mutating func delete(obsolete: (caller: Name, children: [Name]), _ tx: inout Transaction) throws(NodeError)
         -> NextCheck
     {
-        let spenders = obsolete.children.filter {
-            index.all[$0]?.usage != nil && tx.documents.exists(DocumentKind.execution.name($0))
+        let members = obsolete.children.flatMap { call in index.family(of: call).sorted().map { (id: $0, call: call) } }
+        let spenders = members.filter {
+            index.all[$0.id]?.usage != nil && tx.documents.exists(DocumentKind.execution.name($0.id))
         }
         _ = try delete(trees: obsolete.children, &tx)
-        for child in spenders where !tx.documents.exists(DocumentKind.execution.name(child)) {
-            try passOnUsage(ofDeleted: child, &tx)
+        for (id, call) in spenders where !tx.documents.exists(DocumentKind.execution.name(id)) {
+            try passOnUsage(ofDeleted: id, in: call, &tx)
         }
         guard let last = obsolete.children.last, tx.documents.exists(DocumentKind.execution.name(last)) else {
             return .onChange
@@ -143,9 +144,9 @@ extension Workflows {
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: false)
     }
 
-    /// Adds the model calls of a child to the step that has called it, so that a restart keeps the execution's total.
-    private func passOnUsage(ofDeleted child: Name, _ tx: inout Transaction) throws(NodeError) {
-        guard let entry = index.all[child], let usage = entry.usage, let link = entry.parent, let id = link.execution
+    /// Adds the model calls of a member of a call's tree to the calling step, so that a restart keeps the total.
+    private func passOnUsage(ofDeleted member: Name, in call: Name, _ tx: inout Transaction) throws(NodeError) {
+        guard let usage = index.all[member]?.usage, let link = index.all[call]?.parent, let id = link.execution
         else { return }
         let address = TaskAddress(.execution, id, prefix: ExecutionField.taskPrefix(link.part, link.basis))
         try Tasks.record(usage, at: address, .lowest, &tx)

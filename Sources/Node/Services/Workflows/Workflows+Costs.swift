@@ -91,11 +91,7 @@ extension Workflows {
         do throws(NodeError) {
             let known = try execution(id, for: tx.caller, tx)
             return (known.hasUsage ? known.tasks.keys.sorted() : []).flatMap { part -> [CallCost] in
-                let calls = (known.task(part)?.attempts ?? []).flatMap { attempt in
-                    attempt.endedMs.map { atMs in attempt.usage.map { (agent: attempt.agent, usage: $0, atMs: atMs) } }
-                        ?? []
-                }
-                return calls.enumerated().map {
+                (known.task(part)?.finishedUsage ?? []).enumerated().map {
                     CallCost(
                         execution: id, workflow: known.terms.workflow, agent: $1.agent, part: part, number: $0,
                         usage: $1.usage, atMs: $1.atMs)
