@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 
-from support.journal import Holder, begin
 from support.cluster import poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.gateways import HELLO, anthropic_provider, events, post, put, spent
+from support.journal import Holder, begin
 from support.provider import chunk, completion, message
 from support.world import settle
 

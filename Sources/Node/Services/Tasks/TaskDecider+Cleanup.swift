@@ -32,7 +32,9 @@ extension TaskDecider {
 
     /// Call this before the decision from which `TaskRecord.finalInterruption` follows is replaced.
     mutating func storeFinalInterruption(into effects: inout [Effect]) {
-        if state.record.finalInterruption != nil, let stored = state.record.cancellation { write(stored, into: &effects) }
+        if state.record.finalInterruption != nil, let stored = state.record.cancellation {
+            write(stored, into: &effects)
+        }
     }
 
     /// Only a new round outranks a final decision.

@@ -368,7 +368,9 @@ struct TaskDecider: Sendable {
         guard forcedBy != nil || !state.record.needsCleanup else {
             return beginCleanup(after: Cancellation(.cancelled, reason), by: by, into: &effects)
         }
-        guard state.cancellation == nil else { return endCleanup(Cleanup(.skipped), forcedBy: forcedBy, into: &effects) }
+        guard state.cancellation == nil else {
+            return endCleanup(Cleanup(.skipped), forcedBy: forcedBy, into: &effects)
+        }
         var claim = decision(.cancelled)
         (claim.reason, claim.forcedBy) = (reason, forcedBy)
         write(claim, into: &effects)

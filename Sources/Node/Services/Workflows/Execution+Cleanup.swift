@@ -51,7 +51,9 @@ extension Execution {
             if let cleanup { found.append((name, cleanup)) }
             // No agent can claim work that a merge has made void.
             let unfinished = all.records.filter { $0.value.needsCleanup && $0.value.decision != nil }
-            if unfinished.keys.contains(where: { $0 != basis(ofPart: name) }) { found.append((name, Cleanup(.skipped))) }
+            if unfinished.keys.contains(where: { $0 != basis(ofPart: name) }) {
+                found.append((name, Cleanup(.skipped)))
+            }
         }
         return found.sorted { $0.part < $1.part }
     }

@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import JSON

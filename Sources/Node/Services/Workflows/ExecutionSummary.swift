@@ -85,7 +85,8 @@ struct ExecutionSummary: JSONRecord {
         guard let parent = execution.parent else { return }
         let usages = terms.call == nil && !status.isFinal ? [] : execution.usages
         child = Child(
-            parent: parent, ending: execution.ending, isOrphan: execution.isOrphan, isForPostedTask: terms.isForPostedTask,
+            parent: parent, ending: execution.ending, isOrphan: execution.isOrphan,
+            isForPostedTask: terms.isForPostedTask,
             usage: usages.first.map { usages.dropFirst().reduce($0, +) })
     }
 }

@@ -62,17 +62,21 @@ extension Workflows {
         return false
     }
 
-    private mutating func authorsOfForce(above link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction) throws(NodeError)
+    private mutating func authorsOfForce(above link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction)
+        throws(NodeError)
         -> [Author]
     {
-        if let id = link.execution, let parent = try findUnlessMoved(id, tx), parent.skipsCleanup { return parent.forcedBy }
+        if let id = link.execution, let parent = try findUnlessMoved(id, tx), parent.skipsCleanup {
+            return parent.forcedBy
+        }
         guard link.call != nil, let stored = try callingTaskUnlessMoved(link.task, tx)?.forcedBy else { return [] }
         return [try Author(json: stored)]
     }
 
     /// The wish has a field of its own, so that an earlier cancellation or deadline keeps its stamp and its reason.
     @discardableResult
-    private static func force(_ execution: Execution, by: Name, _ author: Author, _ tx: inout Transaction) throws(NodeError)
+    private static func force(_ execution: Execution, by: Name, _ author: Author, _ tx: inout Transaction)
+        throws(NodeError)
         -> HybridTimestamp
     {
         var wish = ExecutionWish(state: .cancelled, by: by, incarnation: execution.incarnation)
