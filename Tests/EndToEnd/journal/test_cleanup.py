@@ -282,3 +282,11 @@ def test_the_time_limit_counts_only_once_the_callee_has_its_task(node):
     releaser.take()
     holder.take()
     assert ending(holder) == ("cancelled", "timed_out")
+
+
+def test_an_idle_node_cancels_the_children_of_a_task(make_cluster):
+    [node] = make_cluster(1).start()
+    parent = Holder.of_task(node)
+    [begun] = parent.append(call_of(new_agent(node), "train#1"))["entries"]
+    cancel(parent)
+    poll(lambda: call(node, "GET", f"/api/executions/{begun['execution_id']}")["status"] == "cancelled", 5, "the child is cancelled")

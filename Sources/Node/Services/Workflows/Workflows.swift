@@ -17,10 +17,11 @@ package struct Workflows: Service {
         reconciler(ofOwned: .workflow, \.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
         reconciler(ofOwned: .schedule, \.schedules) { try $0.checkSchedule($1, $2, &$3) },
         Reconciler<Self>(\.histories, decide: { try $0.checkHistory($1, &$3) }),
-        Reconciler<Self>(
-            \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) }),
-        callerReconciler,
+        executionReconciler, callerReconciler,
     ]
+
+    private static let executionReconciler = Reconciler<Self>(
+        \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) })
 
     package static let declarations = Declarations(
         reportedFields: [.execution: .only([ExecutionField.termsPrefix]), .workflow: .only(["current", "current/"])],
@@ -646,7 +647,11 @@ package struct Workflows: Service {
     }
 
     package static let background: [BackgroundWork<Self>] = [
-        .serve(wake: { $0.archivedWaits.wake }) { $0.archivedWaits.advance(&$1) },
+        .serve(wake: { $0.archivedWaits.wake }) { service, tx in
+            // `callerReconciler` queues children without a write, so on an idle node no other pass would follow.
+            if !service.documents.isIdle { executionReconciler.run(&service, &tx) }
+            service.archivedWaits.advance(&tx)
+        },
         DetailMover.work(\Self.mover) { service, key, tx in try service.summary(toMove: key, tx)?.json },
         .index(wake: { $0.nextSweep }) { $0.sweep($1) },
     ]
