@@ -569,7 +569,7 @@ package struct Tasks: Service {
         let (state, address) = (decider.state, decider.state.address)
         // A source reports the conflicts of its tasks.
         if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
-            let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since)
+            let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since, reported: state.record.reported)
             for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
         }
         if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,

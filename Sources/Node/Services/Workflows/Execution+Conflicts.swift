@@ -90,7 +90,7 @@ extension Execution {
             where !other.isLate && other.writtenMs >= sinceMs {
                 note(repeated, lost: describe(other.agent, other.token))
             }
-            found += task?.journalConflicts(in: id, part: part, sinceMs: sinceMs) ?? []
+            found += task?.journalConflicts(in: id, part: part, sinceMs: sinceMs, reported: reported) ?? []
             guard failure == nil else { continue }
             let round = round(ofPart: part)
             for other in decisions[part] ?? []

@@ -8,11 +8,13 @@ import Kit
 package struct AbandonedLine: Equatable, Sendable {
     /// Identifies its report within the task's document.
     package let key: String
+    /// The time of its earliest own commit, in milliseconds since the Unix epoch.
+    let begunMs: UInt64
     private let first: Name, count: Int
 
     /// `commits` are those that `winner` lacks, in their order. Nil if they have no outcome of their own. No worker has
     /// received an acknowledgement for such a commit of a strict task.
-    fileprivate init?(key: String, _ commits: some Sequence<JournalCommit>, winner: JournalLine) {
+    fileprivate init?(key: String, _ commits: [JournalCommit], winner: JournalLine) {
         let lost = commits.filter { !$0.isStrict }.flatMap(\.entries).filter { entry in
             guard entry.kind.isOperation, entry.status == .completed || entry.status == .failed else { return false }
             guard let kept = winner.operations[entry.name]?.entry else { return true }
@@ -20,8 +22,8 @@ package struct AbandonedLine: Equatable, Sendable {
             restated.update(with: entry)
             return restated != kept
         }
-        guard let entry = lost.first else { return nil }
-        (self.key, first, count) = (key, entry.name, lost.count)
+        guard let entry = lost.first, let begunMs = commits.map(\.atMs).min() else { return nil }
+        (self.key, self.begunMs, first, count) = (key, begunMs, entry.name, lost.count)
     }
 
     /// - Parameter part: For a step, its name in the execution `subject`.

@@ -45,8 +45,13 @@ extension TaskRecord {
 
     /// A conflict for each outcome since a time that does not count, for the report after a partition.
     ///
+    /// A partition begins before it is detected, so the earlier outcomes of a line that is not `reported` are included.
+    ///
     /// - Parameter part: For a step, its name in the execution `subject`.
-    package func journalConflicts(in subject: Name, part: String? = nil, sinceMs: UInt64) -> [Conflict] {
+    package func journalConflicts(in subject: Name, part: String? = nil, sinceMs: UInt64, reported: Set<String>)
+        -> [Conflict]
+    {
+        let sinceMs = abandonedLines(except: reported).reduce(sinceMs) { min($0, $1.begunMs) }
         let line = line
         return journal.operations(supersededBy: line).compactMap { operation in
             let lost = operation.entry
