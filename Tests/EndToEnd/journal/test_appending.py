@@ -58,7 +58,7 @@ def test_a_refused_batch_starts_no_child(one):
     calls = [begin("call", "small", steps=steps), begin("call", "large", steps=steps, input="," * 460_000)]
     response = holder.try_append(*calls)
     assert response.status_code == 413 and response.json()["field"].startswith("entries[1]"), response.text
-    assert one.get("/api/executions").json() == []
+    assert [found for page in one.pages("/api/executions") for found in page if found["workflow"] == holder.id] == []
 
 
 def test_previews_and_errors_lose_their_secrets(one):

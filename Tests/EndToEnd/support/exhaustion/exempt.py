@@ -84,7 +84,7 @@ exempt(RUN, "workflows within workflows", "the [journal](journal.md#append) of a
        "data of one execution")
 exempt(PACING, "output of a task")
 exempt(RUN, "message of a failure; its traceback; its `fields`", "versions that have paused at one point of a journal")
-exempt(RUN, "unread [messages](journal.md#messages) of a task or execution", "an answer or a message to a task; uncollected answers")
+exempt(RUN, "an answer or a message to a task; uncollected answers")
 exempt(EVICTION, "finished tasks", "finished executions", "reasons kept for a reputation")
 
 exempt = Section("Accounts and votes").exempt

@@ -4,6 +4,7 @@ import signal
 
 from support.exhaustion.events import to_shared_context
 from support.exhaustion.table import Section, Steps, move
+from support.journal import begin
 from support.probes.agents import chat
 from support.probes.inputs import DAY, DELETE, HOUR, PATCH, POST, PUT, WEEK, fields, introduce, names
 from support.probes.work import CAPABILITIES, WORK, WORKFLOW_SIZES, execute, finish_labelled, includes
@@ -117,7 +118,22 @@ def auction(id: str) -> bytes:
     return POST("/api/tasks", {"id": id, "description": "d", "choose": "bids", "bid_ms": HOUR * 1_000}, by="operator")
 
 
+def own_task(c) -> bytes:
+    c.must(register(c))
+    return POST("/api/tasks", {"id": c.name, "description": "d", "assigned_to": [c.name]}, by=c.name)
+
+
+def receive_message(c) -> bytes:
+    [task] = c.t.send(c.signed(POST("/api/tasks/claim", {"wait_ms": 10_000}, by=c.name)))
+    path, claim = f"/api/tasks/{c.name}/journal", {"token": task["token"]}
+    begun = c.t.send(c.signed(POST(path, claim | {"entries": [begin("receive", "mail")]}, by=c.name)))
+    return POST(path, claim | {"after": begun["head"], "collect": True}, by=c.name)
+
+
 case = Section("Tasks")
+case("unread_messages", "unread [messages](journal.md#messages) of a task or execution", share=1_000, prepare=own_task,
+     take=Steps(lambda c, n: POST(f"/api/tasks/{c.name}/messages", {"data": n}, by=c.name)),
+     says="when it has received some", back=receive_message)
 case.count("tasks", "tasks",
            take=lambda c, n: POST("/api/tasks", {"id": c.item(n), "description": "d"}, by=c.name),
            says="DELETE /api/tasks", back=cancel_and_delete_task)
