@@ -11,7 +11,8 @@ package struct JournalCommit: Equatable, JSONRecord {
         package let number: Int
         fileprivate let hash: UInt64
 
-        package static let jsonType = JSONType<String>.text.converting(
+        private static let pattern = #"^[1-3]?[0-9]{1,9}\.[1-3]?[0-9a-z]{1,12}$"#
+        package static let jsonType = JSONType<String>.text(bytes: 0...Int.max, pattern: pattern).converting(
             expecting: "the head of a journal", read: { ID(text: $0) }, write: { $0.text })
 
         package var text: String { "\(number).\(String(hash, radix: 36))" }
