@@ -20,7 +20,7 @@ CLUSTER_GRANTS = ("read cluster status", "read cluster registry", "write cluster
 WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
 # These fields are never set. Most would only filter out results, and the rest have dedicated operations.
 OMITTED = {"before", "after", "since", "at", "offset", "startdate", "enddate", "startat", "endat", "limit", "minstrength", "ack", "ticket",
-           "apikey", "deadline", "deadlineat", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms"}
+           "apikey", "deadline", "deadlineat", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms", "journal"}
 # The fields of the different ways to write a workflow.
 WORKFLOW_FORMS = {"steps", "agents", "mode", "decide"}
 
@@ -224,6 +224,10 @@ class Inputs:
         if properties.keys() >= {"cron", "every_ms"}:
             # A schedule needs exactly one of the two.
             return {"workflow": self.workflow(), "cron": "0 0 1 1 *", "input": self.text()}
+        if properties.keys() >= {"entries", "collect"}:
+            # The fields of an entry depend on its kind, and a request with entries cannot wait.
+            entry = {"name": self.name(), "kind": "step", "status": "completed", "value": self.text()}
+            return {"agent_id": self.actor(), "token": FIRST_TOKEN, "entries": [entry]}
         if properties.keys() >= WORKFLOW_FORMS:
             # A workflow is given in one form only. An execution may name a stored one instead.
             form = self.pick("steps", "steps", "agents", *properties.keys() & {"workflow"})
