@@ -355,7 +355,8 @@ def test_every_change_of_a_definition_or_setting_is_audited(secured):
         assert new["type"] == type and data.items() <= new["data"].items(), new
         seen.add(new["id"])
     for template, methods in boss.ok("GET", "/openapi.json")["paths"].items():
-        if re.search(r"/(workflows|schedules|budgets|model-limits|prices|retention)\b(?!.*/(execute|estimate))", template):
+        # The excluded routes concern a workflow's executions, and leave its definition unchanged.
+        if re.search(r"/(workflows(?!.*/(execute|estimate|resume))|schedules|budgets|model-limits|prices|retention)\b", template):
             tested = {method.lower() for method, path, *_ in changes if re.fullmatch(re.sub(r"\{.*?\}", "[^/]+", template), path)}
             assert methods.keys() - {"get"} <= tested, f"add {template} to this test"
 
