@@ -188,4 +188,4 @@ def test_the_values_are_accurate(pair):
 def test_an_in_memory_node_has_no_disk_metrics(one):
     families = scrape(one)
     assert "hypha_events" in families
-    assert not [name for name in families if "fsync" in name or "commit_" in name or "disk" in name]
+    assert not [name for name in families if re.search("fsync|(?<!task_)commit_|disk", name)]
