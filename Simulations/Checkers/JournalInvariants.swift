@@ -28,6 +28,8 @@ final class FunctionRun {
     var task: String { host == .execution ? "\(id):run" : id }
     var agent: String { host == .execution ? Self.stepAgent : Self.taskAgent }
     var path: String { host == .execution ? "/api/executions/\(id)" : "/api/tasks/\(id)" }
+    /// Whether its cleanup pauses until the client has repaired it. That holds for about half of the cancelled executions.
+    var hasBuggyCleanup: Bool { isCancelled && host == .execution && function.operations.count.isMultiple(of: 2) }
     var expectedEnding: String { function.operations.contains(.endlessWait) ? "cancelled" : "completed" }
 
     private var singleLine: String {

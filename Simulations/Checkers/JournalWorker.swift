@@ -163,7 +163,8 @@ final class JournalWorker {
         func value() -> String { #""value":"step-\#(workload.nextNumber())""# }
         switch position.next {
         case .begin(.failingStep) where !run.isRepaired: return record("step", "failed", error("failed"))
-        case .begin(.buggyStep) where !run.isRepaired: return .report("fail", #""pause":true,\#(error("bug"))"#)
+        case .begin(.buggyStep) where !run.isRepaired, .cleanUp where run.hasBuggyCleanup && !run.isRepaired:
+            return .report("fail", #""pause":true,\#(error("bug"))"#)
         case .begin(.step), .begin(.failingStep), .begin(.buggyStep): return record("step", "completed", value())
         case .begin(.call):
             let step =

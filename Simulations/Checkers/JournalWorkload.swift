@@ -103,7 +103,8 @@ final class JournalWorkload: Workload {
             status == run.expectedEnding || response.status == 404 && run.start.map { cluster.survives($0) } != true
         guard response.isSuccess, !run.hasEnded else { return }
         switch status {
-        case "failed" where operations.contains(.failingStep), "paused" where operations.contains(.buggyStep):
+        case "failed" where operations.contains(.failingStep),
+            "paused" where operations.contains(.buggyStep) || run.hasBuggyCleanup:
             run.isRepaired = true
             post("\(run.path)/\(status == "failed" ? "retry" : "resume")", "{}")
         case "open" where !workers.contains { $0.run === run }: claim(run)

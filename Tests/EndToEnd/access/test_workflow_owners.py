@@ -171,6 +171,8 @@ def test_only_the_definer_accepts_a_mismatch(shared, mallory):
         starter.denied("POST", resume, {"accept": True})
         assert mallory.ok("POST", resume_all)["resumed"] == starter.ok("POST", resume_all, {"accept": True})["resumed"] == 0
         assert resumer.ok("POST", resume_all, {"accept": accept})["resumed"] == 1
+    [audited] = [it for it in shared.operator.events("hypha.audit") if it["data"].get("execution_id") == execution]
+    assert (audited["type"], audited["source"], audited["data"]["workflow"]) == ("mismatch.accepted", "olga", name)
 
 
 @pytest.mark.parametrize("wrapper", ["workflow", "task"])

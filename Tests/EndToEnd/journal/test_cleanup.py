@@ -14,6 +14,7 @@ from support.world import call, settle
 
 HOUR = 3_600_000
 CANCELLED = {"code": "cancelled", "message": "stopped"}
+MISMATCH = {"code": "mismatch", "message": "rent#1 was renamed"}
 both_kinds = pytest.mark.parametrize("hold", [Holder.of_task, Holder.of_step], ids=["task", "step"])
 
 
@@ -99,9 +100,53 @@ def test_a_paused_step_is_woken_and_its_failed_cleanup_is_shown(node):
     holder, bug = rent(Holder.of_step(node)), {"code": "bug", "message": "no such machine"}
     holder.fail(error=bug, pause=True)
     cancel(holder)
-    holder.take().fail(error=bug, pause=True)
+    holder.take().fail(error=bug)
     assert ending(holder) == ("cancelled", "failed")
     assert "the cleanup of run has failed: no such machine" in call(node, "GET", path(holder))["error"]["message"]
+
+
+@pytest.mark.parametrize("remedy", ["rollback", "resume", "force"])
+@pytest.mark.parametrize("report", [{"pause": True}, {"error": MISMATCH}], ids=["bug", "mismatch"])
+def test_a_bad_deployment_pauses_the_cleanup(node, report, remedy):
+    holder = rent(Holder.of_step(node))
+    holder.fail(lost=True)
+    cancel(holder)
+    holder.take(version="bad").fail(**report)
+    assert holder.claim(wait_ms=200, version="bad") is None
+    found = call(node, "GET", path(holder))
+    assert (found["status"], found["cleanup"]) == ("paused", {"status": "pending"})
+    assert "a forced cancellation skips" in found["waiting"][0]["why"]
+    if remedy == "force":
+        cancel(holder, force=True)
+    else:
+        if remedy == "resume":
+            call(node, "POST", f"{path(holder)}/resume")
+        holder.take(version="good" if remedy == "rollback" else "bad").append(step("release#1", shielded=True))
+        holder.fail(error=CANCELLED)
+    assert ending(holder) == ("cancelled", "skipped" if remedy == "force" else "completed")
+
+
+def test_a_pause_after_the_deadline_does_not_use_up_the_time_limit(node):
+    holder = rent(Holder.of_step(node, {"timeout_ms": 2_000}), cleanup_ms=1_500)
+    notice(holder)
+    holder.fail(error=MISMATCH, pause=True)
+    assert holder.claim(wait_ms=3_500) is None
+    holder.take(version="good").fail(error=CANCELLED | {"code": "deadline"})
+    assert ending(holder) == ("failed", "completed")
+
+
+@pytest.mark.parametrize("shielded", [True, False])
+def test_a_paused_callee_does_not_use_up_the_time_limit(node, shielded):
+    holder, callee = rent(Holder.of_step(node), cleanup_ms=1_500), new_agent(node)
+    holder.append(call_of(callee, "release#1", shielded=shielded))
+    rent(callee.take())
+    holder.report("heartbeat", waiting=True)
+    cancel(holder)
+    notice(holder if shielded else callee)
+    callee.fail(pause=True)
+    assert callee.claim(wait_ms=3_500) is None
+    assert holder.view()["status"] == "claimed"
+    cancel(holder, force=True)
 
 
 @both_kinds

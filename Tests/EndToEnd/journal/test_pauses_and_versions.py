@@ -83,15 +83,29 @@ def test_resume_all_at_any_node(three, accept):
 
 
 @pytest.mark.soak
-def test_the_cursor_of_resume_all_gets_past_executions_that_stay_paused(one):
+def test_the_cursor_of_resume_all_gets_past_executions_that_pause_again(one):
+    name, count, cursors = define(one), 0, [None]
+    for _ in range(1_001):
+        start(one, name)
+        pause(one, name, "a")
+    while count < 1_001 and len(cursors) < 100:
+        page = call(one, "POST", f"/api/workflows/{name}/resume", {"cursor": cursors[-1]})
+        count += page["resumed"]
+        cursors.append(page["cursor"])
+        for _ in range(page["resumed"]):
+            pause(one, name, "a")
+    assert count == 1_001 and len(cursors) > 2 and cursors[-1] is None
+
+
+@pytest.mark.parametrize("accept", [False, True])
+def test_resume_all_includes_an_execution_that_another_version_is_trying(one, accept):
     start(one, name := define(one))
-    pause(one, name, "a")
-    for _ in range(1_000):
-        call(one, "POST", f"/api/executions/{start(one, name)}/pause")
-    pages = [call(one, "POST", f"/api/workflows/{name}/resume")]
-    while pages[-1]["cursor"] and len(pages) < 100:
-        pages.append(call(one, "POST", f"/api/workflows/{name}/resume", {"cursor": pages[-1]["cursor"]}))
-    assert pages[0]["resumed"] == 0 and pages[-1] == {"resumed": 1, "cursor": None}
+    holder = pause(one, name, "a").take(version="b")
+    assert call(one, "POST", f"/api/workflows/{name}/resume", {"accept": accept})["resumed"] == 1
+    # A second request must not replace the pending accept.
+    assert call(one, "POST", f"/api/workflows/{name}/resume")["resumed"] == 0
+    holder.fail(pause=True)
+    assert [it["kind"] for it in holder.take(version="a").read()] == ["attempt"] + ["accept"] * accept
 
 
 def test_resuming_a_parent_resumes_its_child_once(one):
@@ -103,14 +117,17 @@ def test_resuming_a_parent_resumes_its_child_once(one):
     assert not pause(one, name, "a").claim(200, version="a")
 
 
-def test_a_cancelled_execution_ends_without_other_code(one):
+def test_a_cancellation_lets_a_paused_version_try_once_more(one):
     id = start(one, name := define(one))
     holder = pause(one, name, "a")
     assert call(one, "POST", f"/api/executions/{id}/cancel")["status"] == "running"
     assert holder.take(version="a").task["cancellation"]["code"] == "cancelled"
     holder.fail(pause=True, error=BUG)
+    assert read(one, id)["failure"] == BUG | {"step": "run"} and not holder.claim(200, version="a")
+    assert call(one, "POST", f"/api/workflows/{name}/resume")["resumed"] == 1
+    holder.take(version="a").fail(error={"code": "cancelled", "message": "stopped"})
     found = read(one, id, 20_000)
-    assert (found["status"], found["cleanup"]["status"]) == ("cancelled", "failed")
+    assert (found["status"], found["cleanup"]["status"]) == ("cancelled", "completed")
 
 
 def test_a_pause_outlives_its_coordinator(make_cluster):

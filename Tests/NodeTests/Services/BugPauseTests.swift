@@ -7,10 +7,10 @@ import Testing
 @testable import Tasks
 
 extension TaskRecord {
-    fileprivate mutating func pause(by version: String?) {
+    fileprivate mutating func pause(by version: String?, after cancellation: Cancellation? = nil) {
         var claim = TaskClaim()
         claim.version = version
-        latestPause = BugPause(WorkFailure(.bug, "typo"), under: claim, in: self)
+        latestPause = BugPause(WorkFailure(.bug, "typo"), under: claim, in: self, after: cancellation)
     }
 
     fileprivate mutating func append(_ name: Name, _ kind: JournalEntry.Kind) {
@@ -20,6 +20,17 @@ extension TaskRecord {
 }
 
 @Suite struct BugPauseTests {
+    @Test("After a cancellation, each version tries exactly once more")
+    func cancellation() {
+        var record = TaskRecord()
+        let notice = Cancellation(.cancelled, "stop")
+        record.pause(by: "a")
+        #expect(record.excludedVersions(after: notice).names.isEmpty)
+        record.pause(by: "b", after: notice)
+        record.pause(by: "c", after: notice)
+        #expect(record.excludedVersions(after: notice).names == ["b", "c"])
+    }
+
     @Test("Versions stay excluded after an attempt entry, but not after a new operation")
     func progress() throws {
         var record = TaskRecord()

@@ -8,6 +8,8 @@ import Kit
 /// The task stays open, but not for the versions that have met a bug at this point of its journal. So it continues as
 /// soon as other code is connected, and no version tries twice. The pause ends when a worker gets further, suspends the
 /// task or fails it, and with a `Resumption`.
+///
+/// A cancellation changes the path of the function, so each version may try once more. Its cleanup can then pause too.
 package struct BugPause: Equatable, JSONRecord {
     /// The versions that may not take a task.
     struct Versions: Hashable, Sendable {
@@ -36,21 +38,24 @@ package struct BugPause: Equatable, JSONRecord {
     private(set) var versions = Versions()
     /// The point in the journal. The head would not do, because each try appends an `attempt` entry.
     private var restarts = 0, operationCount = 0
+    private var isInCleanup = false
 
     package static let fields: [JSONField<Self>] = [
         .required("token", \.token, .record), .required("failure", \.failure, .record),
         .field("versions", \.versions.names, .list(of: .optional(.text))), .field("restarts", \.restarts, .count),
-        .field("operations", \.operationCount, .count),
+        .field("operations", \.operationCount, .count), .flag("cleanup", \.isInCleanup),
     ]
 
     package init() {}
 
-    init(_ failure: WorkFailure, under claim: TaskClaim, in record: TaskRecord) {
+    init(_ failure: WorkFailure, under claim: TaskClaim, in record: TaskRecord, after cancellation: Cancellation?) {
         (token, self.failure) = (record.standingPause?.token ?? claim.firstToken, failure)
         (restarts, operationCount) = (record.line.restarts, record.line.operations.count)
-        versions = record.standingPause?.versions ?? Versions()
+        (versions, isInCleanup) = (record.excludedVersions(after: cancellation), cancellation != nil)
         if !versions.contains(claim.version) { versions.names.append(claim.version) }
     }
+
+    fileprivate func applies(after cancellation: Cancellation?) -> Bool { cancellation == nil || isInCleanup }
 
     fileprivate func isOvertaken(by line: JournalLine) -> Bool {
         (line.restarts, line.operations.count) > (restarts, operationCount)
@@ -66,16 +71,32 @@ extension TaskRecord {
     var pendingResumption: BugPause.Resumption? { resumption.flatMap { $0.token == standingPause?.token ? $0 : nil } }
 
     /// Set while the task waits for other code or for a client.
-    package var pause: BugPause? {
+    package func pause(after cancellation: Cancellation?) -> BugPause? {
         guard let standingPause, result == nil, decision?.state == .open, pendingResumption == nil else { return nil }
-        return standingPause
+        return standingPause.applies(after: cancellation) ? standingPause : nil
+    }
+
+    func excludedVersions(after cancellation: Cancellation?) -> BugPause.Versions {
+        standingPause.flatMap { $0.applies(after: cancellation) ? $0.versions : nil } ?? BugPause.Versions()
+    }
+
+    /// The write that requests the end of the standing pause; nil if it would add nothing to a pending request. With
+    /// `accepts`, the next replay tolerates mismatches with the journal.
+    package func requestToResume(at address: TaskAddress, accepts: Bool) -> DocumentMap.Change? {
+        guard let token = standingPause?.token else { return nil }
+        if let pendingResumption, pendingResumption.accepts || !accepts { return nil }
+        return address.prefixed(TaskField.resumption.set(BugPause.Resumption(token: token, accepts: accepts)))
     }
 }
 
 extension TaskState {
-    /// A cancellation lets any version try to clean up, so that the task ends without a deployment.
-    var excludedVersions: BugPause.Versions {
-        record.standingPause.flatMap { cancellation == nil ? $0.versions : nil } ?? BugPause.Versions()
+    var excludedVersions: BugPause.Versions { record.excludedVersions(after: cancellation) }
+
+    func pauses(on report: FailureReport) -> Bool {
+        // Only an execution can be resumed, and it does not wait for a step that it no longer needs.
+        guard offer != nil, !isDraining else { return false }
+        // A mismatch runs no handlers, and a failed cleanup gets no further attempt.
+        return report.pause || cancellation != nil && report.error?.code == .mismatch
     }
 }
 
@@ -83,7 +104,8 @@ extension TaskDecider {
     /// Like a suspension, a pause is not recorded as an attempt.
     mutating func pause(_ claimed: TaskClaim, _ reason: String, _ report: FailureReport, into effects: inout [Effect]) {
         let failure = ReportedFailure(report, about: state)?.error ?? WorkFailure(.bug, reason)
-        write(pause: BugPause(failure, under: claimed, in: state.record), into: &effects)
+        write(pause: BugPause(failure, under: claimed, in: state.record, after: state.cancellation), into: &effects)
+        resetCleanupTime(into: &effects)
         var claim = decision(.open)
         (claim.reason, claim.attempt) = (reason, claimed.attempt - 1)
         write(claim, isRecorded: false, into: &effects)
@@ -97,13 +119,6 @@ extension TaskDecider {
     private mutating func write(pause: BugPause?, into effects: inout [Effect]) {
         state.record.latestPause = pause
         effects.append(.set(field: TaskField.pause.name, pause?.encoded() ?? JSONValue.null.encoded()))
-    }
-}
-
-extension BugPause {
-    /// The write that requests its end. With `accepts`, the next replay tolerates mismatches with the journal.
-    package func resumption(at address: TaskAddress, accepts: Bool) -> DocumentMap.Change {
-        address.prefixed(TaskField.resumption.set(Resumption(token: token, accepts: accepts)))
     }
 }
 

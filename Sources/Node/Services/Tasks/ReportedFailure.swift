@@ -43,7 +43,7 @@ extension TaskState {
     var failure: WorkFailure? {
         switch status {
         case .claimed, .completed: nil
-        case .open: cancellation == nil ? record.pause?.failure : nil
+        case .open: record.pause(after: cancellation)?.failure
         case .waiting, .failed, .expired: highest?.failure
         case .cancelled: record.failure?.failure ?? WorkFailure(.cancelled, "its execution no longer needs it")
         }

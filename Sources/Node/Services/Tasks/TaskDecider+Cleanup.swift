@@ -3,8 +3,9 @@ import Kit
 
 /// The phase between the cancellation and the end of a task whose journal has asked for cleanup.
 ///
-/// Claims, losses and suspensions work as before, but the attempt's timeout does not apply and a failure is final. The
-/// time limit begins when an agent has the task, and again after that agent is lost, so an outage does not use it up.
+/// Claims, losses, suspensions and pauses work as before, but the attempt's timeout does not apply and a failure is final.
+/// The time limit begins when an agent has the task, and again after a loss or a pause. So neither an outage nor a bad
+/// deployment uses it up.
 extension TaskDecider {
     /// Runs after every input. It ends a retry delay, or starts the time limit.
     mutating func advanceCleanup(into effects: inout [Effect]) {
@@ -86,6 +87,7 @@ extension TaskDecider {
         guard let notice = state.cancellation else { return }
         if state.record.cancellation == nil { write(StoredCancellation(notice), into: &effects) }
         storeFinalInterruption(into: &effects)
+        endPause(into: &effects)
         let failureCode = state.record.cancellation?.failureCode
         let (ending, kind): (TaskClaim.State, TaskEvent.Kind) =
             switch notice.cause {

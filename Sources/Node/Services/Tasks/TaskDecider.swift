@@ -328,13 +328,12 @@ struct TaskDecider: Sendable {
         let reason = (failure.reason ?? failure.error?.message).map(Self.storedReason)
         if failure.isReturned { return returnTask(reason ?? "\(agent.shown) has returned it", into: &effects) }
         if failure.isLost { return lose(claim, reason ?? "\(agent.shown) has disconnected", into: &effects) }
+        if state.pauses(on: failure) {
+            return pause(claim, reason ?? "\(agent.shown) has a bug", failure, into: &effects)
+        }
         guard state.cancellation == nil else {
             let error = failure.error ?? WorkFailure(.failed, reason ?? "\(agent.shown) failed")
             return endCleanup(with: error, report: failure, into: &effects)
-        }
-        // Only an execution can be resumed, and one that is ending does not wait for that.
-        if failure.pause, state.offer != nil, !state.isDraining {
-            return pause(claim, reason ?? "\(agent.shown) has a bug", failure, into: &effects)
         }
         end(claim, reason ?? "\(agent.shown) failed", report: failure, into: &effects)
     }

@@ -24,7 +24,7 @@ package struct TaskState: Equatable, Sendable {
     package let incarnation: WorkIncarnation?
     /// For a suspended task: whether one of its waits has ended. `Tasks.find` sets it.
     var hasOutcome = false
-    /// Whether a call of its cleanup waits for an agent. It is set only when a timer has fired.
+    /// Whether its cleanup depends on a call that waits for an agent. It is set only when a timer has fired.
     var awaitsAbsentCallee = false
 
     package init(

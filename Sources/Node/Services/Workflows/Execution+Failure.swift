@@ -5,25 +5,29 @@ import Tasks
 /// The failures of an execution in the form that programs read.
 extension Execution {
     /// Why it has ended without completing, or the bug on which it has paused.
-    var failure: WorkFailure? { end?.failure ?? bugPauses.first.map { locate($0.pause.failure, in: $0.part) } }
-
-    /// In the order of the definition.
-    var bugPauses: [(part: Part, pause: BugPause)] { standingPauses.filter { bugPause(of: $0.part.name) != nil } }
-
-    /// Like `bugPauses`, but with the parts that another version is trying, or that are being resumed.
-    var standingPauses: [(part: Part, pause: BugPause)] {
-        everPaused.compactMap { openParts[$0] }.sorted().compactMap { part in
-            pausableTask(part.name)?.standingPause.map { (part, $0) }
+    var failure: WorkFailure? {
+        if let end { return end.failure }
+        for part in resumableParts {
+            if let pause = bugPause(of: part.name) { return locate(pause.failure, in: part) }
         }
+        return nil
     }
 
-    func bugPause(of part: String) -> BugPause? { pausableTask(part)?.pause }
+    /// The parts that have paused on a bug, even if another version is trying them, in the order of the definition.
+    var resumableParts: [Part] { everPaused.compactMap(resumablePart).sorted() }
+    var isResumable: Bool { everPaused.contains { resumablePart($0) != nil } }
 
-    private func pausableTask(_ part: String) -> TaskRecord? {
-        guard openParts[part]?.isDraining == false, let record = task(part), record.cancellation == nil else {
-            return nil
-        }
-        return record
+    private func resumablePart(_ name: String) -> Part? {
+        openParts[name].flatMap { pausableTask($0)?.standingPause == nil ? nil : $0 }
+    }
+
+    func bugPause(of name: String) -> BugPause? {
+        openParts[name].flatMap { pausableTask($0)?.pause(after: cancellation(of: $0)) }
+    }
+
+    /// A draining part gets another attempt only for its cleanup.
+    private func pausableTask(_ part: Part) -> TaskRecord? {
+        part.isDraining && cancellation(of: part) == nil ? nil : task(part.name)
     }
 
     /// Nil unless the step has failed. For a `for_each`, the failure of its first failed element.

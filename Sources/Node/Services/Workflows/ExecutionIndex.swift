@@ -54,11 +54,13 @@ struct ExecutionIndex: Sendable {
         private(set) var asks = false
         /// Whether it is a finished call whose outcome is not in its parent yet.
         private(set) var isAwaited = false
+        /// Whether it has `Execution.resumableParts`.
+        private(set) var isResumable = false
 
         init() {}
 
         init(_ execution: Execution, isAwaited: Bool) {
-            self.isAwaited = isAwaited
+            (self.isAwaited, isResumable) = (isAwaited, execution.isResumable)
             asks = execution.workflow.hasApprovals && execution.openParts.values.contains(where: execution.asks)
             // The calls of a suspended execution show whether it is stuck.
             if execution.status == .running && !execution.areAllPartsSuspended || isAwaited {
@@ -81,13 +83,14 @@ struct ExecutionIndex: Sendable {
         let status: Execution.Status
         let hasUsage: Bool
         /// See `Activity`.
-        let isAwaited: Bool
+        let isAwaited: Bool, isResumable: Bool
 
         fileprivate init(
             _ summary: ExecutionSummary, _ profile: Box<ExecutionSummary.Profile>, created: HybridTimestamp, bytes: Int,
-            isAwaited: Bool
+            activity: Activity
         ) {
-            (self.profile, self.created, self.bytes, self.isAwaited) = (profile, created, bytes, isAwaited)
+            (self.profile, self.created, self.bytes) = (profile, created, bytes)
+            (isAwaited, isResumable) = (activity.isAwaited, activity.isResumable)
             (createdMs, endMs, status, hasUsage) = (summary.createdMs, summary.endMs, summary.status, summary.hasUsage)
             (labels, outcomes, child) = (summary.labels, summary.outcomes, summary.child.map(Box.init))
         }
@@ -212,7 +215,7 @@ struct ExecutionIndex: Sendable {
         _ key: Name, _ summary: ExecutionSummary, _ activity: Activity, created: HybridTimestamp, bytes: Int
     ) -> Entry {
         let profile = profiles[summary.profile]?.box ?? Box(summary.profile)
-        let entry = Entry(summary, profile, created: created, bytes: bytes, isAwaited: activity.isAwaited)
+        let entry = Entry(summary, profile, created: created, bytes: bytes, activity: activity)
         maximumLeadMs = max(maximumLeadMs, created.milliseconds - min(created.milliseconds, summary.createdMs))
         replace(key, with: entry, activity)
         return entry

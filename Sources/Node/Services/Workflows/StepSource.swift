@@ -242,7 +242,8 @@ struct StepSource: WorkSource {
     func awaitsAgent(below children: [Name], _ tx: borrowing Transaction) -> Bool {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         let family = children.flatMap { workflows.service.index.family(of: $0) { $0.call?.isDetached != true } }
-        for id in family.sorted() where workflows.service.index.all[id]?.status == .running && !tx.meter.isOver(slice) {
+        for id in family.sorted()
+        where workflows.service.index.all[id]?.status.isFinal == false && !tx.meter.isOver(slice) {
             guard let execution = try? workflows.service.find(id, for: .node, tx) else { continue }
             let parts = execution.openParts.values.filter { execution.work($0).isTask }
             if parts.contains(where: { execution.task($0.name)?.awaitsAgent ?? true }) { return true }

@@ -67,11 +67,11 @@ extension Workflows {
         try Self.checkMayResume(known, accepts: request.accepts, tx)
         let family = index.all.newest(Self.maximumResumed, among: index.family(of: known.id), before: nil) {
             id, entry in
-            id != known.id && entry.status == .paused
+            id != known.id && entry.isResumable
         }
         // A cancelled execution takes no such request, but its undo or cleanup may have paused on a bug.
         let response =
-            known.cancellation == nil || known.bugPauses.isEmpty && family.isEmpty
+            known.cancellation == nil || !known.isResumable && family.isEmpty
             ? try wish(known.id, .running, &tx) : nil
         let own = try Self.endBugPauses(of: known, accepts: request.accepts, &tx)
         let stamp = try resume(family, accepts: false, &tx) { _, _ in true }.stamp ?? own
@@ -83,7 +83,7 @@ extension Workflows {
     {
         try tx.check(.read, .task, request.workflow)
         let found = index.all.newest(Self.maximumResumed, before: request.cursor) { _, entry in
-            entry.status == .paused && entry.workflow == request.workflow
+            entry.isResumable && entry.workflow == request.workflow
         }
         // Reports a misspelt name. Executions can outlive their workflow, or bring their own definition.
         if found.isEmpty, index.all.newest(1, before: nil, where: { $1.workflow == request.workflow }).isEmpty {
@@ -118,14 +118,20 @@ extension Workflows {
     private static func endBugPauses(of execution: Execution, accepts: Bool, _ tx: inout Transaction) throws(NodeError)
         -> HybridTimestamp?
     {
-        // A version that is trying now may meet the same mismatch.
-        let pauses = accepts ? execution.standingPauses : execution.bugPauses
-        let changes = pauses.prefix(maximumResumed).map { part, pause in
+        let requests = execution.resumableParts.compactMap { part in
             let prefix = ExecutionField.taskPrefix(part.name, execution.basis(part))
-            return pause.resumption(at: TaskAddress(.execution, execution.id, prefix: prefix), accepts: accepts)
+            let address = TaskAddress(.execution, execution.id, prefix: prefix)
+            return execution.task(part.name)?.requestToResume(at: address, accepts: accepts)
         }
+        let changes = Array(requests.prefix(maximumResumed))
+        guard !changes.isEmpty else { return nil }
         tx.meter.charge(steps: stepsPerResumption * changes.count)
-        return changes.isEmpty ? nil : try tx.put(DocumentKind.execution.name(execution.id), changes)
+        let stamp = try tx.put(DocumentKind.execution.name(execution.id), changes)
+        if accepts {
+            let data: JSONValue = ["execution_id": .name(execution.id), "workflow": .name(execution.terms.workflow)]
+            tx.audit("mismatch.accepted", data)
+        }
+        return stamp
     }
 
     /// A starter may not accept, because that could apply a recorded approval to other arguments.

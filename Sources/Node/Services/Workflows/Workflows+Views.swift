@@ -221,7 +221,8 @@ extension Workflows {
             return "the end of its child, which may have to undo its steps"
         }
         if execution.cancellation(of: part) != nil {
-            return "its cleanup: " + reason(toWaitForTask: part, execution, tx)
+            let advice = execution.bugPause(of: part.name) == nil ? "" : ", which a forced cancellation skips"
+            return "its cleanup\(advice): " + reason(toWaitForTask: part, execution, tx)
         }
         if part.isDraining { return "its running attempt, whose result would have to be undone" }
         if execution.work(part).isTask { return reason(toWaitForTask: part, execution, tx) }

@@ -86,7 +86,7 @@ extension Tasks {
     /// See `TaskState.awaitsAbsentCallee`.
     func awaitsAbsentCallee(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
         guard state.cancellation != nil, let source else { return false }
-        let calls = state.record.line.openWaits.map(\.entry).filter { $0.isShielded && !$0.isDetached }
+        let calls = state.record.line.openWaits.map(\.entry).filter { !$0.isDetached }
         return source.awaitsAgent(below: calls.compactMap(\.child), tx)
     }
 
@@ -141,8 +141,8 @@ extension TaskRecord {
         return decision.journal == line.head && !line.openWaitNames.isEmpty
     }
 
-    /// Whether it is open, and neither suspended nor paused on a bug.
-    package var awaitsAgent: Bool { result == nil && decision?.state ?? .open == .open && !isSuspended && pause == nil }
+    /// Whether it is open and not suspended. After a bug, it waits for an agent with other code.
+    package var awaitsAgent: Bool { result == nil && decision?.state ?? .open == .open && !isSuspended }
 
     /// Its first open waits, for people.
     var waitsDescription: String {
