@@ -130,7 +130,11 @@ struct ForwardTests {
         // The coordinator's response is delayed, so the request is forwarded repeatedly.
         world.silent = [1]
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil)
-        for _ in 0..<20 { world.run(milliseconds: 50) }
+        for _ in 0..<30 { world.run(milliseconds: 50) }
+        var forwarded = ForwardedRequests()
+        world.act(0) { core, _ in forwarded = core.services.dispatcher.forwarded }
+        let copies = forwarded.numbers { _ in true }.compactMap { forwarded[$0]?.unanswered }
+        #expect(copies == [2], "a slow coordinator gets at most one copy a second")
         let written = world.written(1)
         world.silent = []
         world.run(milliseconds: 1_000)

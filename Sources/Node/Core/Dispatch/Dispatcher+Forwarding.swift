@@ -42,6 +42,7 @@ extension Dispatcher {
         entry.noteAttempt(at: reaction.now)
         defer { forwarded[number] = entry }
         guard entry.coordinator.node == engine.replica else {
+            if entry.unanswered > 0, let until = entry.awaitedUntil, reaction.now < until { return }
             let (key, parameters) =
                 switch entry.job.source {
                 case .route(let endpoint, let parameters): (endpoint.key, parameters)
@@ -53,6 +54,7 @@ extension Dispatcher {
             // A link may open long after the client has got its 503. The coordinator must not run the request then.
             if send(.request(number, request), to: entry.coordinator.node, until: entry.deadline, &engine, &reaction) {
                 entry.unanswered += 1
+                entry.awaitedUntil = reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs / 5)
             }
             return
         }
@@ -263,6 +265,7 @@ extension Dispatcher {
         case .notNow(let number):
             guard let entry = forwarded[number], entry.coordinator.node == peer, entry.unanswered > 0 else { break }
             forwarded[number]?.unanswered -= 1
+            forwarded[number]?.awaitedUntil = nil
         case nil: break
         }
     }

@@ -267,6 +267,7 @@ struct Dispatcher: Sendable {
         case .closed(let session, _):
             parked.remove(session)
             for number in forwarded.numbers(where: { $0.session == session }) { withdraw(number, &engine, &reaction) }
+        case .linked(let peer, _): forwarded.noteNewLink(to: peer)
         case .caughtUp: parked.wakeAll()
         case .frame(ForwardFrame.type, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)
         case .stopping(let reason):

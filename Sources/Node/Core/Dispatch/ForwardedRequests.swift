@@ -28,6 +28,9 @@ struct ForwardedRequests: Sendable {
         var answer: (decision: Decision, head: EntryName?)?
         /// The attempts that `coordinator` has not declined. Each of them may have been decided.
         var unanswered = 0
+        /// Until then, the latest attempt counts as on its way. A link loses frames only when it closes, so further
+        /// copies would usually just add to the load of a slow coordinator.
+        var awaitedUntil: Instant?
         var nextAttempt: Instant
         var pauseMs = ForwardedRequests.pausesMs.lowerBound
 
@@ -78,6 +81,11 @@ struct ForwardedRequests: Sendable {
 
     /// The requests that have to be sent again, or whose time is up.
     func due(_ now: Instant) -> [UInt64] { deadlines.due(now) }
+
+    /// An earlier link may have lost the latest attempts, or their decisions.
+    mutating func noteNewLink(to peer: ReplicaID) {
+        for (number, entry) in entries where entry.coordinator.node == peer { entries[number]?.awaitedUntil = nil }
+    }
 
     func numbers(where isWanted: (Call) -> Bool) -> [UInt64] {
         entries.filter { isWanted($0.value.job.call) }.keys.sorted()
