@@ -13,33 +13,43 @@ struct ExecutionCache: Sendable {
         var version: UInt64, position: DocumentMap.ReadPosition
     }
 
+    /// `Cache` copies a value several times for one lookup, and an execution has dozens of references to retain.
+    private final class Box: Sendable {
+        let entry: Entry
+
+        init(_ entry: Entry) { self.entry = entry }
+    }
+
     /// The costs are bytes of documents. Ended executions are seldom read again, and must not evict running ones.
-    private var running = Cache<Name, Entry>(maximumCount: 16_384, maximumCost: 32 << 20)
-    private var ended = Cache<Name, Entry>(maximumCount: 2_048, maximumCost: 8 << 20)
+    private var running = Cache<Name, Box>(maximumCount: 16_384, maximumCost: 32 << 20)
+    private var ended = Cache<Name, Box>(maximumCount: 2_048, maximumCost: 8 << 20)
     private var reportedVersions: [Name: UInt64] = [:]
 
-    subscript(id: Name) -> Execution? { (running[id] ?? ended[id])?.execution }
+    subscript(id: Name) -> Execution? { (running[id] ?? ended[id])?.entry.execution }
 
-    func version(of id: Name) -> UInt64? { (running[id] ?? ended[id])?.version }
+    func version(of id: Name) -> UInt64? { (running[id] ?? ended[id])?.entry.version }
 
     /// Removes an entry, which the caller can then change without a copy.
     @discardableResult
-    mutating func remove(_ id: Name) -> Entry? { running.remove(id) ?? ended.remove(id) }
+    mutating func remove(_ id: Name) -> Entry? { (running.remove(id) ?? ended.remove(id))?.entry }
 
     /// Adds an execution that is not cached.
     mutating func insert(_ entry: Entry) {
         let (id, bytes) = (entry.execution.id, entry.execution.byteCount)
         if entry.execution.end == nil {
-            running.insert(entry, for: id, cost: bytes)
+            running.insert(Box(entry), for: id, cost: bytes)
         } else {
-            ended.insert(entry, for: id, cost: bytes)
+            ended.insert(Box(entry), for: id, cost: bytes)
         }
     }
 
     /// The changes of a cached execution since the last call.
     mutating func takeChanges(of id: Name) -> Execution.Changes {
-        func take(_ entry: inout Entry) -> (UInt64, Execution.Changes) {
-            (entry.version, entry.execution.takeChanges())
+        func take(_ box: inout Box) -> (UInt64, Execution.Changes) {
+            var entry = box.entry
+            let changes = entry.execution.takeChanges()
+            box = Box(entry)
+            return (entry.version, changes)
         }
         guard case (let version, var changes)? = running.update(id, take) ?? ended.update(id, take) else {
             return Execution.Changes()
