@@ -47,6 +47,25 @@ struct TaskJournalTests {
         return commits.flatMap { first in orders(of: commits.filter { $0.id != first.id }).map { [first] + $0 } }
     }
 
+    @Test("Only the steps of a running function with one line and no open wait need no reconciliation")
+    func onlySteps() {
+        func isSkipped(_ commits: [JournalCommit], _ state: TaskClaim.State = .claimed) -> Bool {
+            var (record, claim) = (TaskRecord(), TaskClaim())
+            claim.state = state
+            record.set(claim)
+            record.journal = journal(of: commits)
+            return record.onlyRecordsSteps(in: commits[commits.count - 1].field)
+        }
+        let (next, waiting) = (root.adding([step("b")]), root.adding([JournalEntry("r", .receive, .open)]))
+        #expect(isSkipped(next.commits))
+        #expect(!isSkipped(next.commits, .open))
+        #expect(!isSkipped(next.commits.reversed()), "a late parent attaches other commits")
+        #expect(!isSkipped(root.adding([step("rival")]).commits + next.adding([step("c")]).commits))
+        for entry in [step("b"), JournalEntry("r", .receive, .completed), JournalEntry("r", .step, .reset)] {
+            #expect(!isSkipped(waiting.adding([entry]).commits))
+        }
+    }
+
     @Test("Every order of arrival gives the same lines, also with repeated commits and a missing parent")
     func order() {
         let left = root.adding([step("b", "left")]).adding([step("c")])

@@ -82,6 +82,8 @@ struct Execution: Sendable {
         /// Whether any open part may have changed too.
         var isWide = true
         var parts: Set<String> = []
+        /// False if their functions have only recorded steps (`TaskRecord.onlyRecordsSteps`).
+        var concernsTasks = true
     }
 
     /// The tasks of one part. There are several only if a merge has changed the part's basis.
@@ -187,9 +189,15 @@ struct Execution: Sendable {
         changes.parts.formUnion(parts)
         if !isOnlyParts || !advanceWindows(after: parts, meter) { fold(meter) }
         followReceivers(parts)
+        if !fields.allSatisfy(onlyRecordsSteps) { changes.concernsTasks = true }
     }
 
-    mutating func takeChanges() -> Changes { exchange(&changes, with: Changes(isWide: false)) }
+    private func onlyRecordsSteps(_ field: DocumentMap.Field) -> Bool {
+        guard let (part, basis, name) = ExecutionField.splitTask(field.name) else { return false }
+        return tasks[part]?.records[basis]?.onlyRecordsSteps(in: name) ?? false
+    }
+
+    mutating func takeChanges() -> Changes { exchange(&changes, with: Changes(isWide: false, concernsTasks: false)) }
 
     /// Stores a field, and returns the part that it is about.
     private mutating func read(_ field: DocumentMap.Field, _ meter: Meter) throws(NodeError) -> String? {

@@ -248,7 +248,7 @@ extension Workflows {
         for name in changes.isWide ? changes.parts.union(execution.openParts.keys) : changes.parts {
             let part = execution.openParts[name]
             if part.map({ execution.work($0).isTask }) ?? (execution.tasks[name] != nil) {
-                taskChanges.tasks.append("\(key):\(name)")
+                if changes.isWide || changes.concernsTasks { taskChanges.tasks.append("\(key):\(name)") }
                 if index.calls[key] != nil { callers.recheck("\(key):\(name)") }
             }
             switch part.map(execution.work) {
