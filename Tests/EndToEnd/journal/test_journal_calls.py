@@ -167,6 +167,20 @@ def test_an_endless_function_receives_each_event_once_and_leaves_no_children(cal
     eventually(lambda: [child for child in children[:-waits] if exists(caller.node, child)], [], "the old children")
 
 
+def test_restarts_hide_no_event_after_hundreds_of_topics(one):
+    caller, prefix = Holder.of_task(one), unique()
+    for number in range(401):
+        publish(one, f"{prefix}.{number}", number)
+    for first in range(1, 401, 50):
+        caller.append(*(entry(f"w{number}", {"wait": {"topic": f"{prefix}.{number}"}}) for number in range(first, first + 50)))
+        receive(caller, 50)
+        caller.append(RESTART)
+    publish(one, f"{prefix}.100", 401)
+    for number in 0, 401:
+        start(caller, f"w{number}", {"wait": {"topic": f"{prefix}.*"}})
+        assert receive(caller) == [number]
+
+
 def test_a_posted_task_is_deleted_with_its_children(three):
     caller = Holder.of_task(node := three[0])
     child = start(caller, "c", NEVER, detached=True)

@@ -56,27 +56,41 @@ struct CallTests {
         #expect(stages(restarted(line(call()))).isEmpty)
     }
 
-    @Test("A busy topic does not hide the unreceived events of waits with a correlation id")
-    func correlatedMarks() {
-        var payment = EventMark(id: "paid", topic: "payments", stamp: Self.stamp(1))
-        payment.isCorrelated = true
-        let ticks = (2..<600).map { EventMark(id: "e\($0)", topic: "ticks", stamp: Self.stamp($0)) }
-        #expect(EventMark.compact([payment] + ticks).filter { $0.topic == "payments" } == [payment])
+    private func event(_ time: Int, on topic: Name, isCorrelated: Bool = true) -> EventMark {
+        var mark = EventMark(id: "e\(time)", topic: topic, stamp: Self.stamp(time))
+        mark.isCorrelated = isCorrelated
+        return mark
     }
 
-    @Test("Compacted marks are limited, cover all received events, and spare other topics", arguments: [1, 64, 500])
-    func marks(topics: Int) {
-        let all = (0..<600).map { EventMark(id: "e\($0)", topic: "t\($0 % topics)", stamp: Self.stamp($0 * 7 % 600)) }
+    /// Restarts after every 1,000 received events, and returns the test for an event that a wait then skips.
+    private func skipped(after received: [EventMark]) -> (EventMark) -> Bool {
         var kept: [EventMark] = []
-        for first in stride(from: 0, to: 600, by: 100) { kept = EventMark.compact(kept + all[first..<first + 100]) }
-        let floors = kept.filter { $0.id == nil }
-        func isCovered(_ event: EventMark) -> Bool {
-            kept.contains(event)
+        for first in stride(from: 0, to: received.count, by: 1_000) {
+            kept = EventMark.compact(kept + received[first...].prefix(1_000))
+        }
+        let floors = kept.filter(\.isFloor)
+        let known = Set(kept.flatMap(\.fingerprints) + kept.compactMap(\.id).map(EventMark.fingerprint))
+        #expect(floors.count <= EventMark.maximumTopics + 1)
+        #expect(known.count <= EventMark.maximumIDs + EventMark.maximumFingerprints)
+        return { event in
+            known.contains(EventMark.fingerprint(of: event.id ?? ""))
                 || floors.contains { ($0.topic == nil || $0.topic == event.topic) && event.stamp <= $0.stamp }
         }
-        #expect(kept.count <= EventMark.maximumIDs + EventMark.maximumFloors + 1)
-        #expect(all.filter { !isCovered($0) }.isEmpty)
-        #expect(
-            isCovered(EventMark(id: "new", topic: "other", stamp: Self.stamp(0))) == (topics > EventMark.maximumFloors))
+    }
+
+    @Test("A busy topic does not hide the unreceived events of another one", arguments: [false, true])
+    func busyTopic(isCorrelated: Bool) {
+        let ticks = (2..<10_000).map { event($0, on: "ticks", isCorrelated: isCorrelated) }
+        let received = [event(1, on: "payments")] + ticks
+        let isSkipped = skipped(after: received)
+        #expect(received.filter { !isSkipped($0) }.isEmpty)
+        #expect(!isSkipped(event(0, on: "payments")))
+    }
+
+    @Test("Thousands of correlation ids or topics hide no unreceived event", arguments: [false, true])
+    func manyWaits(isCorrelated: Bool) {
+        let all = (0..<8_000).map { event($0, on: isCorrelated ? "t" : "t\($0)", isCorrelated: isCorrelated) }
+        let isSkipped = skipped(after: all.dropFirst().reversed())
+        #expect(all.filter { !isSkipped($0) } == [all[0]])
     }
 }

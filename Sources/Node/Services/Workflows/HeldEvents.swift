@@ -40,14 +40,14 @@ struct HeldEvents: Sendable {
 struct ReceivedEvents {
     let caller: CallingTask
     private let task: Name, child: Name
-    private let beforeRestart: Set<Name>
+    private let beforeRestart: Set<UInt64>
     private let floors: [(mark: EventMark, pattern: AddressPattern?)]
 
     init(by caller: CallingTask, task: Name, child: Name) {
         (self.caller, self.task, self.child) = (caller, task, child)
         let marks = caller.line.restartEntry?.events ?? []
-        beforeRestart = Set(marks.compactMap(\.id))
-        floors = marks.filter { $0.id == nil }.map { ($0, $0.topic.flatMap { AddressPattern($0.canonical) }) }
+        beforeRestart = Set(marks.flatMap(\.fingerprints) + marks.compactMap(\.id).map(EventMark.fingerprint))
+        floors = marks.filter(\.isFloor).map { ($0, $0.topic.flatMap { AddressPattern($0.canonical) }) }
     }
 
     /// The stamp at which a search on a topic or pattern can begin.
@@ -60,7 +60,7 @@ struct ReceivedEvents {
             if pattern?.matches(address) != false { return true }
         }
         let id = Name(digest.text)
-        return caller.line.consumed.contains(id) || beforeRestart.contains(id)
+        return caller.line.consumed.contains(id) || beforeRestart.contains(EventMark.fingerprint(of: id))
             || held.holders(of: id, for: task).contains { $0.key != child && caller.awaits($0.key, $0.value) }
     }
 }

@@ -2,24 +2,30 @@ import CRDT
 import JSON
 import Kit
 
-/// Stands for events that a function has received: a single one, or as a *floor* all events up to a stamp.
+/// Stands for events that a function has received: a single one, a *batch* of them, or as a *floor* all up to a stamp.
 ///
-/// An endless function must never receive an event twice, but cannot remember all ids. A wait takes the oldest event, so
-/// old ids can be replaced by a floor for their topic. The latest ids are kept, because events arrive late from other
-/// nodes. Waits with a correlation id take events out of order, so their ids have a larger limit of their own.
+/// An endless function must never receive an event twice, but cannot remember all ids. The latest ids are kept, because
+/// events arrive late from other nodes. A wait without a correlation id takes the oldest event, so a floor for its topic
+/// can replace older ids. Any other floor may hide an unreceived event, so those ids are kept in batches while they fit.
 package struct EventMark: Equatable, JSONRecord {
-    package static let maximumIDs = 256, maximumCorrelatedIDs = 1_024, maximumFloors = 64
+    /// A search skips the ids and fingerprints one by one, so they must stay below its limit of candidates.
+    package static let maximumIDs = 256, maximumFingerprints = 8_192, maximumTopics = 64
+    private static let batchSize = 256
 
-    /// The digest of the event; nil for a floor.
+    /// The digest of a single event.
     package private(set) var id: Name?
-    /// The topic or pattern of the wait; nil for a floor of all topics.
+    /// The events of a batch.
+    package private(set) var fingerprints: [UInt64] = []
+    /// The topic or pattern of the wait; nil for all topics.
     package private(set) var topic: Name?
+    /// That of the latest event.
     package private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
     package var isCorrelated = false
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("id", \.id, .anyName), .ifSet("topic", \.topic, .anyName), .required("stamp", \.stamp, .stamp),
         .flag("correlated", \.isCorrelated),
+        .field("fingerprints", \.fingerprints, .list(of: .count)).omitting(json: "[]"),
     ]
 
     package init() {}
@@ -28,19 +34,61 @@ package struct EventMark: Equatable, JSONRecord {
         (self.id, self.topic, self.stamp) = (id, topic, stamp)
     }
 
+    package var isFloor: Bool { id == nil && fingerprints.isEmpty }
+
+    /// A hash of 53 bits, which every JSON parser keeps exact.
+    package static func fingerprint(of id: Name) -> UInt64 {
+        let text = id.canonical
+        return XXH64.hash(text.span.bytes) >> 11
+    }
+
     /// A limited number of marks that cover at least the same events.
     static func compact(_ marks: [EventMark]) -> [EventMark] {
         let single = marks.filter { $0.id != nil }.sorted { $0.stamp < $1.stamp }
-        let (correlated, ordered) = (single.filter(\.isCorrelated), single.filter { !$0.isCorrelated })
-        let old =
-            marks.filter { $0.id == nil } + ordered.dropLast(maximumIDs) + correlated.dropLast(maximumCorrelatedIDs)
-        var (floors, topics) = ([EventMark](), Set<Name?>())
-        for mark in old.sorted(by: { $0.stamp > $1.stamp }) where !topics.contains(nil) && !topics.contains(mark.topic)
-        {
-            let topic = floors.count < maximumFloors ? mark.topic : nil
-            topics.insert(topic)
-            floors.append(EventMark(id: nil, topic: topic, stamp: mark.stamp))
+        var summary = Summary()
+        for mark in marks.filter({ $0.id == nil }) + single.dropLast(maximumIDs) { summary.add(mark) }
+        summary.trim()
+        return summary.floors + summary.batches + single.suffix(maximumIDs)
+    }
+
+    /// The floors and batches that replace old ids.
+    private struct Summary {
+        private(set) var floors: [EventMark] = [], batches: [EventMark] = []
+        private var topics: Set<Name> = []
+
+        mutating func add(_ mark: EventMark) {
+            if let topic = mark.topic, topics.count < maximumTopics { topics.insert(topic) }
+            let topic = mark.topic.flatMap { topics.contains($0) ? $0 : nil }
+            if !mark.fingerprints.isEmpty {
+                batches.append(mark)
+            } else if let id = mark.id, mark.isCorrelated || topic == nil {
+                addToBatch(id, on: topic, stamp: mark.stamp)
+            } else {
+                raiseFloor(on: topic, to: mark.stamp)
+            }
         }
-        return floors + ordered.suffix(maximumIDs) + correlated.suffix(maximumCorrelatedIDs)
+
+        /// Turns batches into floors until the rest fit. Full ones go first, so that a busy topic spares a quiet one.
+        mutating func trim() {
+            batches.sort { ($1.fingerprints.count, $0.stamp) < ($0.fingerprints.count, $1.stamp) }
+            while batches.reduce(0, { $0 + $1.fingerprints.count }) > maximumFingerprints {
+                let batch = batches.removeFirst()
+                raiseFloor(on: batch.topic, to: batch.stamp)
+            }
+        }
+
+        private mutating func addToBatch(_ id: Name, on topic: Name?, stamp: HybridTimestamp) {
+            let at = batches.lastIndex { $0.topic == topic && $0.fingerprints.count < batchSize } ?? batches.count
+            if at == batches.count { batches.append(EventMark(id: nil, topic: topic, stamp: stamp)) }
+            batches[at].fingerprints.append(fingerprint(of: id))
+            batches[at].stamp = max(batches[at].stamp, stamp)
+        }
+
+        private mutating func raiseFloor(on topic: Name?, to stamp: HybridTimestamp) {
+            guard let at = floors.firstIndex(where: { $0.topic == topic }) else {
+                return floors.append(EventMark(id: nil, topic: topic, stamp: stamp))
+            }
+            floors[at].stamp = max(floors[at].stamp, stamp)
+        }
     }
 }
