@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from support.cluster import poll
-from support.journal import Holder, begin, step
+from support.journal import Holder, attempt, begin, step
 from support.world import settle
 
 
@@ -39,6 +39,24 @@ def test_a_request_can_be_repeated_after_its_coordinator_has_died(make_cluster, 
     insist(holder, step("pay"))
     holder.append(step("ship"))
     assert [entry["name"] for entry in holder.read()] == ["pay", "ship"]
+
+
+def test_an_answer_is_refused_at_a_node_that_is_cut_off_from_its_question(hosts, make_cluster):
+    cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
+    holder = Holder.of_task(cluster[0])
+    path = f"/api/tasks/{holder.id}"
+    holder.append(attempt())
+    holder.suspend()
+    poll(lambda: cluster[2].get(f"{path}/journal").json().get("head") == holder.head, 20, "the third node has the journal")
+    hosts.cut(2)
+    poll(lambda: [node.reachable() for node in cluster] == [2, 2, 1], 30, "the third node is alone")
+    holder.take()
+    assert cluster[1].post(f"{path}/input", {"text": "hurry"}).ok
+    insist(holder, begin("question", "ask#1", input="Refund?"))
+    assert cluster[2].post(f"{path}/input", {"text": "yes"}).status_code == 503
+    hosts.join(2)
+    poll(lambda: cluster[2].post(f"{path}/input", {"text": "yes"}).ok, 60, "the answer is accepted")
+    assert holder.collect()[0]["value"]["text"] == "yes"
 
 
 def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, make_cluster):

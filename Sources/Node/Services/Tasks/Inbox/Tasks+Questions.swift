@@ -83,6 +83,7 @@ extension Tasks {
         guard !state.status.isFinal else {
             throw .conflict("task \(task.shown) is \(state.status.rawValue); no agent is working on it")
         }
+        if question == nil { try Self.checkHasNoUnseenQuestion(state, tx) }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
         if let question { try store(answer: data, to: question.entry, in: state, &tx) }
         let event = try tx.publish(
@@ -90,6 +91,17 @@ extension Tasks {
             as: .content, data)
         Attachments.add(event, with: data, to: state.address.document, created: state.created, &tx)
         return .ok(try view(of: task, tx))
+    }
+
+    /// Refuses input that may be the answer to a question behind a partition, because a function reads no answer from an
+    /// event. Storing it for the merge would be unsafe: it could answer a question that its sender has never seen.
+    private static func checkHasNoUnseenQuestion(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        guard state.record.line.attempt != nil, tx.cluster.mayBePartitioned else { return }
+        if let node = state.active?.node, node == tx.cluster.me || tx.cluster.member(node)?.state == .alive { return }
+        throw NodeError(
+            .unavailable,
+            "task \(state.id.shown) has no pending question here, but may have one at an unreachable node; "
+                + "send the input to the node that shows the question, or retry later")
     }
 
     /// Refuses an answer to a question that is not pending, unless the question has that answer.
