@@ -307,30 +307,31 @@ def test_a_fork_keeps_a_detached_call_that_has_completed_and_the_version_of_the_
     assert (first.get("version"), mail["name"], mail["value"]) == ("v1", "mail#1", "sent")
 
 
-def test_the_fork_of_a_python_function_continues_after_its_new_approval(one):
-    done = []
+@pytest.mark.parametrize("approved, actions, status, added", [
+    (True, ["pay", "ship"], "completed", ["ship"]), (False, [], "completed", []), (False, ["decline"], "completed", ["decline"]),
+    (True, ["renamed_pay", "ship"], "paused", []),
+])
+def test_the_fork_of_a_python_function_skips_copied_steps_only_after_another_decision(one, approved, actions, status, added):
+    done, plan = [], {True: ["pay", "ship"]}
 
     def act(action: str) -> None:
         done.append(action)
 
     @sdk.workflow(name=f"w{uuid.uuid4().hex}")
     async def order(_: int) -> None:
-        if await sdk.approve("Go on?"):
-            for action in ("pay", "ship"):
-                await sdk.step(act, action, name=action, compare=False)
+        for action in plan[bool(await sdk.approve("Go on?"))]:
+            await sdk.step(act, action, name=action, compare=False)
 
-    def approve_and_finish(id: str):
-        def children():
-            return call(one, "GET", f"/api/executions?parent_id={id}")
-
-        poll(children, 20, "the approval is requested")
-        call(one, "POST", f"/api/executions/{children()[0]['id']}/steps/call/answer", {"approved": True})
-        client.result(id, timeout=20)
+    def decide(id: str, approved: bool, status: str):
+        [child] = poll(lambda: call(one, "GET", f"/api/executions?parent_id={id}"), 20, "the approval is requested")
+        call(one, "POST", f"/api/executions/{child['id']}/steps/call/answer", {"approved": approved})
+        await_status([one], f"/api/executions/{id}", status)
 
     with sdk.Client(one.url, agent="customer") as client, serving(order, client=client):
-        approve_and_finish(id := client.start(order, 1).id)
-        approve_and_finish(client.fork(id, "ship#1").id)
-    assert done == ["pay", "ship", "ship"]
+        decide(id := client.start(order, 1).id, True, "completed")
+        plan[approved] = actions
+        decide(client.fork(id, "ship#1").id, approved, status)
+    assert done == ["pay", "ship", *added]
 
 
 # The command line

@@ -94,7 +94,7 @@ extension Workflows {
             var kept: [JournalEntry] = []
             for entry in journals[at].entries {
                 let ended = entry.status == .open ? try completed(detached: entry, tx) ?? entry.gap : entry
-                kept.append(try isApproval(ended, &visited, tx) ? ended.gap : ended)
+                kept.append(try isApproval(ended, &visited, tx) ? ended.gapWithOutcome : ended)
             }
             journals[at].entries = kept
         }

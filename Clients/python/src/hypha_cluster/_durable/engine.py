@@ -213,14 +213,14 @@ class Engine:
 
     def _overdue(self, position: int) -> None:
         for record in [it for it in self.history.records.values() if it.position == position]:
-            if not self.history.is_accepting:
+            if not self.history.may_skip(record):
                 self.mismatch(f"a concurrent task or thread has not reached {record.name}, whose outcome is next", record)
             self.accept(unreached=[record.name])
 
     def changed_key(self, name: str, record: Record) -> None:
-        """Stops the run, unless an operator accepts that the operation `name` has taken the place of a record."""
+        """Stops the run, unless the operation `name` may take the place of a record."""
         with self.lock:
-            if not self.history.is_accepting:
+            if not self.history.may_skip(record):
                 problem = f"{name} has taken the place of {record.name}, but a key must be the same in every run"
                 self.mismatch(problem, record)
             self.accept(unreached=[record.name])
@@ -237,8 +237,7 @@ class Engine:
         with self.lock:
             if (names := self.history.unreached.get(path)) is None or self.ending is not None:
                 return
-            if not self.history.is_accepting:
-                record = next(iter(names.values()))
+            for record in itertools.filterfalse(self.history.may_skip, names.values()):
                 self.mismatch(f"the function {action}, but has not reached the recorded operation {record.name}", record)
             # They stay in the journal, because the function may still reach them.
             excused = self.history.excuse(path)

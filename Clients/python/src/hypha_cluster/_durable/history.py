@@ -67,6 +67,12 @@ def without_keys(name: str) -> str:
     return re.sub(r":[^#]*", ":", name)
 
 
+def _decision(status: str, value: Any) -> tuple[str, Any]:
+    """An outcome, without the author and the time of an approval."""
+    is_approval = isinstance(value, dict) and "approved" in value
+    return status, (value["approved"], value.get("data")) if is_approval else value
+
+
 class History:
     """Its user holds the run's lock."""
 
@@ -82,6 +88,8 @@ class History:
         #: By name, the arguments that an operator has accepted instead of the recorded ones.
         self.accepted_arguments: dict[str, str] = {}
         self._excused: set[str] = set()
+        #: By name, the approvals that a fork requests again, each with its outcome in the original.
+        self._originals: dict[str, Record] = {}
         self._writing_version: str | None = None
         for entry in entries:
             self.apply(entry)
@@ -123,6 +131,8 @@ class History:
         elif entry["status"] == "reset":
             self.records.pop(name, None)
             self.reset.add(name)
+            if status := entry.get("metadata", {}).get("original_status"):
+                self._originals[name] = Record(entry | {"status": status}, self.length, self._writing_version)
         elif (record := self.records.get(name)) is not None:
             if entry["status"] != record.status:
                 record.entry = {key: it for key, it in record.entry.items() if key not in ("value", "error", "consumed")}
@@ -144,6 +154,16 @@ class History:
 
     def is_of_other_code(self, record: Record) -> bool:
         return record.version != self.version
+
+    def may_skip(self, record: Record) -> bool:
+        """True if an operator accepts it, or if the record has followed an approval that a fork has decided differently."""
+        return self.is_accepting or any(
+            (new := self.records.get(name)) is not None
+            and new.status != "open"
+            and old.position < record.position < new.position
+            and _decision(old.status, old.entry.get("value")) != _decision(new.status, new.entry.get("value"))
+            for name, old in self._originals.items()
+        )
 
     def outcome_positions(self) -> list[int]:
         return [record.position for record in self.unreplayed.values() if record.is_deliverable]

@@ -4,6 +4,13 @@ import Kit
 extension JournalEntry {
     /// Lets this operation begin although later ones are recorded. A replay would otherwise take it for inserted code.
     package var gap: JournalEntry { JournalEntry(name, kind, .reset) }
+
+    /// A gap for an outcome on which later operations may depend. It lets a worker see whether the new one differs.
+    package var gapWithOutcome: JournalEntry {
+        var entry = gap
+        (entry.value, entry.metadata) = (value, ["original_status": .string(status.rawValue)])
+        return entry
+    }
 }
 
 extension JournalLine {
