@@ -121,6 +121,17 @@ struct TaskJournalTests {
         #expect(record.abandonedLines(except: Set(found.map(\.key))).isEmpty)
     }
 
+    @Test("A collection passes over running calls and unfinished sleeps")
+    func waitsToCheck() throws {
+        let line = JournalLine().adding([
+            try entry(#""kind":"sleep","status":"open","timeout_ms":5"#, named: "z"),
+            try entry(#""kind":"call","status":"open","execution_id":"child""#, named: "c"),
+            JournalEntry("a", .receive, .open),
+        ])
+        #expect(line.waitsToCheck(endedChildren: [], atMs: 1_004).map(\.entry.name) == ["a"])
+        #expect(line.waitsToCheck(endedChildren: ["child"], atMs: 1_005).map(\.entry.name) == ["z", "c", "a"])
+    }
+
     @Test("A restated wait keeps its place and its time, and an abandoned outcome releases its message")
     func waits() throws {
         var line = JournalLine().adding([

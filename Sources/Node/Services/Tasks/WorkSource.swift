@@ -62,8 +62,8 @@ package protocol WorkSource: Sendable {
     func beginCall(_ entry: JournalEntry, _ request: CallRequest, of state: TaskState, _ tx: inout Transaction)
         throws(NodeError) -> Name
 
-    /// Takes constant time. The calling task appears in `takeChanges` when its child ends.
-    func isRunning(child: Name, _ tx: borrowing Transaction) -> Bool
+    /// It reads no child. The calling task appears in `takeChanges` when its child ends.
+    func endedChildren(among children: [Name], _ tx: borrowing Transaction) -> Set<Name>
 
     /// Whether a step of these children or of their descendants waits for an agent. It may read only some of many.
     func awaitsAgent(below children: [Name], _ tx: borrowing Transaction) -> Bool
@@ -89,14 +89,6 @@ package protocol WorkSource: Sendable {
 
     /// The tasks whose state may have changed since the last call.
     func takeChanges() -> SourceChanges
-}
-
-extension WorkSource {
-    /// Whether an open call may have an outcome.
-    func hasEnded(call: JournalEntry, _ tx: borrowing Transaction) -> Bool {
-        guard let child = call.child else { return true }
-        return !isRunning(child: child, tx)
-    }
 }
 
 /// A caller who is both counts as the definer.

@@ -237,7 +237,9 @@ struct StepSource: WorkSource {
         throws(NodeError) -> Name
     { try workflows.service.beginCall(entry, request, of: state, &tx) }
 
-    func isRunning(child: Name, _ tx: borrowing Transaction) -> Bool { workflows.service.isRunning(child: child, tx) }
+    func endedChildren(among children: [Name], _ tx: borrowing Transaction) -> Set<Name> {
+        workflows.service.endedChildren(among: children, tx)
+    }
 
     func awaitsAgent(below children: [Name], _ tx: borrowing Transaction) -> Bool {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)

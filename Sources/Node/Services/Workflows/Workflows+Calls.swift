@@ -151,10 +151,14 @@ extension Workflows {
         }
     }
 
-    /// False for a deleted child, so that nothing waits for it forever. An orphan that is needed again will continue.
-    func isRunning(child: Name, _ tx: borrowing Transaction) -> Bool {
-        guard let entry = index.all[child] else { return tx.documents.exists(DocumentKind.execution.name(child)) }
-        return !entry.status.isFinal || entry.isOrphan && entry.status != .completed && index.isUnneeded[child] == false
+    /// Includes deleted children, so that nothing waits for them forever. An orphan that is needed again will continue.
+    func endedChildren(among children: [Name], _ tx: borrowing Transaction) -> Set<Name> {
+        let (all, isUnneeded) = (index.all, index.isUnneeded)
+        let ended = children.filter { child in
+            guard let entry = all[child] else { return !tx.documents.exists(DocumentKind.execution.name(child)) }
+            return entry.status.isFinal && !(entry.isOrphan && entry.status != .completed && isUnneeded[child] == false)
+        }
+        return Set(ended)
     }
 
     /// The entry that ends a call; nil while its child runs.
@@ -170,7 +174,7 @@ extension Workflows {
                 .deleted, "its execution was deleted before its outcome was read", step: call.name)
             return outcome
         }
-        guard !isRunning(child: id, tx) else { return nil }
+        guard endedChildren(among: [id], tx).contains(id) else { return nil }
         let child = try execution(id, for: .node, tx)
         guard let end = child.end else { return nil }
         let cancellation = call.isShielded ? nil : state.cancellation

@@ -279,7 +279,7 @@ extension Workflows {
         if execution.isPausedOnRequest { return "the execution is paused" }
         if execution.isSuspended(part.name), let waits = record?.line.openWaits,
             waits.allSatisfy({ wait in
-                wait.entry.child.map { isRunning(child: $0, tx) } ?? (wait.dueMs ?? .max > tx.nowMs)
+                wait.entry.child.map { endedChildren(among: [$0], tx).isEmpty } ?? (wait.dueMs ?? .max > tx.nowMs)
             })
         {
             let reasons = waits.prefix(3).map { reason(toWaitFor: $0, tx) }

@@ -16,12 +16,17 @@ package struct JournalLine: Equatable, Sendable {
         package var dueMs: UInt64? { entry.timeoutMs.map { begunMs + $0 } }
     }
 
+    /// An open wait in a compact form, because each collection looks at all of them.
+    private struct Wait: Sendable { let name: Name, kind: JournalEntry.Kind, child: Name?, dueMs: UInt64? }
+
     package private(set) var commits: [JournalCommit] = []
     package private(set) var operations: [Name: Operation] = [:]
     /// The names of the operations for which the node has yet to supply an outcome.
     package private(set) var openWaitNames: Set<Name> = []
-    /// The same names in the order in which they began, and `Operation.dueMs` of those that have one.
-    private var waitOrder: [Name] = [], dueTimes: [Name: UInt64] = [:]
+    /// In the order in which they began.
+    private var waits: [Wait] = []
+    /// `Operation.dueMs` of those that have one.
+    private var dueTimes: [Name: UInt64] = [:]
     /// The ids of the events and messages that have ended waits.
     package private(set) var consumed: Set<Name> = []
     /// The children of the calls that were reset.
@@ -47,13 +52,21 @@ package struct JournalLine: Equatable, Sendable {
     var retainedMessages: [RetainedMessage] { commits.first?.entries.first?.messages ?? [] }
 
     /// In the order in which they began.
-    package var openWaits: [Operation] { waitOrder.compactMap { operations[$0] } }
+    package var openWaits: [Operation] { waits.compactMap { operations[$0.name] } }
+    var awaitedChildren: [Name] { waits.compactMap { $0.child } }
 
-    func containsOpenWait(where isWanted: (Operation) -> Bool) -> Bool {
-        waitOrder.contains { operations[$0].map(isWanted) ?? false }
+    /// The open waits, except for the calls of running children and the sleeps that end after a time.
+    func waitsToCheck(endedChildren: Set<Name>, atMs: UInt64) -> some Sequence<Operation> {
+        let found = waits.filter { wait in
+            if let child = wait.child { return endedChildren.contains(child) }
+            return wait.kind != .sleep || wait.dueMs ?? 0 <= atMs
+        }
+        return found.lazy.compactMap { operations[$0.name] }
     }
 
-    var awaitsOnlyShielded: Bool { !waitOrder.isEmpty && !containsOpenWait { !$0.entry.isShielded } }
+    var awaitsOnlyShielded: Bool {
+        !waits.isEmpty && waits.allSatisfy { operations[$0.name]?.entry.isShielded == true }
+    }
 
     /// When the next sleep ends or wait times out.
     func nextDueMs(after nowMs: UInt64) -> UInt64? { dueTimes.values.lazy.filter { $0 > nowMs }.min() }
@@ -81,9 +94,10 @@ package struct JournalLine: Equatable, Sendable {
     private mutating func apply(_ entry: JournalEntry, atMs: UInt64) {
         let known = operations.removeValue(forKey: entry.name)
         consumed.subtract(known?.entry.consumed ?? [])
-        if entry.status != .open, openWaitNames.remove(entry.name) != nil, let at = waitOrder.firstIndex(of: entry.name)
+        if entry.status != .open, openWaitNames.remove(entry.name) != nil,
+            let at = waits.firstIndex(where: { $0.name == entry.name })
         {
-            dueTimes[waitOrder.remove(at: at)] = nil
+            dueTimes[waits.remove(at: at).name] = nil
         }
         answerKeys[entry.name] = nil
         guard entry.status != .reset else {
@@ -95,7 +109,7 @@ package struct JournalLine: Equatable, Sendable {
         operation.entry.update(with: entry)
         consumed.formUnion(operation.entry.consumed)
         if entry.kind.isWait, entry.status == .open, openWaitNames.insert(entry.name).inserted {
-            waitOrder.append(entry.name)
+            waits.append(Wait(name: entry.name, kind: entry.kind, child: operation.entry.child, dueMs: operation.dueMs))
             dueTimes[entry.name] = operation.dueMs
         }
         if entry.kind == .question, entry.status == .open {

@@ -107,7 +107,7 @@ extension Tasks {
             throw .journalChanged(state)
         }
         var draft = try JournalDraft(request.body.entries.map(\.entry), after: line) {
-            source?.isRunning(child: $0, tx) ?? false
+            source?.endedChildren(among: [$0], tx).isEmpty ?? false
         }
         if draft.isRestart {
             draft.retain(state.inbox.messagesToRetain(after: line, &tx))

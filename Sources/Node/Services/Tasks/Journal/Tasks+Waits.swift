@@ -53,9 +53,9 @@ extension Tasks {
 
     /// Adds the outcomes that are ready, in the order in which their waits began.
     func collect(into draft: inout JournalDraft, _ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
-        let (line, slice, before) = (draft.line, tx.meter.slice(), draft.entries.count)
+        let (slice, before) = (tx.meter.slice(), draft.entries.count)
         var taken: Set<Name> = []
-        for wait in line.openWaits where !draft.changes(wait.entry.name) {
+        for wait in waitsToCheck(of: state, tx) where !draft.changes(wait.entry.name) {
             let count = draft.entries.count - before
             guard count == 0 || count < JournalAppend.maximumEntries && !tx.meter.isOver(slice) else { return }
             guard let outcome = try outcome(of: wait, taken: taken, in: state, tx),
@@ -70,16 +70,22 @@ extension Tasks {
         of wait: JournalLine.Operation, taken: Set<Name>, in state: TaskState, _ tx: borrowing Transaction
     ) throws(NodeError) -> JournalEntry? {
         guard wait.entry.child != nil else { return state.outcome(of: wait, taken: taken, nowMs: tx.nowMs) }
-        guard let source, source.hasEnded(call: wait.entry, tx) else { return nil }
-        return try source.outcome(ofCall: wait.entry, of: state, tx)
+        return try source?.outcome(ofCall: wait.entry, of: state, tx)
+    }
+
+    /// The waits that may have an outcome. A cancellation can end any sleep.
+    private func waitsToCheck(of state: TaskState, _ tx: borrowing Transaction) -> some Sequence<JournalLine.Operation>
+    {
+        let line = state.record.line
+        let ended = source?.endedChildren(among: line.awaitedChildren, tx) ?? []
+        return line.waitsToCheck(endedChildren: ended, atMs: state.cancellation == nil ? tx.nowMs : .max)
     }
 
     /// Whether a worker could collect an outcome now. It reads no child.
     func hasOutcome(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
         let nowMs = tx.nowMs
-        return state.record.line.containsOpenWait { wait in
-            guard wait.entry.child == nil else { return source?.hasEnded(call: wait.entry, tx) ?? false }
-            return state.outcome(of: wait, taken: [], nowMs: nowMs) != nil
+        return waitsToCheck(of: state, tx).contains {
+            $0.entry.child != nil || state.outcome(of: $0, taken: [], nowMs: nowMs) != nil
         }
     }
 
