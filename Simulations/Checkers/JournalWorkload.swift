@@ -122,7 +122,7 @@ final class JournalWorkload: Workload {
         let operations = run.function.operations
         guard let number = random.pick(0..<operations.count { $0 == .receive }) else { return }
         let id = "\(DurableFunction.messagePrefix)\(number)"
-        post("\(run.path)/messages", #"{"message_id":"\#(id)","data":"\#(id)"}"#)
+        post("\(run.path)/messages", #"{"id":"\#(id)","data":"\#(id)"}"#)
     }
 
     // MARK: The agents

@@ -139,6 +139,8 @@ CREATING = {
     "/api/costs": ({"model": "m", "prompt_tokens": 1, "completion_tokens": 1}, "/api/events/topic/hypha.model_calls"),
     "/api/graph/nodes": ({"type": "t"}, "/api/graph/nodes"),
 }
+# No list shows these messages, so only the status tells a repetition.
+INBOXES = ["/api/tasks/old:a/messages", "/api/executions/old/messages"]
 
 
 def test_a_creating_request_that_is_repeated_at_other_nodes_creates_one_thing(make_cluster, openapi):
@@ -147,7 +149,11 @@ def test_a_creating_request_that_is_repeated_at_other_nodes_creates_one_thing(ma
     ok(nodes[0], "POST", "/api/workflows/w0/execute?wait_ms=0", {"id": "old"})
     by_id = [path for path, operations in openapi["paths"].items() if path.startswith("/api/")
              and {"$ref": "#/components/parameters/IdempotencyKey"} in operations.get("post", {}).get("parameters", [])]
-    assert len(by_id) == len(CREATING), by_id
+    assert len(by_id) == len(CREATING) + len(INBOXES), by_id
+    clock = nodes[0].get("/api/executions/old").headers["Hypha-Clock"]
+    for path in INBOXES:
+        replies = [node.post(path, {"data": 1}, headers={"Idempotency-Key": "1", "Hypha-Clock": clock}) for node in nodes]
+        assert [reply.status_code for reply in replies] == [201, 200, 200], path
     for path, (body, listing) in CREATING.items():
         for extra, key in ({}, "order 1"), ({}, "order 2"), ({"id": str(uuid.uuid4())}, None):
             before = nodes[0].get(f"{listing}?limit=1000")

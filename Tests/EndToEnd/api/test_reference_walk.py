@@ -440,7 +440,7 @@ def tasks(walk, ada, bob):
     walk("POST", "/api/tasks/{id}/input", asking, body={"text": "this"}, by=ada)
     walk("POST", "/api/tasks/{id}/messages", asking, body={"data": "more"}, by=ada)
     run = walk("POST", "/api/executions", body={"steps": [{"id": "read", "agent_id": "nobody"}]}, query={"wait_ms": 0})["id"]
-    walk("POST", "/api/executions/{id}/messages", run, body={"data": "more", "topic": "news", "message_id": "m"})
+    walk("POST", "/api/executions/{id}/messages", run, body={"data": "more", "topic": "news", "id": "m"})
     walk("POST", "/api/executions/{id}/cancel", run)
     assert len(walk("GET", "/api/tasks/{id}/events", asking)["events"]) == 4
     walk("GET", "/api/tasks/{id}", done)

@@ -28,8 +28,6 @@ def test_the_next_attempt_reads_the_journal_and_the_earlier_one_cannot_append(on
     assert holder.take().head == head
     assert [entry.get("value") for entry in holder.read()] == [None, 1, {"x": 2}]
     assert names(holder.steps()) == ["a", "b"]
-    page = call(one, "GET", f"/api/tasks/{holder.id}/journal?limit=1")
-    assert (page["head"], page["has_more"], len(page["entries"])) == (first, True, 2)
     assert holder.try_append(step("c"), token=token).json()["code"] == "claim_lost"
     for verb in "complete", "fail", "suspend":
         assert holder.send(verb, journal=first).json()["code"] == "journal_changed"
@@ -141,3 +139,11 @@ def test_a_worker_at_another_node_is_notified_of_an_outcome(three):
         assert worker.next("ready")["task"] == holder.id
         worker.send(request | {"after": head, "collect": True})
         assert names(worker.next("recorded")["data"]["entries"]) == ["mail"]
+
+
+def test_a_page_of_a_long_journal_has_whole_commits(one):
+    holder = Holder.of_task(one)
+    heads = [holder.append(*(step(f"s{commit}-{n}") for n in range(90)))["head"] for commit in range(13)]
+    page = call(one, "GET", f"/api/tasks/{holder.id}/journal")
+    assert page["has_more"] and len(page["entries"]) == 90 * (heads.index(page["head"]) + 1)
+    assert len(holder.read()) == 90 * 13

@@ -34,7 +34,7 @@ def test_early_messages_are_received_once_in_order_and_by_topic(three, hold):
     settle(list(three))
     call(three[0], "POST", inbox(holder), {"topic": "stop", "data": "now"})
     for number, node in enumerate(three):
-        message = {"message_id": f"m{3 - number}", "data": number}
+        message = {"id": f"m{3 - number}", "data": number}
         assert [at.post(inbox(holder), message).status_code for at in (node, three[1])] == [201, 200]
     assert three[0].post(inbox(holder), message | {"data": "other"}).status_code == 409
     assert receive(holder, 4, timeout_ms=100) == [0, 1, 2, "timeout"]
@@ -57,10 +57,10 @@ def test_a_message_wakes_its_task_and_an_abandoned_receive_releases_it(three, ho
 def test_a_restart_keeps_unread_messages_and_the_ids_of_received_ones(three, hold):
     holder = hold(three[0])
     for text in "ab":
-        call(three[0], "POST", inbox(holder), {"message_id": text, "data": text})
+        call(three[0], "POST", inbox(holder), {"id": text, "data": text})
     assert receive(holder) == ["a"]
     holder.append({"name": "restart", "kind": "restart", "status": "completed", "input": 1})
-    assert three[0].post(inbox(holder), {"message_id": "a", "data": "a"}).status_code == 200
+    assert three[0].post(inbox(holder), {"id": "a", "data": "a"}).status_code == 200
     assert receive(holder, 2, timeout_ms=100) == ["b", "timeout"]
 
 
@@ -82,7 +82,7 @@ def test_a_message_to_a_call_reaches_its_target_even_before_that_has_started(thr
     call(node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": "run", "agent_id": name}]})
     blocker, caller = Holder.of_step(node, {"concurrency_key": name}), Holder.of_step(node)
     [started] = caller.append(begin("call", "start#1", steps=[{"id": "call", target: name}], concurrency_key=name))["entries"]
-    path, early = f"/api/executions/{started['execution_id']}/messages", {"message_id": "m", "data": "early"}
+    path, early = f"/api/executions/{started['execution_id']}/messages", {"id": "m", "data": "early"}
     call(node, "POST", path, early)
     blocker.complete()
     called = Holder(node, name).take()
@@ -110,7 +110,7 @@ def test_the_messages_of_both_sides_of_a_partition_are_kept(world):
     settle([a, b])
     world.cut([a], [b])
     for node, text in (a, "a"), (b, "b"), (a, "both"), (b, "both"):
-        call(node, "POST", "/api/executions/e/messages", {"message_id": text, "data": text})
+        call(node, "POST", "/api/executions/e/messages", {"id": text, "data": text})
     world.heal()
     settle([a, b])
     assert sorted(receive(Holder(b, "reader").take(), 4, timeout_ms=100)) == ["a", "b", "both", "timeout"]

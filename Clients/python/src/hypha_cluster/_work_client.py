@@ -35,7 +35,7 @@ def _instant(time: datetime | None) -> int | None:
 
 
 def _message(data: Any, topic: str | None, id: str | None) -> dict[str, Any]:
-    return {"data": data, "message_id": id or random_id()} | present(topic=topic)
+    return {"data": data, "id": id or random_id()} | present(topic=topic)
 
 
 class WorkClient(BaseClient):

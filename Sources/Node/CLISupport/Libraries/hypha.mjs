@@ -734,7 +734,7 @@ export class Client {
   async sendMessage({ execution, task }, data, { topic, id = newId() } = {}) {
     if (!execution === !task) throw new TypeError("recipient: expected { execution: ID } or { task: ID }");
     const path = `/api/${task ? "tasks" : "executions"}/${segment(task || execution)}/messages`;
-    await this.#transport.post(path, { data: await this.store(data), topic, message_id: id });
+    await this.#transport.post(path, { data: await this.store(data), topic, id });
   }
 
   cancelTask(id) {

@@ -70,7 +70,7 @@ extension Workflows {
         }
     ) { (service: inout Self, message: NewMessage, tx) in
         try service.store(message, for: nil, of: service.recipient(of: message, tx), &tx)
-    }.example(#"{"data":"stop"}"#)
+    }.example(#"{"data":"stop"}"#).idempotent(.byID)
 
     /// The work of passing one message to a child, in steps of the `Meter`, besides encoding it.
     private static let stepsPerMessage = 300

@@ -182,7 +182,7 @@ def journal(t):
     collected = t.send(append(head, [], collect=True))
     assert collected["entries"]
     t.send(POST("/api/tasks/e:s/suspend", {"token": task["token"], "journal": collected["head"]}, by="bob"))
-    t.read(f"/api/tasks/e:s/journal?{ALL}", f"/api/tasks/e:s/steps?{ALL}", "/api/executions/e", f"/api/executions?parent_id=e&{ALL}")
+    t.read("/api/tasks/e:s/journal", f"/api/tasks/e:s/steps?{ALL}", "/api/executions/e", f"/api/executions?parent_id=e&{ALL}")
     t.send(POST("/api/executions/e/cancel"))
 
 

@@ -170,7 +170,7 @@ package struct MessageQueue: Equatable, Sendable {
     /// Whether a message was sent before. Throws 409 if another message has its id.
     func isRepetition(_ message: WorkMessage) throws(NodeError) -> Bool {
         if let known = messages[message.key], known.topic != message.topic || !known.data.means(message.data) {
-            throw .conflict("a different message has the message_id \(message.id.shown); choose another one")
+            throw .conflict("a different message has the id \(message.id.shown); choose another one")
         }
         return knows(message)
     }

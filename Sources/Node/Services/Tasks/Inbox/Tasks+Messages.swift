@@ -42,7 +42,7 @@ package struct NewMessage: JSONRecord {
     package struct Receipt: JSONView {
         let id: Name
 
-        package static let fields: [JSONField<Self>] = [.computed("message_id", \.id, .anyName)]
+        package static let fields: [JSONField<Self>] = [.computed("id", \.id, .anyName)]
     }
 
     /// With its entry, a message or an answer must fit into one commit.
@@ -55,7 +55,7 @@ package struct NewMessage: JSONRecord {
         .required("id", \.recipient, .anyName, "The recipient's id."),
         .field("data", \.data, .json, "The value that `receive` returns."),
         .field("topic", \.topic, .name(bytes: 0...Name.maximumBytes), "Only a `receive` with the same topic takes it."),
-        .ifSet("message_id", \.id, .name(bytes: 1...128), "With your own id, the request is safe to repeat."),
+        .ifSet("id", \.id, .name(bytes: 1...128), "With your own id, the request is safe to repeat."),
     ]
 
     package static let statuses: KeyValuePairs = [
@@ -126,7 +126,7 @@ extension Tasks {
         coordinated: Coordination { (tasks: inout Self, message: NewMessage, tx) in
             message.coordinator(of: try tasks.check([.start, .read], message.recipient, tx), tx)
         }
-    ) { try $0.accept(message: $1, &$2) }.example(#"{"data":"stop"}"#)
+    ) { try $0.accept(message: $1, &$2) }.example(#"{"data":"stop"}"#).idempotent(.byID)
 
     private mutating func accept(message: NewMessage, _ tx: inout Transaction) throws -> Response<NewMessage.Receipt> {
         if message.recipient.isOfferedTask, let source { return try source.accept(message, &tx) }

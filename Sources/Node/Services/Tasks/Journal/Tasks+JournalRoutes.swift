@@ -106,11 +106,14 @@ extension Tasks {
 
     // MARK: - Reading
 
+    /// A replay needs all entries, and a page has whole commits, so clients do not choose its size.
+    private static let entriesPerPage = 1_000
+
     private struct JournalQuery: JSONRecord {
-        var target = Target(), after: JournalCommit.ID?, limit = 1_000
+        var target = Target(), after: JournalCommit.ID?
 
         static let fields: [JSONField<Self>] = [
-            .inline(\.target), .ifSet("after", \.after, .record, "The `head` of the previous page."), .limit(\.limit),
+            .inline(\.target), .ifSet("after", \.after, .record, "The `head` of the previous page."),
         ]
     }
 
@@ -151,7 +154,7 @@ extension Tasks {
         guard let last = query.after.map(line.index(of:)) ?? -1 else { throw NodeError.journalChanged(state) }
         var page = JournalPage(head: query.after)
         for commit in line.commits[(last + 1)...] {
-            guard page.entries.count < query.limit, !tx.meter.isOver(slice) else { break }
+            guard page.entries.count < Self.entriesPerPage, !tx.meter.isOver(slice) else { break }
             tx.meter.charge(steps: commit.weight)
             page.head = commit.id
             page.entries += commit.entries.map { RecordedEntry(entry: $0, atMs: commit.atMs) }
